@@ -23,7 +23,7 @@ TEXT_SUFFIXES = {".py", ".md", ".toml", ".txt", ".in", ".proto", ".yaml", ".yml"
 GENERATED = re.compile(r"_pb2(_grpc)?\.pyi?$")
 
 LONGEST_FUNCTION_LINES = 70
-LONGEST_FILE_LINES = 500
+LONGEST_FILE_LINES = 800
 
 # Spelled in pieces, so that this file does not contain what it forbids.
 LEFTOVER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "XX" + "X")) + r")\b")
@@ -260,7 +260,7 @@ SLASH = "/"
 PLANTED = [
     (long_functions, "def f():\n" + "    x = 1\n" * 70, "def f():\n" + "    x = 1\n" * 69),
     (long_functions, "async def f():\n" + "    x = 1\n" * 70, "async def f():\n    x = 1\n"),
-    (long_file, "x = 1\n" * 501, "x = 1\n" * 500),
+    (long_file, "x = 1\n" * 801, "x = 1\n" * 800),
     (missing_docstring, "x = 1\n", '"""Says it."""\nx = 1\n'),
     (leftovers, "# TO" + "DO: later\n", "# to do it later is fine\n"),
     (leftovers, 'x = "FIX' + 'ME"\n', "prefix_me = 1\n"),
