@@ -69,7 +69,7 @@ check-fresh: $(VENV)/.ready $(PROTO_VENV)/.ready ## Are the generated code and t
 
 .PHONY: check-tidy
 check-tidy: $(VENV)/.ready ## Sizes, docstrings, purity of the core
-	@$(RUN)/python -m pytest -q tests/test_tidy.py
+	@$(RUN)/python -m pytest -q tests/static/test_tidy.py
 
 .PHONY: proto
 proto: $(VENV)/.ready $(PROTO_VENV)/.ready ## Generate Python code and stubs from the protos
@@ -84,39 +84,39 @@ grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/grpcurl
 
 .PHONY: go-participant
 go-participant: $(VENV)/.ready ## Build the participant in Go as its tests do (needs Go)
-	@$(RUN)/python -c 'from tests.participants.go_points import built; print(built())'
+	@$(RUN)/python -c 'from tests.e2e.participants.go_points import built; print(built())'
 
 .PHONY: nats-server
 nats-server: .tools/bin/nats-server ## Build the NATS server that the outbox's tests use (needs Go)
 
 .PHONY: trace-demo
 trace-demo: $(VENV)/.ready ## Three orders of the shop as traces: one goes through, one is undone, one survives a kill
-	@$(RUN)/python -m tests.telemetry.demo $(ARGS)
+	@$(RUN)/python -m tests.integration.telemetry.demo $(ARGS)
 
 .PHONY: explore
 explore: $(VENV)/.ready ## Explore the core: every interleaving of small sagas (some minutes on two cores)
-	@$(RUN)/python -m tests.properties.explore $(ARGS)
+	@$(RUN)/python -m tests.model.explore $(ARGS)
 
 .PHONY: fault-matrix
 fault-matrix: $(VENV)/.ready ## Every fault at every call of the shop's orders and the bank's transfers (three minutes)
-	@$(RUN)/python -m amends.testing tests.faults.shop_world:ORDER tests.faults.bank_world:TRANSFER \
+	@$(RUN)/python -m amends.testing tests.support.faults.shop_world:ORDER tests.support.faults.bank_world:TRANSFER \
 		--workers $(WORKERS) $(ARGS)
 
 .PHONY: bench
 bench: $(VENV)/.ready ## Measure; prints key=value lines
-	@$(RUN)/python -m tests.benchmarks.bench $(ARGS)
+	@$(RUN)/python -m benchmarks.bench $(ARGS)
 
 .PHONY: bench-list
 bench-list: $(VENV)/.ready ## Measure lists of a million sagas on both databases (many minutes the first time, 4 GB of disk)
-	@$(RUN)/python -m tests.benchmarks.bench_list $(ARGS)
+	@$(RUN)/python -m benchmarks.bench_list $(ARGS)
 
 .PHONY: bench-barrier
 bench-barrier: $(VENV)/.ready ## Measure the barrier: one call with and without it, on both databases
-	@$(RUN)/python -m tests.benchmarks.bench_barrier $(ARGS)
+	@$(RUN)/python -m benchmarks.bench_barrier $(ARGS)
 
 .PHONY: bench-telemetry
 bench-telemetry: $(VENV)/.ready ## Measure what telemetry costs, with a good backend and with bad ones
-	@$(RUN)/python -m tests.benchmarks.bench_telemetry $(ARGS)
+	@$(RUN)/python -m benchmarks.bench_telemetry $(ARGS)
 
 .PHONY: format
 format: $(VENV)/.ready ## Format the code and repair what ruff can

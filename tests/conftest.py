@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.postgres import NOT_TESTED, LedgerDatabases, PostgresServer, find_package
+from tests.support.postgres import NOT_TESTED, LedgerDatabases, PostgresServer, find_package
 
 # Where the project is installed its entry point names it too; pytest loads it once.
 pytest_plugins = ("amends.testing.plugin",)
@@ -60,7 +60,7 @@ def postgres_database(postgres: PostgresServer) -> Iterator[str]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Say how many states of the core the slice of the exploration saw (tests/properties/test_explore.py)."""
+    """Say how many states of the core the slice of the exploration saw (tests/model/test_explore.py)."""
     reports: list[pytest.TestReport] = terminalreporter.getreports("passed")
     counts = [count for report in reports for name, count in report.user_properties if name == "explored_states"]
     if counts:

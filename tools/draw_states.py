@@ -9,7 +9,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import TypeVar
 
-from amends_coordinator.core.states import IntentState, SagaState
+from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.core.transitions import INTENT_TRANSITIONS, SAGA_TRANSITIONS
 
 CHECKOUT = Path(__file__).resolve().parent.parent

@@ -23,12 +23,12 @@ from sqlalchemy.schema import CreateIndex, CreateTable
 
 from amends import barrier
 from amends.barrier import rules
-from amends.testing.cases import cases_of
+from amends.testing._matrix.cases import cases_of
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.grpc_api.errors import RULES
-from amends_coordinator.grpc_api.operator_service import OperatorService
-from amends_coordinator.grpc_api.registry_service import RegistryService
-from amends_coordinator.grpc_api.saga_service import SagaService
+from amends_coordinator.grpc_api.servicers.operator_service import OperatorService
+from amends_coordinator.grpc_api.servicers.registry_service import RegistryService
+from amends_coordinator.grpc_api.servicers.saga_service import SagaService
 from amends_coordinator.grpc_api.services import PUBLIC_SERVICES
 from amends_coordinator.settings import PREFIX, Settings
 from amends_coordinator.system import SystemClock

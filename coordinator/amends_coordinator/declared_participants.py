@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.engine.registry_errors import RegistryError
+from amends_coordinator.engine.registry.errors import RegistryError
 from amends_coordinator.ports.describing import NotDescribedError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from amends_coordinator.telemetry import names
@@ -21,8 +21,8 @@ from amends_coordinator.telemetry import names
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from amends_coordinator.engine.registry import Registry
-    from amends_coordinator.engine.static_participants import StaticParticipants, StaticRequest
+    from amends_coordinator.engine.registry.registry import Registry
+    from amends_coordinator.engine.registry.static_participants import StaticParticipants, StaticRequest
 
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 60.0

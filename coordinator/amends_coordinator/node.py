@@ -17,21 +17,21 @@ import structlog
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.secrets import Secrets
 from amends_coordinator.calls.unary import UnaryParticipants
-from amends_coordinator.core.ids import NodeId
+from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.declared_participants import DeclaredParticipants
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.engine import Engine
-from amends_coordinator.engine.registry import Registry
+from amends_coordinator.engine.registry.registry import Registry
+from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.engine.static_participants import StaticParticipants
 from amends_coordinator.grpc_api.server import Api, ApiSettings
 from amends_coordinator.participants_file import read_participants
 from amends_coordinator.ports.ledger import LedgerError
 from amends_coordinator.system import SystemClock, SystemIds
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.catching_up import emit_again
+from amends_coordinator.telemetry.event_feed import TellingTelemetry
 from amends_coordinator.telemetry.logs import LogTelemetry
-from amends_coordinator.telemetry.telling import TellingTelemetry
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -22,14 +22,14 @@ from google.protobuf.message import DecodeError
 
 from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.definitions.errors import quote
-from amends_coordinator.grpc_api.static_requests import checked_static
+from amends_coordinator.grpc_api.servicers.static_requests import checked_static
 from amends_coordinator.grpc_api.validation import Checks, InvalidRequestError
 from amends_coordinator.settings import SettingsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from amends_coordinator.engine.static_participants import StaticRequest
+    from amends_coordinator.engine.registry.static_participants import StaticRequest
 
 LARGEST_BYTES = 1 << 20
 INT32 = range(-(2**31), 2**31)

@@ -19,16 +19,16 @@ import structlog
 from amends_coordinator.calls.handed_channels import HandedChannels
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.secrets import Secrets
-from amends_coordinator.core.ids import Instant, NodeId, SagaId
+from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.definitions.catalog import Catalog
-from amends_coordinator.engine.announcements import Announcement
 from amends_coordinator.engine.engine import Engine
-from amends_coordinator.engine.registry import Registry
+from amends_coordinator.engine.registry.announcements import Announcement
+from amends_coordinator.engine.registry.registry import Registry
+from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.engine.static_participants import StaticParticipants
 from amends_coordinator.grpc_api.gate import Gate
 from amends_coordinator.grpc_api.services import all_handlers
-from amends_coordinator.ledger.watched import WatchedLedger
+from amends_coordinator.ledger.memory.watched import WatchedLedger
 from amends_coordinator.telemetry.logs import LogTelemetry
 
 if TYPE_CHECKING:
@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
     from structlog.typing import FilteringBoundLogger
 
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.ledger.memory import MemoryStore
-    from amends_coordinator.ledger.watched import LedgerWrite
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.ledger.memory.ledger import MemoryStore
+    from amends_coordinator.ledger.memory.watched import LedgerWrite
     from amends_coordinator.ports.participants import CallRequest
 
 T = TypeVar("T")

@@ -7,7 +7,7 @@ import secrets
 import time
 from uuid import UUID
 
-from amends_coordinator.core.ids import Instant, SagaId
+from amends_coordinator.core.model.ids import Instant, SagaId
 
 _ELAPSED_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _RANDOM_BITS = 74

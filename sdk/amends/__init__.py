@@ -10,7 +10,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from amends.client import SagaClient
+    from amends._client.client import SagaClient
+    from amends._client.handle import SagaHandle
+    from amends._client.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
+    from amends._definition.methods import Call, Method, method
+    from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
+    from amends._definition.saga import CompensationFailurePolicy, Saga
+    from amends._definition.steps import Step
     from amends.errors import (
         AmendsError,
         ClientClosedError,
@@ -36,10 +42,7 @@ if TYPE_CHECKING:
         WaitTimeoutError,
         WrongMessageError,
     )
-    from amends.handle import SagaHandle
     from amends.keys import KEY_NAMESPACE, key_uuid
-    from amends.methods import Call, Method, method
-    from amends.options import Codes, Guarantee, OnUnknown, Retry
     from amends.participant import (
         Announcer,
         CannotListenError,
@@ -57,9 +60,6 @@ if TYPE_CHECKING:
         TryLater,
         current_step,
     )
-    from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
-    from amends.saga import CompensationFailurePolicy, Saga
-    from amends.steps import Step
 
 __all__ = [
     "KEY_NAMESPACE",
@@ -121,7 +121,18 @@ __all__ = [
     "method",
 ]
 
-HOMES = ("errors", "options", "keys", "results", "methods", "steps", "saga", "handle", "client", "participant")
+HOMES = (
+    "errors",
+    "_definition.options",
+    "keys",
+    "_client.results",
+    "_definition.methods",
+    "_definition.steps",
+    "_definition.saga",
+    "_client.handle",
+    "_client.client",
+    "participant",
+)
 """The modules that the names come from, those that need little first."""
 
 # Hidden from type checkers, which would take every misspelt name for one that this function answers.

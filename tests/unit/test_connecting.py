@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 import grpc.aio
 import pytest
 
-from amends import coordinator_calls
+from amends._client import transport as coordinator_calls
 from amends.participant import announcing
 from amends_coordinator.calls.channels import channel_options
-from tests.scenarios.frames import Wire, message, wire_server
+from tests.support.scenarios.frames import Wire, message, wire_server
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

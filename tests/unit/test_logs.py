@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING
 import pytest
 import structlog
 
-from amends_coordinator.core.ids import Instant
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.telemetry.logs import LogTelemetry, configure
-from tests.unit.grpc_api.samples import NOW, compiled_errand, failed_saga
+from tests.support.api.samples import NOW, compiled_errand, failed_saga
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from amends_coordinator.core.saga import Saga
+    from amends_coordinator.core.model.saga import Saga
 
 SECRET = "4111-1111-1111-1111"
 

@@ -10,7 +10,7 @@ from acme.v1 import charges_pb2
 from amends_coordinator.participants_file import read_participants
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 from amends_coordinator.settings import SettingsError
-from tests.unit.grpc_api.samples import files_of
+from tests.support.api.samples import files_of
 
 LIMIT_BYTES = 32_768
 WHOLE = """

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from amends_coordinator.core.answer import Answer
-from amends_coordinator.core.ids import Instant, NodeId, StepName
-from amends_coordinator.core.saga import Attempt
-from amends_coordinator.core.states import Direction, IntentState, Outcome, SagaState
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.ids import Instant, NodeId, StepName
+from amends_coordinator.core.model.saga import Attempt
+from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.ports.ledger import InstanceRow
 from amends_coordinator.telemetry import happenings as told
-from amends_coordinator.telemetry.telling import TellingTelemetry
-from tests.unit.grpc_api.samples import NOW, SERVICE, ManualClock, compiled_errand, failed_saga
+from amends_coordinator.telemetry.event_feed import TellingTelemetry
+from tests.support.api.samples import NOW, SERVICE, ManualClock, compiled_errand, failed_saga
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.saga import Intent, Saga
+    from amends_coordinator.core.model.saga import Intent, Saga
 
 SECRET = "4111-1111-1111-1111"
 LEASE_US = 20_000

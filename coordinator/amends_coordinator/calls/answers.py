@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # it ships no stubs
 
-from amends_coordinator.core.answer import ABORT_TRAILER, SEALED_TRAILER, Answer, classify
-from amends_coordinator.core.states import Outcome
+from amends_coordinator.core.model.answer import ABORT_TRAILER, SEALED_TRAILER, Answer, classify
+from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.core.values import maker
 

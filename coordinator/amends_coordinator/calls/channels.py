@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import grpc.aio
 
 from amends_coordinator.calls.secrets import SecretError, Secrets
-from amends_coordinator.calls.static_channels import Material, material, open_channel
+from amends_coordinator.calls.tls import Material, material, open_channel
 from amends_coordinator.calls.unary_call import Calls
 
 if TYPE_CHECKING:

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 from amends_coordinator.calls.answers import no_answer
 from amends_coordinator.calls.sending import NOT_ENOUGH_TIME_US, send
 from amends_coordinator.calls.unary_call import outer
-from amends_coordinator.core.answer import Answer
-from amends_coordinator.core.states import Outcome
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.states import Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
     import grpc.aio
 
-    from amends_coordinator.core.ids import IdempotencyKey
+    from amends_coordinator.core.model.ids import IdempotencyKey
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.participants import CallRequest
 

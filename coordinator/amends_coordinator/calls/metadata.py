@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import grpc.aio
 
-from amends_coordinator.definitions.keys import key_uuid
+from amends_coordinator.definitions.bindings.keys import key_uuid
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from amends_coordinator.core.ids import Instant, StepName
-    from amends_coordinator.core.states import Direction, StepKind
+    from amends_coordinator.core.model.ids import Instant, StepName
+    from amends_coordinator.core.model.states import Direction, StepKind
     from amends_coordinator.ports.participants import CallRequest
 
 

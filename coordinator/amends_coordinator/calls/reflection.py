@@ -22,11 +22,11 @@ from amends_coordinator.calls.answers import without_sent
 from amends_coordinator.calls.channels import channel_options
 from amends_coordinator.calls.metadata import Pairs
 from amends_coordinator.calls.secrets import SecretError
-from amends_coordinator.calls.static_channels import connection_faults, material, open_channel
+from amends_coordinator.calls.tls import connection_faults, material, open_channel
 from amends_coordinator.core.text import clean_text
-from amends_coordinator.definitions.descriptors import is_of_every_server
 from amends_coordinator.definitions.errors import quote
-from amends_coordinator.definitions.schema import KNOWN_EVERYWHERE
+from amends_coordinator.definitions.protobuf.descriptors import is_of_every_server
+from amends_coordinator.definitions.protobuf.schema import KNOWN_EVERYWHERE
 from amends_coordinator.ports.describing import NotDescribedError
 
 if TYPE_CHECKING:

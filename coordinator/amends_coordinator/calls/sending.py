@@ -11,8 +11,8 @@ import grpc.aio
 
 from amends_coordinator.calls.answers import error_answer, no_answer, ok_answer
 from amends_coordinator.calls.metadata import call_metadata
-from amends_coordinator.core.answer import Answer
-from amends_coordinator.core.states import Outcome
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text
 
 if TYPE_CHECKING:

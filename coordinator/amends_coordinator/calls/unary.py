@@ -9,9 +9,9 @@ from amends_coordinator.calls.capacity import Capacity, Slot, WithdrawnError
 from amends_coordinator.calls.channels import Channels
 from amends_coordinator.calls.secrets import Secrets
 from amends_coordinator.calls.sending import NOT_ENOUGH_TIME_US, send
-from amends_coordinator.core.answer import Answer
-from amends_coordinator.core.ids import IdempotencyKey, Instant
-from amends_coordinator.core.states import Direction, Outcome
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.ids import IdempotencyKey, Instant
+from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.definitions.errors import listing
 from amends_coordinator.ports.participants import FULL
 

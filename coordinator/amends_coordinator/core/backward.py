@@ -11,22 +11,22 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.answer import Answer
 from amends_coordinator.core.budget import stalled
-from amends_coordinator.core.effects import CancelCall, Finish
 from amends_coordinator.core.forward import deadline_of, repeat_due_attempts
-from amends_coordinator.core.ids import Instant
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.effects import CancelCall, Finish
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState, StepKind
 from amends_coordinator.core.settle import new_intent, settle_action, settle_lookup, settle_unknown
-from amends_coordinator.core.states import Direction, IntentState, Outcome, SagaState, StepKind
 from amends_coordinator.core.transitions import IntentMove, SagaMove
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from amends_coordinator.core.draft import Draft
-    from amends_coordinator.core.ids import StepName
-    from amends_coordinator.core.plan import StepPlan
-    from amends_coordinator.core.saga import Failure, Intent
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.saga import Failure, Intent
 
 SETTLED = frozenset({IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO, IntentState.RESOLVED})
 CANCELLED = "it was cancelled because the saga rolls back"

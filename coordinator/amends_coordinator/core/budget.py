@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.guards import REFUSALS
-from amends_coordinator.core.states import Outcome
+from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.values import quick
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.ids import Instant
-    from amends_coordinator.core.plan import RetryPlan
-    from amends_coordinator.core.saga import Intent
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.plan import RetryPlan
+    from amends_coordinator.core.model.saga import Intent
 
 LARGEST_DOUBLING = 40
 """Delays stop doubling here, long before a number could overflow; the cap of the policy is reached much earlier."""

@@ -9,14 +9,23 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.answer import Answer, heard
 from amends_coordinator.core.backward import go_backward, grace_end, roll_back
 from amends_coordinator.core.draft import Draft
-from amends_coordinator.core.effects import IgnoreLateAnswer, WakeAt
-from amends_coordinator.core.events import Adopted, AttemptEnded, BindingFailed, DriverFailed, Event, Started, Woken
 from amends_coordinator.core.forward import go_forward, go_on_compensated, waits_for_calls
-from amends_coordinator.core.ids import Instant
-from amends_coordinator.core.saga import Failure
+from amends_coordinator.core.model.answer import Answer, heard
+from amends_coordinator.core.model.effects import IgnoreLateAnswer, WakeAt
+from amends_coordinator.core.model.events import (
+    Adopted,
+    AttemptEnded,
+    BindingFailed,
+    DriverFailed,
+    Event,
+    Started,
+    Woken,
+)
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.saga import Failure
+from amends_coordinator.core.model.states import ACTION, RUNNING, DeadLetterReason, Direction, Outcome, SagaState
 from amends_coordinator.core.settle import (
     give_up_action,
     give_up_lookup,
@@ -24,16 +33,15 @@ from amends_coordinator.core.settle import (
     settle_compensation,
     settle_lookup,
 )
-from amends_coordinator.core.states import ACTION, RUNNING, DeadLetterReason, Direction, Outcome, SagaState
 from amends_coordinator.core.transitions import IllegalTransitionError, IntentMove
 from amends_coordinator.core.values import maker
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from amends_coordinator.core.decision import Decision
-    from amends_coordinator.core.ids import StepName
-    from amends_coordinator.core.saga import Intent, Saga
+    from amends_coordinator.core.model.decision import Decision
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.saga import Intent, Saga
 
 _wake_at = maker(WakeAt)
 

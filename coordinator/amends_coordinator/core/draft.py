@@ -6,10 +6,10 @@ from collections import Counter
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypedDict, Unpack
 
-from amends_coordinator.core.decision import Decision, Records
-from amends_coordinator.core.effects import Call, CallAction, CallCompensation, CallLookup, Effect, Park
-from amends_coordinator.core.ids import DeadLetterId, Instant, StepName
-from amends_coordinator.core.saga import (
+from amends_coordinator.core.model.decision import Decision, Records
+from amends_coordinator.core.model.effects import Call, CallAction, CallCompensation, CallLookup, Effect, Park
+from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
+from amends_coordinator.core.model.saga import (
     FIRST_ATTEMPTS_KEPT,
     LAST_ATTEMPTS_KEPT,
     Attempt,
@@ -18,7 +18,7 @@ from amends_coordinator.core.saga import (
     Intent,
     Saga,
 )
-from amends_coordinator.core.states import (
+from amends_coordinator.core.model.states import (
     ACTION,
     PENDING,
     RUNNING,
@@ -34,8 +34,8 @@ from amends_coordinator.core.values import copied, copier, fill, maker, writers
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.events import Moment
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.events import Moment
 
 
 _attempt = maker(Attempt)

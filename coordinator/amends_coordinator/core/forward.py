@@ -7,16 +7,24 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.effects import Finish
-from amends_coordinator.core.ids import Instant
+from amends_coordinator.core.model.effects import Finish
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import (
+    ACTION,
+    RUNNING,
+    Direction,
+    IntentState,
+    Resolution,
+    SagaState,
+    StepKind,
+)
 from amends_coordinator.core.settle import new_intent
-from amends_coordinator.core.states import ACTION, RUNNING, Direction, IntentState, Resolution, SagaState, StepKind
 from amends_coordinator.core.transitions import SagaMove
 
 if TYPE_CHECKING:
     from amends_coordinator.core.draft import Draft
-    from amends_coordinator.core.plan import Plan, StepPlan
-    from amends_coordinator.core.saga import Intent
+    from amends_coordinator.core.model.plan import Plan, StepPlan
+    from amends_coordinator.core.model.saga import Intent
 
 _PASSING = frozenset({StepKind.PIVOT, StepKind.RETRIABLE})
 """The kinds of steps whose intent passes the point of no return."""

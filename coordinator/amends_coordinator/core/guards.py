@@ -1,7 +1,7 @@
 """The rules that keep the promises, one named predicate each.
 
 Each was found by a timeline that breaks a promise without it. The tests take them away one by one and demand that the
-search finds that timeline again (tests/properties/test_guards.py), so the rest of the core asks them through this
+search finds that timeline again (tests/model/test_guards.py), so the rest of the core asks them through this
 module: `guards.is_proof(…)`.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.states import (
+from amends_coordinator.core.model.states import (
     RUNNING,
     Direction,
     FailurePolicy,
@@ -24,11 +24,11 @@ from amends_coordinator.core.states import (
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.events import AttemptEnded
-    from amends_coordinator.core.ids import Instant, StepName
-    from amends_coordinator.core.plan import CallPlan, Plan, StepPlan
-    from amends_coordinator.core.saga import DeadLetter, Intent, Saga
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.events import AttemptEnded
+    from amends_coordinator.core.model.ids import Instant, StepName
+    from amends_coordinator.core.model.plan import CallPlan, Plan, StepPlan
+    from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 
 ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED})
 REFUSALS = frozenset({Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT})

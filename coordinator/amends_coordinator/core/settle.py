@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.budget import Charge, backoff_us, charge
-from amends_coordinator.core.ids import Instant
-from amends_coordinator.core.saga import Failure, Intent
-from amends_coordinator.core.states import DeadLetterReason, Direction, IntentState, OnUnknown, Outcome, StepKind
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.saga import Failure, Intent
+from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, OnUnknown, Outcome, StepKind
 from amends_coordinator.core.transitions import IntentMove
 from amends_coordinator.core.values import maker
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.answer import Answer
     from amends_coordinator.core.draft import Draft
-    from amends_coordinator.core.plan import StepPlan
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.plan import StepPlan
 
 _intent = maker(Intent)
 

@@ -12,9 +12,9 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.ids import StepName
-    from amends_coordinator.core.saga import Saga
-    from amends_coordinator.core.states import Direction
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.states import Direction
 
 SAMPLED = 1
 _RANGE = 1 << 64

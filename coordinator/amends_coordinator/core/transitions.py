@@ -5,7 +5,7 @@ All state changes of the core go through `move_saga` and `move_intent`; nothing 
 
 from __future__ import annotations
 
-from amends_coordinator.core.states import IntentState, SagaState, Word
+from amends_coordinator.core.model.states import IntentState, SagaState, Word
 
 
 class IllegalTransitionError(Exception):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends.v1 import annotations_pb2
-from amends_coordinator.core.ids import StepName
-from amends_coordinator.core.states import Guarantee, OnUnknown, StepKind
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.states import Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.doubt import method_name
 from amends_coordinator.definitions.errors import Fault
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from amends.v1 import saga_definition_pb2 as pb
-    from amends_coordinator.core.plan import Plan, StepPlan
+    from amends_coordinator.core.model.plan import Plan, StepPlan
 
 
 def advice_on(resolved: pb.SagaDefinition, plan: Plan) -> Iterator[Fault]:

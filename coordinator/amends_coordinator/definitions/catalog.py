@@ -13,15 +13,15 @@ from amends_coordinator.definitions.compiled import (
     compile_definition,
     parse_definition,
 )
-from amends_coordinator.definitions.descriptors import set_digest
-from amends_coordinator.definitions.schema import Schema
+from amends_coordinator.definitions.protobuf.descriptors import set_digest
+from amends_coordinator.definitions.protobuf.schema import Schema
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
-    from amends_coordinator.core.definition import StoredDefinition
-    from amends_coordinator.core.ids import DefinitionVersion
-    from amends_coordinator.core.plan import Plan
+    from amends_coordinator.core.model.definition import StoredDefinition
+    from amends_coordinator.core.model.ids import DefinitionVersion
+    from amends_coordinator.core.model.plan import Plan
 
 DEFAULT_CAPACITY = 1_000
 

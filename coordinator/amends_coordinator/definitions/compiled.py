@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError, EncodeError
 
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.ids import StepName
-from amends_coordinator.core.states import Direction
-from amends_coordinator.definitions.builders import Builder, Place, StepMessages, Surroundings
-from amends_coordinator.definitions.chosen import ChosenParticipants
-from amends_coordinator.definitions.classes import message_class
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.states import Direction
+from amends_coordinator.definitions.bindings.builders import Builder, Place, StepMessages, Surroundings
+from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, quote
-from amends_coordinator.definitions.fields import PathError
 from amends_coordinator.definitions.plans import plan_of
-from amends_coordinator.definitions.schema import Schema
+from amends_coordinator.definitions.protobuf.classes import message_class
+from amends_coordinator.definitions.protobuf.fields import PathError
+from amends_coordinator.definitions.protobuf.schema import Schema
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
 
-    from amends_coordinator.core.definition import StoredDefinition
-    from amends_coordinator.core.plan import Plan
-    from amends_coordinator.core.saga import Saga
+    from amends_coordinator.core.model.definition import StoredDefinition
+    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.core.model.saga import Saga
 
 __all__ = ["BindingError", "CompiledDefinition", "PayloadError", "compile_definition"]
 

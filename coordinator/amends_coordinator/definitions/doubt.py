@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.states import OnUnknown, StepKind
-from amends_coordinator.definitions.spans import readable
+from amends_coordinator.core.model.states import OnUnknown, StepKind
+from amends_coordinator.definitions.validation.durations import readable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from amends_coordinator.core.plan import CallPlan, Plan, StepPlan
+    from amends_coordinator.core.model.plan import CallPlan, Plan, StepPlan
 
 
 def when_unknown(step: StepPlan, plan: Plan) -> Iterator[str]:

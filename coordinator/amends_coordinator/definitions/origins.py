@@ -9,9 +9,9 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import MessageToDict
 
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.definitions.builders import source_of
-from amends_coordinator.definitions.classes import message_class
+from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.errors import clip
+from amends_coordinator.definitions.protobuf.classes import message_class
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

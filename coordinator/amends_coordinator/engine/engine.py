@@ -5,27 +5,27 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.ids import Instant
-from amends_coordinator.engine.driver import Surroundings
-from amends_coordinator.engine.drivers import Drivers
-from amends_coordinator.engine.lease import Lease
-from amends_coordinator.engine.retention import Retention
-from amends_coordinator.engine.shares import Shares
-from amends_coordinator.engine.starting import Starting
-from amends_coordinator.engine.sweeper import Sweeper
-from amends_coordinator.engine.verbs import Verbs
-from amends_coordinator.engine.watching import Watching
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.engine.cluster.lease import Lease
+from amends_coordinator.engine.cluster.retention import Retention
+from amends_coordinator.engine.cluster.sweeper import Sweeper
+from amends_coordinator.engine.commands import Verbs
+from amends_coordinator.engine.execution.driver import Surroundings
+from amends_coordinator.engine.execution.quotas import Shares
+from amends_coordinator.engine.execution.starting import Starting
+from amends_coordinator.engine.execution.supervisor import Drivers
+from amends_coordinator.engine.watch import Watching
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from amends_coordinator.core.ids import NodeId, SagaId
+    from amends_coordinator.core.model.ids import NodeId, SagaId
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports import ledger as ledgers
     from amends_coordinator.ports.clock import Clock, Ids
     from amends_coordinator.ports.directory import Directory
-    from amends_coordinator.ports.driving import StartRequest
+    from amends_coordinator.ports.engine import StartRequest
     from amends_coordinator.ports.participants import Participants
     from amends_coordinator.ports.telemetry import Telemetry
 

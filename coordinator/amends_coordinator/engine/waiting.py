@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import Generator, Set
 
-    from amends_coordinator.core.ids import SagaId
+    from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.ports.ledger import StoredSaga
 
     Left: TypeAlias = asyncio.Future[StoredSaga | None]

@@ -16,9 +16,9 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no types
 
 from amends.v1.error_reason_pb2 import ErrorReason
-from amends_coordinator.core.verbs import Refusal, VerbRefusedError
+from amends_coordinator.core.commands import Refusal, VerbRefusedError
 from amends_coordinator.definitions.errors import Fault, InvalidDefinitionError, PayloadError
-from amends_coordinator.engine.registry_errors import (
+from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,
     NameTakenError,
     NotStaticError,
@@ -26,7 +26,7 @@ from amends_coordinator.engine.registry_errors import (
 )
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 from amends_coordinator.ports.describing import NotDescribedError
-from amends_coordinator.ports.driving import SagaBusyError, StoppingError, TooManyWatchersError
+from amends_coordinator.ports.engine import SagaBusyError, StoppingError, TooManyWatchersError
 from amends_coordinator.ports.ledger import (
     LedgerUnavailableError,
     NodeFencedError,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from amends_coordinator.ports.driving import StoppingError
+from amends_coordinator.ports.engine import StoppingError
 
 
 class Gate:

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.ids import DefinitionVersion
+from amends_coordinator.core.model.ids import DefinitionVersion
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.grpc_api.errors import DefinitionNotFoundError
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.definition import StoredDefinition
+    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.ports.ledger import Ledger, StoredSaga

@@ -9,22 +9,29 @@ from google.protobuf.message import DecodeError
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_definition_pb2, saga_pb2
-from amends_coordinator.core.saga import idempotency_key
-from amends_coordinator.core.states import DeadLetterReason, Direction, IntentState, Outcome, Resolution, SagaState
-from amends_coordinator.definitions.keys import key_uuid
-from amends_coordinator.engine.connections import connection_message
-from amends_coordinator.grpc_api.unreadable_payloads import show_as_bytes
+from amends_coordinator.core.model.saga import idempotency_key
+from amends_coordinator.core.model.states import (
+    DeadLetterReason,
+    Direction,
+    IntentState,
+    Outcome,
+    Resolution,
+    SagaState,
+)
+from amends_coordinator.definitions.bindings.keys import key_uuid
+from amends_coordinator.engine.registry.connections import connection_message
+from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
 from amends_coordinator.ports.repairs import FoundLetter
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from amends_coordinator.core.definition import StoredDefinition
-    from amends_coordinator.core.ids import Instant, StepName
-    from amends_coordinator.core.saga import Attempt, DeadLetter, Failure, Intent, Saga
+    from amends_coordinator.core.model.definition import StoredDefinition
+    from amends_coordinator.core.model.ids import Instant, StepName
+    from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
-    from amends_coordinator.engine.announcements import Announced
+    from amends_coordinator.engine.registry.announcements import Announced
     from amends_coordinator.ports.ledger import StoredSaga
     from amends_coordinator.ports.repairs import AuditEntry, LetterGroup, NodeRow
 

@@ -14,16 +14,16 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from amends.v1 import error_reason_pb2
 from amends_coordinator.grpc_api.gate import Gate
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
-from amends_coordinator.grpc_api.known_types import KnownTypes
-from amends_coordinator.grpc_api.reflection import Reflection, own_files
+from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
+from amends_coordinator.grpc_api.reflection.servicer import Reflection, own_files
 from amends_coordinator.grpc_api.services import PUBLIC_SERVICES, all_handlers
 
 if TYPE_CHECKING:
     from amends_coordinator.definitions.catalog import Catalog
-    from amends_coordinator.engine.registry import Registry
-    from amends_coordinator.engine.static_participants import StaticParticipants
+    from amends_coordinator.engine.registry.registry import Registry
+    from amends_coordinator.engine.registry.static_participants import StaticParticipants
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.driving import Driving, Operating
+    from amends_coordinator.ports.engine import Driving, Operating
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.telemetry import Telemetry
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_service_pb2
 from amends_coordinator.grpc_api.handlers import Edge, service_handler
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
-from amends_coordinator.grpc_api.operator_service import OperatorService
-from amends_coordinator.grpc_api.registry_service import RegistryService
-from amends_coordinator.grpc_api.saga_service import SagaService
-from amends_coordinator.grpc_api.start_stream import StartStreams
-from amends_coordinator.grpc_api.starting import Starting
+from amends_coordinator.grpc_api.servicers.operator_service import OperatorService
+from amends_coordinator.grpc_api.servicers.registry_service import RegistryService
+from amends_coordinator.grpc_api.servicers.saga_service import SagaService
+from amends_coordinator.grpc_api.servicers.start_stream import StartStreams
+from amends_coordinator.grpc_api.servicers.starting import Starting
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import ServiceDescriptor
 
     from amends_coordinator.definitions.catalog import Catalog
-    from amends_coordinator.engine.registry import Registry
-    from amends_coordinator.engine.static_participants import StaticParticipants
+    from amends_coordinator.engine.registry.registry import Registry
+    from amends_coordinator.engine.registry.static_participants import StaticParticipants
     from amends_coordinator.grpc_api.gate import Gate
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.driving import Driving, Operating
+    from amends_coordinator.ports.engine import Driving, Operating
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.telemetry import Telemetry
 

@@ -7,7 +7,7 @@ import binascii
 import re
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
+from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.definitions.errors import Fault, quote
 
 if TYPE_CHECKING:

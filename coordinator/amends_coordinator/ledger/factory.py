@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import ArgumentError
 
-from amends_coordinator.ledger.memory import MemoryLedger
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerError
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.engine import URL
 
-    from amends_coordinator.ledger.dialect import SqlDialect
+    from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.repairs import LettersOpened
 
@@ -49,7 +49,7 @@ def open_ledger(
     """
     if url == MEMORY_URL:
         return MemoryLedger(letters_opened=letters_opened)
-    from amends_coordinator.ledger.sql import SqlLedger
+    from amends_coordinator.ledger.sql.ledger import SqlLedger
 
     return SqlLedger(dialect_of(url, lease_s=lease_s), batch_written=batch_written, letters_opened=letters_opened)
 
@@ -60,8 +60,8 @@ def dialect_of(url: str, *, lease_s: float = DEFAULT_LEASE_S) -> SqlDialect:
     Raises:
         LedgerError: the URL names none. The message never contains a password.
     """
-    from amends_coordinator.ledger.postgresql import PostgresqlDialect
-    from amends_coordinator.ledger.sqlite import SqliteDialect
+    from amends_coordinator.ledger.sql.postgresql.dialect import PostgresqlDialect
+    from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 
     parsed = _parsed(url)
     if parsed.drivername in _POSTGRESQL:
@@ -79,7 +79,7 @@ def sqlite_file(url: str) -> Path | None:
     Raises:
         LedgerError: as `dialect_of`.
     """
-    from amends_coordinator.ledger.sqlite import SqliteDialect
+    from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 
     dialect = None if url == MEMORY_URL else dialect_of(url)
     return dialect.path if isinstance(dialect, SqliteDialect) else None

@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.ids import SagaId
+    from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.ports.ledger import Room
 
 

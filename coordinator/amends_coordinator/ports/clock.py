@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from amends_coordinator.core.ids import Instant, SagaId
+from amends_coordinator.core.model.ids import Instant, SagaId
 
 
 class Clock(Protocol):

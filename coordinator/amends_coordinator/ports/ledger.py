@@ -21,17 +21,17 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Protocol
 
-from amends_coordinator.core.definition import StoredDefinition
-from amends_coordinator.core.ids import DefinitionVersion, Instant, NodeId, SagaId, StepName
-from amends_coordinator.core.saga import DeadLetter, Intent, Saga
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.definition import StoredDefinition
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId, StepName
+from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.core.values import quick
 from amends_coordinator.ports.repairs import Repairs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from amends_coordinator.core.plan import Plan
+    from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.ports.connections import StaticConnection
     from amends_coordinator.ports.listing import SagaFilter
 

@@ -6,12 +6,12 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.states import SagaState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from amends_coordinator.core.ids import DefinitionVersion, Instant, SagaId
+    from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId
 
     Position = tuple[Instant, SagaId]
     """Where a saga stands in a list, newest first: when it was started, then its id."""

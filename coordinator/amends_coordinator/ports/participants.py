@@ -17,13 +17,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from amends_coordinator.core.ids import IdempotencyKey, Instant, SagaId, StepName
-from amends_coordinator.core.states import Direction, StepKind
+from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName
+from amends_coordinator.core.model.states import Direction, StepKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from amends_coordinator.core.answer import Answer
+    from amends_coordinator.core.model.answer import Answer
 
 
 FULL = "PARTICIPANT_FULL"

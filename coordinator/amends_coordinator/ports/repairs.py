@@ -14,13 +14,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
-from amends_coordinator.core.ids import DeadLetterId, Instant, NodeId, SagaId
+from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from amends_coordinator.core.saga import DeadLetter, Failure
-    from amends_coordinator.core.states import DeadLetterReason
+    from amends_coordinator.core.model.saga import DeadLetter, Failure
+    from amends_coordinator.core.model.states import DeadLetterReason
     from amends_coordinator.ports.ledger import StoredSaga, Write
 
 

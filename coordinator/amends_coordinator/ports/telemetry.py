@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.ids import Instant, StepName
-    from amends_coordinator.core.saga import Attempt, DeadLetter, Intent, Saga
-    from amends_coordinator.core.states import Direction
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.ids import Instant, StepName
+    from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
+    from amends_coordinator.core.model.states import Direction
     from amends_coordinator.ports.ledger import InstanceRow
 
 

@@ -10,13 +10,13 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.ids import Instant
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import UnreadableSagaError
 from amends_coordinator.ports.listing import SagaFilter, Span
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.ids import NodeId, SagaId
+    from amends_coordinator.core.model.ids import NodeId, SagaId
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.telemetry.tracing import SagaTraces
 

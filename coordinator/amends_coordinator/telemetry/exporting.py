@@ -12,10 +12,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from typing import Any
 
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.ids import Instant, StepName
-    from amends_coordinator.core.saga import Attempt, DeadLetter, Intent, Saga
-    from amends_coordinator.core.states import Direction
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.ids import Instant, StepName
+    from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
+    from amends_coordinator.core.model.states import Direction
     from amends_coordinator.ports.ledger import InstanceRow
     from amends_coordinator.ports.telemetry import Telemetry
     from amends_coordinator.telemetry.metrics import Metrics

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from amends_coordinator.core.ids import Instant
+    from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import Measures
 

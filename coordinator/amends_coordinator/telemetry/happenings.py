@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
+    from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

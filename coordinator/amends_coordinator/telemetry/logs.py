@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TextIO, cast
 
 import structlog
 
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.telemetry import names
 
 if TYPE_CHECKING:
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
     from structlog.typing import FilteringBoundLogger, Processor
 
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.ids import Instant, StepName
-    from amends_coordinator.core.saga import Attempt, DeadLetter, Intent, Saga
-    from amends_coordinator.core.states import Direction
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.ids import Instant, StepName
+    from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
+    from amends_coordinator.core.model.states import Direction
     from amends_coordinator.ports.ledger import InstanceRow
 
 QUIET_S = 60.0

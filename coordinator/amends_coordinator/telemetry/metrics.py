@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from opentelemetry.metrics import CallbackOptions, Observation
 
-from amends_coordinator.core.states import Outcome, SagaState
+from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.telemetry import names
 
 if TYPE_CHECKING:
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from opentelemetry.metrics import Meter
 
-    from amends_coordinator.core.saga import Attempt, DeadLetter, Intent, Saga
-    from amends_coordinator.core.states import DeadLetterReason
+    from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
+    from amends_coordinator.core.model.states import DeadLetterReason
     from amends_coordinator.telemetry.gauges import Gauges
 
 LABELS_KEPT = 1_000

@@ -9,15 +9,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.states import Outcome, SagaState
+from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.core.tracing import attempt_span_id, saga_span_id, trace_of
 from amends_coordinator.telemetry import names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from amends_coordinator.core.ids import Instant
-    from amends_coordinator.core.saga import Attempt, Intent, Saga
+    from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.saga import Attempt, Intent, Saga
     from amends_coordinator.core.tracing import Trace
 
 OK = "OK"

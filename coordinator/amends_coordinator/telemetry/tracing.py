@@ -19,7 +19,7 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.trace import SpanContext, SpanKind, TraceFlags
 from opentelemetry.trace.status import Status, StatusCode
 
-from amends_coordinator.core.states import IntentState, SagaState
+from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.core.tracing import trace_of
 from amends_coordinator.telemetry.spans import Span, spans_of, spans_of_call
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import SpanProcessor
 
-    from amends_coordinator.core.saga import Intent, Saga
+    from amends_coordinator.core.model.saga import Intent, Saga
 
 SCOPE = InstrumentationScope("amends_coordinator")
 NANOS = 1_000

@@ -8,7 +8,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from amends import AmendsError, SagaClient
-from amends.cli import show
+from amends.cli.render import show
 from shop.demo.audit import Finding, audit
 from shop.demo.books import Books, read_books
 from shop.demo.claims import Claim, claim_of

@@ -9,7 +9,7 @@ from rich.live import Live
 from rich.markup import escape
 
 from amends import Committed, Compensated, CompensationFailed
-from amends.cli.show import saga_tree
+from amends.cli.render.show import saga_tree
 from amends.v1.saga_pb2 import Saga
 from shop.demo.books import query
 from shop.saga import order

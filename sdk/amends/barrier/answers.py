@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING
 import grpc
 
 from amends.barrier.rules import Do, Found
-from amends.participant import wire
+from amends.participant._dispatch import wire
+from amends.participant._dispatch.guards import Answer
 from amends.participant.context import Direction, cut_utf8
-from amends.participant.guards import Answer
 from amends.participant.refusals import Rejected
 
 if TYPE_CHECKING:
     from amends.barrier.calls import GuardedCall
     from amends.barrier.entering import Entered
     from amends.barrier.statements import Row
-    from amends.participant.guards import Verdict
+    from amends.participant._dispatch.guards import Verdict
 
 
 def verdict_of(entered: Entered, call: GuardedCall) -> Verdict | None:

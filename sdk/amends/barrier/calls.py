@@ -13,7 +13,7 @@ from amends.participant.refusals import NotInStep
 
 if TYPE_CHECKING:
     from amends.barrier.rules import Found
-    from amends.participant.guards import Guard, SyncGuard
+    from amends.participant._dispatch.guards import Guard, SyncGuard
 
 
 @dataclass(frozen=True, slots=True)

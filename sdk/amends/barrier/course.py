@@ -18,9 +18,9 @@ from amends.barrier.entering import LEAVES_MARK, Entered, check_remembered, ente
 from amends.barrier.errors import BarrierUseError, Unclear
 from amends.barrier.rules import Do, Found, Question, is_recorded, what_to_do
 from amends.barrier.waiting import limit_waiting
-from amends.participant import wire
+from amends.participant._dispatch import wire
+from amends.participant._dispatch.guards import Answer
 from amends.participant.context import Direction, StoredAction
-from amends.participant.guards import Answer
 from amends.participant.refusals import Rejected, TryLater
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session, SessionTransaction
 
     from amends.barrier.calls import GuardedCall
-    from amends.participant.guards import Verdict
+    from amends.participant._dispatch.guards import Verdict
 
 
 class Course:

@@ -23,8 +23,8 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from amends.barrier.calls import guarded_call
 from amends.barrier.effect_course import EffectCourse, EffectState
-from amends.participant import wire
-from amends.participant.guards import Decided
+from amends.participant._dispatch import wire
+from amends.participant._dispatch.guards import Decided
 from amends.participant.refusals import Rejected, TryLater
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from amends.participant.guards import Verdict
+    from amends.participant._dispatch.guards import Verdict
 
 NAME = "barrier.effect"
 

@@ -24,9 +24,9 @@ from amends.barrier.entering import LEAVES_MARK, Entered, enter_action, enter_co
 from amends.barrier.errors import BarrierUseError, Unclear
 from amends.barrier.rules import Do, Found, is_recorded
 from amends.barrier.waiting import limit_waiting
-from amends.participant import wire
+from amends.participant._dispatch import wire
+from amends.participant._dispatch.guards import Answer
 from amends.participant.context import ActionTarget, Direction, StepKind, StoredAction
-from amends.participant.guards import Answer
 from amends.participant.refusals import Rejected, TryLater
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from amends.barrier.calls import GuardedCall
     from amends.barrier.statements import Row, Values
-    from amends.participant.guards import Verdict
+    from amends.participant._dispatch.guards import Verdict
 
 
 class EffectState(StrEnum):

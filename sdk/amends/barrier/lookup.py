@@ -17,9 +17,9 @@ from amends.barrier.databases import commit, connection_of, entering
 from amends.barrier.entering import LEAVES_MARK, enter_lookup
 from amends.barrier.errors import BarrierUseError, Unclear
 from amends.barrier.waiting import in_time, limit_waiting
-from amends.participant import wire
+from amends.participant._dispatch import wire
+from amends.participant._dispatch.guards import Answer, Decided
 from amends.participant.context import Direction
-from amends.participant.guards import Answer, Decided
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session, sessionmaker
 
-    from amends.participant.guards import Verdict
+    from amends.participant._dispatch.guards import Verdict
 
 ResponseT = TypeVar("ResponseT", bound=Message)
 

@@ -19,8 +19,8 @@ from amends.barrier.calls import guarded_call
 from amends.barrier.course import Course
 from amends.barrier.errors import Unclear
 from amends.barrier.waiting import in_time
-from amends.participant import wire
-from amends.participant.guards import Decided
+from amends.participant._dispatch import wire
+from amends.participant._dispatch.guards import Decided
 from amends.participant.refusals import Rejected, TryLater
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from amends.participant.guards import Verdict
+    from amends.participant._dispatch.guards import Verdict
 
 AsyncSessionT = TypeVar("AsyncSessionT", bound=AsyncSession)
 SessionT = TypeVar("SessionT", bound=Session)

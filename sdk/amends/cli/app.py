@@ -11,18 +11,18 @@ from typing import Annotated
 
 import typer
 
-from amends.cli.check import check
-from amends.cli.deadletter import deadletter_commands
-from amends.cli.definition import definition_commands
-from amends.cli.dev import dev
+from amends.cli.commands.check import check
+from amends.cli.commands.deadletter import deadletter_commands
+from amends.cli.commands.definition import definition_commands
+from amends.cli.commands.dev import dev
+from amends.cli.commands.generate import generate
+from amends.cli.commands.listing import list_sagas
+from amends.cli.commands.node import migrate, serve
+from amends.cli.commands.participant import participant_commands
+from amends.cli.commands.saga import saga_commands
+from amends.cli.commands.saga_verbs import abort, run_now, terminate
+from amends.cli.commands.watching import watch
 from amends.cli.errors import PlainErrors
-from amends.cli.generate import generate
-from amends.cli.listing import list_sagas
-from amends.cli.node import migrate, serve
-from amends.cli.participant import participant_commands
-from amends.cli.saga import saga_commands
-from amends.cli.saga_verbs import abort, run_now, terminate
-from amends.cli.watching import watch
 
 app = typer.Typer(
     name="amends",

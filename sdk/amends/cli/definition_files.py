@@ -14,8 +14,8 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import DecodeError
 
+from amends.cli.commands.generate import proto_name, protoc_command, run_protoc
 from amends.cli.errors import USAGE, CommandError
-from amends.cli.generate import proto_name, protoc_command, run_protoc
 from amends.cli.payloads import explain_parse_error, pool_of
 from amends.protos import include_directory
 from amends.v1.saga_definition_pb2 import SagaDefinition

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
+from amends.cli.durations import read_duration, read_instant
 from amends.cli.errors import CommandError
-from amends.cli.formats import cut
-from amends.cli.spans import read_duration, read_instant
+from amends.cli.render.formats import cut
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest
 

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 
 import grpc
 
+from amends._client.transport import Pauses
+from amends.cli.commands.listing import newest
 from amends.cli.connection import BROKEN_OFF
-from amends.cli.listing import newest
-from amends.coordinator_calls import Pauses
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest, WatchSagaRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from amends.participant.aio_server import StepInterceptor
-from amends.participant.announcer import Announcer, SyncAnnouncer
+from amends.participant._dispatch.aio_server import StepInterceptor
+from amends.participant._dispatch.sync_server import SyncStepInterceptor
 from amends.participant.context import ActionTarget, Direction, StepContext, StepKind, current_step, step_context
 from amends.participant.errors import (
     CannotListenError,
@@ -12,8 +12,8 @@ from amends.participant.errors import (
     NotStartedError,
 )
 from amends.participant.refusals import REFUSAL_CODES, NotDone, NotInStep, Rejected, TryLater
+from amends.participant.registration import Announcer, SyncAnnouncer
 from amends.participant.server import ParticipantServer
-from amends.participant.sync_server import SyncStepInterceptor
 
 __all__ = [
     "REFUSAL_CODES",

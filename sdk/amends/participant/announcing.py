@@ -22,10 +22,10 @@ from dataclasses import dataclass
 import grpc
 from google.protobuf import descriptor_pb2
 
-from amends.coordinator_calls import HOST_AND_PORT, check_target
+from amends._client.transport import HOST_AND_PORT, check_target
 from amends.errors import InvalidAddressError
+from amends.participant._dispatch.wire import error_reason
 from amends.participant.errors import DescriptorConflictError, InvalidParticipantError
-from amends.participant.wire import error_reason
 from amends.v1 import registry_service_pb2 as registry
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 

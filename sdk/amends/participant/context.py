@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from amends.participant.arrived_call import Call
-    from amends.participant.guards import Guard, SyncGuard
+    from amends.participant._dispatch.arrived_call import Call
+    from amends.participant._dispatch.guards import Guard, SyncGuard
 
 SagaId = NewType("SagaId", str)
 """Chosen by whoever started the saga."""

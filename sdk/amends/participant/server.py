@@ -23,15 +23,15 @@ from typing import Self
 
 import grpc
 
-from amends.participant.aio_server import ServedCalls, StepInterceptor
+from amends.participant._dispatch.aio_server import ServedCalls, StepInterceptor
+from amends.participant._dispatch.error_masking import Discretion
+from amends.participant._dispatch.health import Health
+from amends.participant._dispatch.in_flight import CallsInFlight
+from amends.participant._dispatch.services import ServedService, check_streams, descriptors_of, read_servicer
+from amends.participant._dispatch.step_calls import StepCalls
+from amends.participant._dispatch.threads import HandlerThreads
 from amends.participant.announcing import WILDCARDS, Announcement, Announcing, check_who_and_where, first_of
-from amends.participant.discretion import Discretion
 from amends.participant.errors import CannotListenError, InvalidParticipantError, NotStartedError
-from amends.participant.health import Health
-from amends.participant.in_flight import CallsInFlight
-from amends.participant.services import ServedService, check_streams, descriptors_of, read_servicer
-from amends.participant.step_calls import StepCalls
-from amends.participant.threads import HandlerThreads
 
 log = logging.getLogger("amends.participant")
 

@@ -11,8 +11,11 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from types import ModuleType
 
-    from amends.testing.cases import FaultCase
-    from amends.testing.journal import (
+    from amends.testing._matrix.cases import FaultCase
+    from amends.testing._matrix.matrix import FaultMatrix, MatrixCase
+    from amends.testing._matrix.report import FaultMatrixFailure, Result
+    from amends.testing._matrix.world import End, Trait, World
+    from amends.testing._runtime.journal import (
         Called,
         CoordinatorFailed,
         CoordinatorKilled,
@@ -26,14 +29,11 @@ if TYPE_CHECKING:
         Replied,
         Written,
     )
-    from amends.testing.matrix import FaultMatrix, MatrixCase
-    from amends.testing.rehearsal import Orphans, Rehearsal
-    from amends.testing.report import FaultMatrixFailure, Result
-    from amends.testing.seam import CallSite, Change, Fault, NoFault, WriteSite
-    from amends.testing.standing import CoordinatorFailedError, StandsStillError
-    from amends.testing.stuck import StuckError, WrongLoopError
-    from amends.testing.virtual_time import VirtualLoop, held, run
-    from amends.testing.world import End, Trait, World
+    from amends.testing._runtime.rehearsal import Orphans, Rehearsal
+    from amends.testing._runtime.seam import CallSite, Change, Fault, NoFault, WriteSite
+    from amends.testing._runtime.standing import CoordinatorFailedError, StandsStillError
+    from amends.testing._runtime.stuck import StuckError, WrongLoopError
+    from amends.testing._runtime.virtual_time import VirtualLoop, held, run
     from amends_coordinator.bootstrap import Answer, Outcome
 
 __all__ = [
@@ -76,14 +76,14 @@ __all__ = [
 ]
 
 HOMES = (
-    "amends.testing.virtual_time",
-    "amends.testing.seam",
-    "amends.testing.journal",
-    "amends.testing.world",
-    "amends.testing.report",
-    "amends.testing.rehearsal",
-    "amends.testing.cases",
-    "amends.testing.matrix",
+    "amends.testing._runtime.virtual_time",
+    "amends.testing._runtime.seam",
+    "amends.testing._runtime.journal",
+    "amends.testing._matrix.world",
+    "amends.testing._matrix.report",
+    "amends.testing._runtime.rehearsal",
+    "amends.testing._matrix.cases",
+    "amends.testing._matrix.matrix",
     "amends_coordinator.bootstrap",
 )
 """The modules that the names come from, those that need little first: a pytest plugin lives here, too, and a run that

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     import pluggy
 
-    from amends.testing.matrix import MatrixCase
+    from amends.testing._matrix.matrix import MatrixCase
 
 FIXTURE = "fault_case"
 MARK = "fault_matrix"
@@ -52,7 +52,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     mark = metafunc.definition.get_closest_marker(MARK)
     if mark is None:
         return
-    from amends.testing.matrix import MatrixCase, is_matrix
+    from amends.testing._matrix.matrix import MatrixCase, is_matrix
 
     if FIXTURE not in metafunc.fixturenames:
         raise pytest.UsageError(f"{metafunc.function.__name__} is marked {MARK}: let it take {FIXTURE} and run() that")
@@ -86,7 +86,7 @@ def _case_of(item: pytest.Function) -> MatrixCase | None:
     """The case that a test is about; None for tests that have nothing to do with this."""
     if item.get_closest_marker(MARK) is None:
         return None
-    from amends.testing.matrix import MatrixCase
+    from amends.testing._matrix.matrix import MatrixCase
 
     case: object = item.callspec.params.get(FIXTURE) if hasattr(item, "callspec") else None
     return case if isinstance(case, MatrixCase) else None

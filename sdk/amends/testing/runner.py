@@ -1,7 +1,7 @@
 """Runs fault matrices without pytest, or one case of them again.
 
-    python -m amends.testing tests.faults.shop_world:ORDER tests.faults.bank_world:TRANSFER
-    python -m amends.testing tests.faults.shop_world:ORDER --case order/reserve/action/reply-lost --seed 7
+    python -m amends.testing tests.support.faults.shop_world:ORDER tests.support.faults.bank_world:TRANSFER
+    python -m amends.testing tests.support.faults.shop_world:ORDER --case order/reserve/action/reply-lost --seed 7
 
 Shows how far it is, tells of every case that went wrong, and ends with one line of counts. The exit code is 0 if every
 world was consistent, 1 if one was not, 2 if there was nothing to run.
@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from amends.testing.matrix import AnyMatrix, is_matrix
+from amends.testing._matrix.matrix import AnyMatrix, is_matrix
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -83,7 +83,7 @@ def load(place: str) -> AnyMatrix:
     module, _, name = place.partition(":")
     found: object = getattr(import_module(module), name, None) if name else None
     if not is_matrix(found):
-        raise TypeError(f"{place} is no fault matrix: write MODULE:NAME, as in tests.faults.shop_world:ORDER")
+        raise TypeError(f"{place} is no fault matrix: write MODULE:NAME, as in tests.support.faults.shop_world:ORDER")
     return found
 
 

@@ -9,9 +9,9 @@ import pytest
 import pytest_asyncio
 from sqlalchemy import create_engine, text
 
-from tests.conformance.barrier.stage import Rig, Stage, make_tables, rig_at, staged
-from tests.conformance.combinations import combinations
-from tests.postgres import PostgresServer
+from tests.support.barrier.stage import Rig, Stage, make_tables, rig_at, staged
+from tests.support.combinations import combinations
+from tests.support.postgres import PostgresServer
 
 RIGS = combinations(
     ("sqlite-async", "sqlite-plain", "postgresql-async", "postgresql-plain"), short=("sqlite-plain", "postgresql-async")

@@ -31,7 +31,7 @@ from shop.payments.v1.payments_pb2 import (
     VoidResponse,
 )
 from shop.payments.v1.payments_pb2_grpc import PaymentsServiceServicer, PaymentsServiceStub
-from tests.engines import closed
+from tests.support.engines import closed
 
 # Nothing listens there; a participant serves all the same while it looks for its coordinator.
 NO_COORDINATOR = "127.0.0.1:1"

@@ -16,7 +16,7 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from amends import ParticipantServer, barrier
-from tests.conformance.barrier.stage import NO_COORDINATOR, Handlers, rig_at, write_effect
+from tests.support.barrier.stage import NO_COORDINATOR, Handlers, rig_at, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
 

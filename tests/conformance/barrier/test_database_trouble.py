@@ -14,7 +14,7 @@ from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.orm import Session
 
 from amends import Rejected
-from tests.conformance.barrier.stage import Held, Rig, Stage, Step, at_once, rig_at, staged, write_effect
+from tests.support.barrier.stage import Held, Rig, Stage, Step, at_once, rig_at, staged, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
 OK, ABORTED, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.ABORTED, grpc.StatusCode.UNKNOWN

@@ -8,9 +8,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tests.conformance.barrier.stage import Rig, Step, called, staged
-from tests.scenarios.processes import Process
-from tests.waiting import eventually
+from tests.support.barrier.stage import Rig, Step, called, staged
+from tests.support.scenarios.processes import Process
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.crash
 

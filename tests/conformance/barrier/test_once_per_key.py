@@ -7,8 +7,8 @@ import asyncio
 import grpc
 import pytest
 
-from tests.conformance.barrier.stage import Held, Stage, Step, staged
-from tests.waiting import eventually
+from tests.support.barrier.stage import Held, Stage, Step, staged
+from tests.support.waiting import eventually
 
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 

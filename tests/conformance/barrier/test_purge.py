@@ -11,7 +11,7 @@ from sqlalchemy import event
 
 from amends import barrier
 from amends.barrier import statements
-from tests.conformance.barrier.stage import Rig, Stage, Step
+from tests.support.barrier.stage import Rig, Stage, Step
 
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 NOT_FOUND = grpc.StatusCode.NOT_FOUND

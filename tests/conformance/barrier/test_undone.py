@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from amends import Rejected, current_step
-from tests.conformance.barrier.stage import Stage, Step, write_effect
+from tests.support.barrier.stage import Stage, Step, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED

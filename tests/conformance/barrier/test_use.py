@@ -12,7 +12,7 @@ from sqlalchemy.orm import sessionmaker
 
 from amends import StepContext, barrier
 from amends.participant import step_context
-from tests.conformance.barrier.stage import Rig, Stage, Step, staged
+from tests.support.barrier.stage import Rig, Stage, Step, staged
 
 STEP = Step(saga_id="s-1")
 

@@ -8,7 +8,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from amends import Rejected, TryLater, barrier
-from tests.conformance.barrier.stage import EFFECTS, Stage, Step, write_effect
+from tests.support.barrier.stage import EFFECTS, Stage, Step, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
 OK, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN

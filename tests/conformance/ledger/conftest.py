@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from amends_coordinator.ports.ledger import Ledger
-from tests.conformance.ledger.rigs import MemoryRig, PostgresRig, Rig, SqliteRig, opened
+from tests.support.ledger.rigs import MemoryRig, PostgresRig, Rig, SqliteRig, opened
 
 ADAPTERS = ("memory", "sqlite", "postgresql")
 """Every adapter. A new one is added here and must pass everything."""

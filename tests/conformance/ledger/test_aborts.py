@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from amends_coordinator.core.ids import SagaId
-from amends_coordinator.core.operate import accept_abort
-from amends_coordinator.core.saga import Saga
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.command_rules import accept_abort
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger, SupersededError, UnreadableSagaError
-from tests.conformance.ledger.rigs import Rig, opened
-from tests.conformance.ledger.sagas import advanced, after, new, saga, stored
-from tests.conformance.ledger.verbs import cause, entry, put, write
+from tests.support.ledger.rigs import Rig, opened
+from tests.support.ledger.sagas import advanced, after, new, saga, stored
+from tests.support.ledger.verbs import cause, entry, put, write
 
 SAGA = SagaId("order-1")
 RUNNING = saga("order-1")

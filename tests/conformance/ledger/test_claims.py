@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from amends_coordinator.core.ids import NodeId, SagaId
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger, Room
-from tests.conformance.ledger.rigs import Rig, opened
-from tests.conformance.ledger.sagas import advanced, after, new, saga, write
-from tests.conformance.ledger.verbs import cause, entry
+from tests.support.ledger.rigs import Rig, opened
+from tests.support.ledger.sagas import advanced, after, new, saga, write
+from tests.support.ledger.verbs import cause, entry
 
 
 async def test_claim_takes_those_that_roll_back_first(ledger: Ledger) -> None:

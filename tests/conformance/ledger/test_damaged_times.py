@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, LiteralString
 import psycopg
 import pytest
 
-from amends_coordinator.core.ids import DeadLetterId, DefinitionVersion, SagaId
-from amends_coordinator.core.states import DeadLetterReason
+from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, SagaId
+from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.ports.ledger import UnreadableDefinitionError, UnreadableSagaError
 from amends_coordinator.ports.listing import SagaFilter, Span
 from amends_coordinator.ports.repairs import LetterFilter
-from tests.conformance.ledger.rigs import PostgresRig, Rig, SqliteRig, opened
-from tests.conformance.ledger.sagas import DEFINITION, after, new, saga
+from tests.support.ledger.rigs import PostgresRig, Rig, SqliteRig, opened
+from tests.support.ledger.sagas import DEFINITION, after, new, saga
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from amends_coordinator.core.ids import DeadLetterId, SagaId
-from amends_coordinator.core.states import DeadLetterReason, SagaState
+from amends_coordinator.core.model.ids import DeadLetterId, SagaId
+from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.repairs import LetterFilter
-from tests.conformance.ledger.rigs import Rig, opened
-from tests.conformance.ledger.sagas import after, new, saga
-from tests.conformance.ledger.verbs import entry, letter, parked, put, retried, write
+from tests.support.ledger.rigs import Rig, opened
+from tests.support.ledger.sagas import after, new, saga
+from tests.support.ledger.verbs import entry, letter, parked, put, retried, write
 
 METHOD = "shop.v1.ShopService/Do"
 NOBODY: frozenset[SagaId] = frozenset()

@@ -9,15 +9,16 @@ from types import MappingProxyType
 
 import pytest
 
-from amends_coordinator.core.definition import StoredDefinition
-from amends_coordinator.core.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
-from amends_coordinator.core.saga import DeadLetter, Saga
-from amends_coordinator.core.states import DeadLetterReason, SagaState
-from amends_coordinator.ledger import lanes, listing
+from amends_coordinator.core.model.definition import StoredDefinition
+from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
+from amends_coordinator.core.model.saga import DeadLetter, Saga
+from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.ledger.sql.read import index_scans as lanes
+from amends_coordinator.ledger.sql.read import listing
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.listing import SagaFilter, ServedBy, Span
-from tests.conformance.ledger.rigs import Rig, opened
-from tests.conformance.ledger.sagas import DEFINITION, after, new, plan_of, saga, succeeded, write
+from tests.support.ledger.rigs import Rig, opened
+from tests.support.ledger.sagas import DEFINITION, after, new, plan_of, saga, succeeded, write
 
 COUNT = 90
 LIMIT = 24

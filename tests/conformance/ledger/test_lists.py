@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from amends_coordinator.core.ids import Instant, SagaId
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.ids import Instant, SagaId
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.listing import SagaFilter
-from tests.conformance.ledger.sagas import after, full, new, saga, stored, write
+from tests.support.ledger.sagas import after, full, new, saga, stored, write
 
 ALL = SagaFilter()
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger
-from tests.conformance.ledger.sagas import after, new, saga, write
-from tests.conformance.ledger.verbs import cause, letter, parked, put
+from tests.support.ledger.sagas import after, new, saga, write
+from tests.support.ledger.verbs import cause, letter, parked, put
 
 ALL_OPEN = (SagaState.RUNNING, SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED)
 

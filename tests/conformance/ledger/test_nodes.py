@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from amends_coordinator.core.definition import StoredDefinition
-from amends_coordinator.core.ids import NodeId, SagaId
-from amends_coordinator.core.plan import Plan
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.definition import StoredDefinition
+from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.core.model.plan import Plan
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import (
     Ledger,
     LedgerLockedError,
@@ -20,8 +20,8 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
 )
 from amends_coordinator.ports.listing import SagaFilter
-from tests.conformance.ledger.rigs import Rig, opened
-from tests.conformance.ledger.sagas import DEFINITION, NODE, advanced, after, full, new, plan_of, saga, stored, write
+from tests.support.ledger.rigs import Rig, opened
+from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, full, new, plan_of, saga, stored, write
 
 NEXT = NodeId("node-2")
 NOBODY: frozenset[SagaId] = frozenset()

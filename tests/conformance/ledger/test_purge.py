@@ -7,12 +7,12 @@ from types import MappingProxyType
 
 import pytest
 
-from amends_coordinator.core.ids import Instant, NodeId, SagaId
-from amends_coordinator.core.saga import Failure, Saga
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
+from amends_coordinator.core.model.saga import Failure, Saga
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import InputHash, Ledger, NodeFencedError, StoredSaga
-from tests.conformance.ledger.rigs import Rig, opened
-from tests.conformance.ledger.sagas import NODE, after, full, new, saga, stored, succeeded, write
+from tests.support.ledger.rigs import Rig, opened
+from tests.support.ledger.sagas import NODE, after, full, new, saga, stored, succeeded, write
 
 LATER = after(1_000_000)
 HASH = InputHash(value=b"\x01hash", recipe="sha256-v1")

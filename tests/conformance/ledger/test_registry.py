@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from amends_coordinator.core.definition import StoredDefinition
-from amends_coordinator.core.ids import DefinitionVersion, Instant
+from amends_coordinator.core.model.definition import StoredDefinition
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant
 from amends_coordinator.ports.ledger import InstanceRow, Ledger, ParticipantRow
-from tests.conformance.ledger.sagas import DEFINITION, after
+from tests.support.ledger.sagas import DEFINITION, after
 
 SHOP = ParticipantRow(
     name="shop",

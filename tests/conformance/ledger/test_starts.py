@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from amends_coordinator.core.ids import DefinitionVersion, SagaId
+from amends_coordinator.core.model.ids import DefinitionVersion, SagaId
 from amends_coordinator.ports.ledger import Ledger, Started, WriteRefusedError
-from tests.conformance.ledger.sagas import advanced, after, intent, new, saga, stored, write
+from tests.support.ledger.sagas import advanced, after, intent, new, saga, stored, write
 
 SAGA = SagaId("order-1")
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from amends_coordinator.core.ids import NodeId, SagaId
+from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, WriteRefusedError
-from tests.conformance.ledger.rigs import Rig, opened
-from tests.conformance.ledger.sagas import NODE, advanced, after, new, saga, stored
-from tests.conformance.ledger.verbs import entry, parked, put, retried, write
+from tests.support.ledger.rigs import Rig, opened
+from tests.support.ledger.sagas import NODE, advanced, after, new, saga, stored
+from tests.support.ledger.verbs import entry, parked, put, retried, write
 
 SAGA = SagaId("order-1")
 NOBODY: frozenset[SagaId] = frozenset()

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from amends_coordinator.core.ids import SagaId
+from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.ports.ledger import Ledger
-from tests.conformance.ledger.rigs import Rig
-from tests.conformance.ledger.sagas import after, new, saga, write
+from tests.support.ledger.rigs import Rig
+from tests.support.ledger.sagas import after, new, saga, write
 
 
 async def test_every_write_counts(ledger: Ledger) -> None:

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from amends_coordinator.core.ids import NodeId, SagaId
-from amends_coordinator.core.states import SagaState
+from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, WriteRefusedError
-from tests.conformance.ledger.rigs import Rig, opened
-from tests.conformance.ledger.sagas import (
+from tests.support.ledger.rigs import Rig, opened
+from tests.support.ledger.sagas import (
     DEFINITION,
     NODE,
     advanced,

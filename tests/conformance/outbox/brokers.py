@@ -12,7 +12,7 @@ from nats.js.api import DiscardPolicy, StreamConfig
 
 from amends.outbox import MemoryPublisher, PublisherUnavailableError
 from amends.outbox.nats import NatsPublisher
-from tests.nats import NatsServer
+from tests.support.nats import NatsServer
 
 if TYPE_CHECKING:
     from nats.aio.msg import Msg

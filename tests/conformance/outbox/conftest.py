@@ -13,7 +13,7 @@ from sqlalchemy import delete
 
 from amends.outbox import TABLES
 from tests.conformance.outbox.rigs import KINDS, Rig
-from tests.postgres import PostgresServer
+from tests.support.postgres import PostgresServer
 
 
 @pytest.fixture(scope="session")

@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from amends import outbox
 from amends.outbox.tables import OUTBOX
-from tests.conformance.combinations import combinations
-from tests.engines import closed
+from tests.support.combinations import combinations
+from tests.support.engines import closed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

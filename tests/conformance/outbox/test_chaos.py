@@ -13,7 +13,7 @@ from sqlalchemy import update
 from amends.outbox import Event, MemoryPublisher, PublishError, PublisherUnavailableError, Relay
 from amends.outbox.tables import RELAY
 from tests.conformance.outbox.rigs import QUICK, Rig, texts
-from tests.waiting import eventually, pause
+from tests.support.waiting import eventually, pause
 
 KEYS = ("a", "b", "c", "d", "e")
 EVENTS_PER_KEY = 12

@@ -19,8 +19,8 @@ from sqlalchemy.orm import Session
 from amends import ParticipantServer, Rejected, barrier, current_step
 from amends.outbox import MemoryPublisher, OutboxUseError, Relay, publish
 from amends.outbox.tables import OUTBOX
-from tests.conformance.barrier import stage as barred
 from tests.conformance.outbox.rigs import QUICK, Rig, texts
+from tests.support.barrier import stage as barred
 from timeline.v1 import timeline_pb2 as pb
 
 

@@ -12,7 +12,7 @@ import pytest
 from amends.outbox import Relay
 from tests.conformance.outbox.process import OPTIONS, Journal
 from tests.conformance.outbox.rigs import Rig
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 KEYS = ("a", "b", "c")
 

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from amends.outbox import MemoryPublisher, OutboxUseError, Relay, writing
 from amends.outbox.tables import OUTBOX
 from tests.conformance.outbox.rigs import QUICK, Rig, say
-from tests.waiting import eventually, eventually_blocking
+from tests.support.waiting import eventually, eventually_blocking
 
 
 async def test_an_event_is_written_with_its_transaction(rig: Rig) -> None:

@@ -17,8 +17,8 @@ from amends.outbox import Event, PublishError, PublisherUnavailableError, Relay
 from amends.outbox.nats import NatsPublisher
 from tests.conformance.outbox.brokers import Broker, MemoryBroker, NatsBroker
 from tests.conformance.outbox.rigs import QUICK, Rig, heard
-from tests.nats import NOT_TESTED, NatsServer, find_server
-from tests.waiting import eventually
+from tests.support.nats import NOT_TESTED, NatsServer, find_server
+from tests.support.waiting import eventually
 
 
 def event(number: int, *, topic: str = "orders.placed") -> Event:

@@ -12,7 +12,7 @@ from sqlalchemy import insert, select, text, update
 from amends.outbox import Event, MemoryPublisher, PublishError, PublisherUnavailableError, Relay, RelayOptions, publish
 from amends.outbox.tables import OUTBOX, RELAY
 from tests.conformance.outbox.rigs import QUICK, Rig, texts
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 ONE_HOUR = timedelta(hours=1)
 

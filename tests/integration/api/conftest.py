@@ -17,21 +17,21 @@ from amends.v1 import (
 )
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.secrets import Secrets
-from amends_coordinator.core.ids import NodeId, SagaId
+from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.definitions.catalog import Catalog
-from amends_coordinator.engine.driver import Surroundings
-from amends_coordinator.engine.lease import Lease
-from amends_coordinator.engine.registry import Registry
+from amends_coordinator.engine.cluster.lease import Lease
+from amends_coordinator.engine.commands import Verbs
+from amends_coordinator.engine.execution.driver import Surroundings
+from amends_coordinator.engine.registry.registry import Registry
+from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.engine.static_participants import StaticParticipants
-from amends_coordinator.engine.verbs import Verbs
 from amends_coordinator.grpc_api.server import Api, ApiSettings
-from amends_coordinator.ledger.memory import MemoryLedger
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.system import SystemClock, SystemIds
 from scenario.v1 import scenario_pb2
 from tests.integration.api.driving import TinyDriving
-from tests.unit.engine.rig import Participants, Telemetry
-from tests.unit.grpc_api.samples import SERVICE, ManualClock, errand, scenario_files
+from tests.support.api.samples import SERVICE, ManualClock, errand, scenario_files
+from tests.support.engine.rig import Participants, Telemetry
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -6,19 +6,19 @@ import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.ids import Instant, SagaId
-from amends_coordinator.core.saga import Failure, Saga
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.ports.driving import StoppingError, UnknownSagaError
+from amends_coordinator.core.model.ids import Instant, SagaId
+from amends_coordinator.core.model.saga import Failure, Saga
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ports.engine import StoppingError, UnknownSagaError
 from amends_coordinator.ports.ledger import NewSaga, Write
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from amends_coordinator.core.ids import NodeId
+    from amends_coordinator.core.model.ids import NodeId
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.ports.clock import Clock, Ids
-    from amends_coordinator.ports.driving import StartRequest
+    from amends_coordinator.ports.engine import StartRequest
     from amends_coordinator.ports.ledger import Ledger, Started, StoredSaga
 
 

@@ -19,20 +19,20 @@ from amends.v1 import saga_service_pb2_grpc
 from amends_coordinator.bootstrap import Coordinator, serve
 from amends_coordinator.declared_participants import DeclaredParticipants
 from amends_coordinator.grpc_api.server import CannotListenError
-from amends_coordinator.ledger.memory import MemoryLedger
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NewSaga, NodeFencedError, Started
 from amends_coordinator.settings import Settings
 from amends_coordinator.telemetry import names
 from tests.integration.api.conftest import start_request
-from tests.integration.api.refusals import refused
-from tests.unit.grpc_api.samples import errand
-from tests.waiting import eventually
+from tests.support.api.refusals import refused
+from tests.support.api.samples import errand
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
     from pathlib import Path
 
-    from amends_coordinator.core.ids import Instant
+    from amends_coordinator.core.model.ids import Instant
 
 BOUND_S = 20
 HEALTHY, SICK = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING

@@ -10,8 +10,8 @@ import pytest
 
 from amends.v1 import registry_service_pb2, saga_service_pb2
 from tests.integration.api.conftest import start_request
-from tests.integration.api.refusals import refusal_of
-from tests.unit.grpc_api.samples import SERVICE, errand, scenario_files
+from tests.support.api.refusals import refusal_of
+from tests.support.api.samples import SERVICE, errand, scenario_files
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

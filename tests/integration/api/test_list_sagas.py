@@ -11,11 +11,11 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
-from amends_coordinator.grpc_api import saga_list
+from amends_coordinator.grpc_api.servicers import saga_list
 from scenario.v1 import scenario_pb2
 from tests.integration.api.conftest import start_request
-from tests.integration.api.refusals import refused
-from tests.unit.grpc_api.samples import errand
+from tests.support.api.refusals import refused
+from tests.support.api.samples import errand
 
 if TYPE_CHECKING:
     import pytest

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import eventually_blocking
+from tests.support.waiting import eventually_blocking
 
 MODULE = ["-m", "amends_coordinator"]
 COMMAND_LINE = ["-c", "from amends.cli import main; main()", "serve"]

@@ -11,11 +11,11 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import AbortSagaRequest
-from amends_coordinator.core.ids import SagaId
-from amends_coordinator.core.states import DeadLetterReason
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
 from tests.integration.api.conftest import PAYLOAD_LIMIT_BYTES, start_request
-from tests.integration.api.refusals import refused
+from tests.support.api.refusals import refused
 
 if TYPE_CHECKING:
     from tests.integration.api.conftest import Served

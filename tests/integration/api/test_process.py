@@ -22,7 +22,7 @@ from amends.v1 import saga_pb2, saga_service_pb2_grpc
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.bootstrap import migrate
 from tests.integration.api.conftest import start_request
-from tests.unit.grpc_api.samples import errand
+from tests.support.api.samples import errand
 
 if TYPE_CHECKING:
     from collections.abc import Generator

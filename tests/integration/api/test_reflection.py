@@ -11,7 +11,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untyped]  # ships no types
 
 from amends.v1 import registry_service_pb2
-from amends_coordinator.grpc_api.reflection import SERVICES
+from amends_coordinator.grpc_api.reflection.servicer import SERVICES
 
 if TYPE_CHECKING:
     from tests.integration.api.conftest import Served

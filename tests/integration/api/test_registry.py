@@ -8,8 +8,8 @@ import grpc
 
 from amends.v1 import registry_service_pb2 as pb
 from tests.integration.api.conftest import LEASE_US, PAYLOAD_LIMIT_BYTES
-from tests.integration.api.refusals import refused
-from tests.unit.grpc_api.samples import NOW, SERVICE, other_file, scenario_files
+from tests.support.api.refusals import refused
+from tests.support.api.samples import NOW, SERVICE, other_file, scenario_files
 
 if TYPE_CHECKING:
     from tests.integration.api.conftest import Served

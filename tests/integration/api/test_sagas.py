@@ -11,15 +11,15 @@ from google.protobuf.duration_pb2 import Duration
 
 from amends.v1 import saga_definition_pb2, saga_pb2
 from amends.v1 import saga_service_pb2 as pb
-from amends_coordinator.core.definition import StoredDefinition
-from amends_coordinator.core.ids import DefinitionVersion, Instant, SagaId
-from amends_coordinator.definitions.registration import resolve
+from amends_coordinator.core.model.definition import StoredDefinition
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId
+from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.grpc_api.validation import encoded_token
 from scenario.v1 import scenario_pb2
 from tests.integration.api.conftest import PAYLOAD_LIMIT_BYTES, start_request
-from tests.integration.api.refusals import refused
-from tests.unit.grpc_api.samples import errand
-from tests.waiting import eventually
+from tests.support.api.refusals import refused
+from tests.support.api.samples import errand
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     from tests.integration.api.conftest import Served

@@ -22,9 +22,9 @@ from amends_coordinator.grpc_api.server import Api, ApiSettings, CannotListenErr
 from amends_coordinator.grpc_api.services import PUBLIC_SERVICES, SAGA_SERVICE
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.integration.api.conftest import start_request
-from tests.integration.api.refusals import refused
-from tests.unit.engine.rig import Telemetry
-from tests.waiting import eventually
+from tests.support.api.refusals import refused
+from tests.support.engine.rig import Telemetry
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     from tests.integration.api.conftest import Served

@@ -15,18 +15,18 @@ from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse
 from amends_coordinator.definitions.catalog import Catalog
-from amends_coordinator.grpc_api import start_stream
 from amends_coordinator.grpc_api.gate import Gate
 from amends_coordinator.grpc_api.handlers import Edge
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
-from amends_coordinator.grpc_api.start_stream import StartStreams
-from amends_coordinator.grpc_api.starting import Starting
+from amends_coordinator.grpc_api.servicers import start_stream
+from amends_coordinator.grpc_api.servicers.start_stream import StartStreams
+from amends_coordinator.grpc_api.servicers.starting import Starting
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from scenario.v1 import scenario_pb2
 from tests.integration.api.conftest import PAYLOAD_LIMIT_BYTES, start_request
-from tests.integration.api.refusals import refused
-from tests.unit.engine.rig import Telemetry
-from tests.waiting import eventually, pause
+from tests.support.api.refusals import refused
+from tests.support.engine.rig import Telemetry
+from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Sequence

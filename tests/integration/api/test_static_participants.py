@@ -8,8 +8,8 @@ import grpc
 import pytest
 
 from amends.v1 import registry_service_pb2 as pb
-from tests.integration.api.refusals import refused
-from tests.unit.grpc_api.samples import SERVICE, scenario_files
+from tests.support.api.refusals import refused
+from tests.support.api.samples import SERVICE, scenario_files
 
 if TYPE_CHECKING:
     from tests.integration.api.conftest import Served

@@ -10,11 +10,11 @@ import pytest
 
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
-from amends_coordinator.ports.driving import StoppingError, TooManyWatchersError
+from amends_coordinator.ports.engine import StoppingError, TooManyWatchersError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.integration.api.conftest import start_request
-from tests.integration.api.refusals import refused
-from tests.waiting import eventually, pause
+from tests.support.api.refusals import refused
+from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -12,7 +12,7 @@ from google.protobuf import json_format
 from typer.testing import CliRunner, Result
 
 from amends.cli.app import app
-from tests.unit.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, TRIP, definition
+from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, TRIP, definition
 
 HEAD = """\
 from datetime import timedelta

@@ -13,8 +13,8 @@ import grpc
 import pytest
 from typer.testing import CliRunner
 
-from amends.cli import saga
 from amends.cli.app import app
+from amends.cli.commands import saga
 from tests.integration.cli.api import SagaApi
 
 

@@ -10,8 +10,8 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import Message
 from typer.testing import CliRunner
 
-from amends.cli import deadletter, saga_verbs
 from amends.cli.app import app
+from amends.cli.commands import deadletter, saga_verbs
 from amends.v1.operator_service_pb2 import (
     DeadLetterGroup,
     ListDeadLettersRequest,
@@ -32,7 +32,7 @@ from amends.v1.saga_service_pb2 import AbortSagaRequest
 from shop.shipping.v1.shipping_pb2 import DESCRIPTOR as SHIPPING
 from shop.shipping.v1.shipping_pb2 import ShipResponse
 from tests.integration.cli.api import SagaApi, refuse
-from tests.unit.cli.sagas import at, stuck_saga
+from tests.support.cli.sagas import at, stuck_saga
 
 LETTER = "order-1043/authorize/compensation/1"
 SHIP = "shop.shipping.v1.ShippingService/Ship"

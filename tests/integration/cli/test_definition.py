@@ -11,7 +11,7 @@ import pytest
 from typer.testing import CliRunner
 
 from amends.cli.app import app
-from tests.scenarios.processes import coordinator
+from tests.support.scenarios.processes import coordinator
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -14,12 +14,12 @@ from typer.testing import CliRunner
 
 from amends import CompensationFailed, ParticipantServer, Retry, SagaClient
 from amends.cli.app import app
-from amends.cli.dev import playground
+from amends.cli.commands.dev import playground
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.scenarios.journal import Journal
-from tests.scenarios.sagas import steps
-from tests.scenarios.steps import ScriptedSteps
-from tests.waiting import eventually, eventually_blocking
+from tests.support.scenarios.journal import Journal
+from tests.support.scenarios.sagas import steps
+from tests.support.scenarios.steps import ScriptedSteps
+from tests.support.waiting import eventually, eventually_blocking
 
 AMENDS = [sys.executable, "-c", "import sys; from amends.cli import main; sys.exit(main())"]
 ONE_REFUSAL = Retry(maximum_refusal_count=1)

@@ -30,8 +30,8 @@ from shop.orders.v1.orders_pb2 import PlaceOrder
 from tests.integration.cli.api import SagaApi
 from tests.integration.cli.test_dev import dev, participant, script
 from tests.integration.cli.test_watching import changes
-from tests.scenarios.sagas import steps
-from tests.unit.cli.sagas import committed_saga, stuck_saga
+from tests.support.cli.sagas import committed_saga, stuck_saga
+from tests.support.scenarios.sagas import steps
 
 AMENDS = [sys.executable, "-c", "import sys; from amends.cli import main; sys.exit(main())"]
 PRESSED_IN_A_THREAD = """\

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from amends.cli import generate
 from amends.cli.app import app
+from amends.cli.commands import generate
 from amends.protos import include_directory
 
 SERVICE = """\

@@ -13,7 +13,7 @@ from amends.cli.app import app
 from amends.v1.saga_pb2 import Saga
 from shop.orders.v1.orders_pb2 import PlaceOrder
 from tests.integration.cli.api import SagaApi
-from tests.unit.cli.sagas import committed_saga, stuck_saga
+from tests.support.cli.sagas import committed_saga, stuck_saga
 
 
 def test_list_is_one_line_for_each(api: SagaApi, runner: CliRunner) -> None:

@@ -16,8 +16,8 @@ import pytest
 from typer.testing import CliRunner
 
 from amends.cli.app import app
-from tests.postgres import PostgresServer
-from tests.waiting import eventually_blocking
+from tests.support.postgres import PostgresServer
+from tests.support.waiting import eventually_blocking
 
 AMENDS = [sys.executable, "-m", "amends.cli"]
 PASSWORD = "s3cret"

@@ -17,7 +17,7 @@ from amends.v1.saga_pb2 import Intent, Saga
 from shop.money.v1.money_pb2 import Money
 from shop.orders.v1.orders_pb2 import OrderPlaced, PlaceOrder
 from tests.integration.cli.api import SagaApi, refuse
-from tests.unit.cli.sagas import committed_saga, killed_saga, stuck_saga
+from tests.support.cli.sagas import committed_saga, killed_saga, stuck_saga
 
 ORDER = '{"customerId": "ada", "sku": "teapot", "quantity": 2, "total": {"currencyCode": "EUR", "minorUnits": "1250"}}'
 

@@ -10,7 +10,7 @@ from amends.cli import following
 from amends.cli.app import app
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 from tests.integration.cli.api import SagaApi, refuse
-from tests.unit.cli.sagas import at, committed_saga, stuck_saga
+from tests.support.cli.sagas import at, committed_saga, stuck_saga
 
 
 def changes(end: Saga) -> list[Saga | None]:

@@ -11,14 +11,14 @@ from pathlib import Path
 from amends import Committed, ParticipantServer, SagaClient
 from amends_coordinator.bootstrap import Coordinator, migrate
 from amends_coordinator.ledger.factory import dialect_of
-from amends_coordinator.ledger.sql import SqlLedger
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import NewSaga, Started, Write
 from amends_coordinator.settings import Settings
+from benchmarks.participant import Context, Nothing
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
-from tests.benchmarks.participant import Context, Nothing
-from tests.scenarios.outside import writes_blocked
-from tests.scenarios.sagas import steps
-from tests.waiting import eventually
+from tests.support.scenarios.outside import writes_blocked
+from tests.support.scenarios.sagas import steps
+from tests.support.waiting import eventually
 
 SAGA = steps("a", "b", "c", attempt_timeout=timedelta(minutes=1))  # a call that waits for others is not too slow
 DECISIONS = len(SAGA.steps) + 1  # one for each answer, and the start

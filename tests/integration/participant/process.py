@@ -11,7 +11,7 @@ import grpc
 
 from amends import ParticipantServer
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
-from tests.integration.participant.calls import Inventory, ReserveContext
+from tests.support.participant.calls import Inventory, ReserveContext
 
 
 async def reserve(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:

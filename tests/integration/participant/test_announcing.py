@@ -10,9 +10,9 @@ import grpc
 import pytest
 
 from amends import DescriptorConflictError, ParticipantServer
-from tests.integration.participant.calls import SERVICE, Inventory
-from tests.integration.participant.registry import Registry, serving_registry
-from tests.waiting import eventually
+from tests.support.participant.calls import SERVICE, Inventory
+from tests.support.participant.registry import Registry, serving_registry
+from tests.support.waiting import eventually
 
 CONFLICT = (
     grpc.StatusCode.FAILED_PRECONDITION,

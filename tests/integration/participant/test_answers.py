@@ -19,7 +19,7 @@ from opentelemetry import trace
 from amends import ParticipantServer, Rejected, TryLater, current_step
 from shop.inventory.v1.inventory_pb2 import ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer
-from tests.integration.participant.calls import (
+from tests.support.participant.calls import (
     NO_COORDINATOR,
     RESERVE,
     SERVICE,

@@ -15,7 +15,9 @@ from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionServicer
 
 from amends import NotInStep, ParticipantServer, Rejected, StepContext, current_step
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
-from tests.integration.participant.calls import (
+from tests.integration.participant.test_answers import reserve
+from tests.integration.participant.test_serving import health_of
+from tests.support.participant.calls import (
     NO_COORDINATOR,
     RESERVE,
     Behaviour,
@@ -24,8 +26,6 @@ from tests.integration.participant.calls import (
     as_step,
     reserve_at_once,
 )
-from tests.integration.participant.test_answers import reserve
-from tests.integration.participant.test_serving import health_of
 
 # Any: interceptors are written for every method.
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"

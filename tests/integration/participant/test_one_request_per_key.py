@@ -11,11 +11,11 @@ import grpc
 import pytest
 
 from amends.participant import context
+from amends.participant._dispatch.key_memory import KeyInUseError, KeyMemory, wait_in_thread, wait_on_loop
 from amends.participant.context import StepContext
-from amends.participant.key_memory import KeyInUseError, KeyMemory, wait_in_thread, wait_on_loop
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
-from tests.integration.participant.calls import RESERVE, ReserveContext, as_step
 from tests.integration.participant.test_answers import reserve, serving
+from tests.support.participant.calls import RESERVE, ReserveContext, as_step
 
 ABORTED, OK = grpc.StatusCode.ABORTED, grpc.StatusCode.OK
 

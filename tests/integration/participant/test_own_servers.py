@@ -28,16 +28,6 @@ from amends import (
 )
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer, add_InventoryServiceServicer_to_server
-from tests.integration.participant.calls import (
-    NO_COORDINATOR,
-    SERVICE,
-    Inventory,
-    PlainBehaviour,
-    PlainInventory,
-    ReserveContext,
-    as_step,
-)
-from tests.integration.participant.registry import Registry, serving_registry
 from tests.integration.participant.test_announcing import CONFLICT
 from tests.integration.participant.test_answers import Answer, answer_of, reserve
 from tests.integration.participant.test_plain_handlers import (
@@ -53,6 +43,16 @@ from tests.integration.participant.test_plain_handlers import (
     given_up,
     refuse,
 )
+from tests.support.participant.calls import (
+    NO_COORDINATOR,
+    SERVICE,
+    Inventory,
+    PlainBehaviour,
+    PlainInventory,
+    ReserveContext,
+    as_step,
+)
+from tests.support.participant.registry import Registry, serving_registry
 
 ABORTED = grpc.StatusCode.ABORTED
 

@@ -14,12 +14,13 @@ from google.protobuf.message import Message
 from opentelemetry import trace
 
 from amends import ParticipantServer, Rejected, TryLater, current_step
-from amends.participant.guards import Answer as Committed
-from amends.participant.guards import Decided, Verdict
-from amends.participant.wire import Refusal
+from amends.participant._dispatch.guards import Answer as Committed
+from amends.participant._dispatch.guards import Decided, Verdict
+from amends.participant._dispatch.wire import Refusal
 from shop.inventory.v1.inventory_pb2 import ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
-from tests.integration.participant.calls import (
+from tests.integration.participant.test_answers import Answer, answer_of, reserve, serving_servicer
+from tests.support.participant.calls import (
     NO_COORDINATOR,
     Inventory,
     PlainBehaviour,
@@ -27,8 +28,7 @@ from tests.integration.participant.calls import (
     ReserveContext,
     as_step,
 )
-from tests.integration.participant.test_answers import Answer, answer_of, reserve, serving_servicer
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"

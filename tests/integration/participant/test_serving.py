@@ -18,7 +18,7 @@ from amends import CannotListenError, InvalidParticipantError, NotStartedError, 
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
 from tests.conftest import CHECKOUT
-from tests.integration.participant.calls import (
+from tests.support.participant.calls import (
     NO_COORDINATOR,
     SERVICE,
     Inventory,
@@ -26,7 +26,7 @@ from tests.integration.participant.calls import (
     ReserveContext,
     as_step,
 )
-from tests.integration.participant.registry import Registry, serving_registry
+from tests.support.participant.registry import Registry, serving_registry
 
 
 async def health_of(channel: grpc.aio.Channel, service: str) -> str:

@@ -13,10 +13,10 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 
 from amends import Rejected
-from amends.participant import tracing
+from amends.participant._dispatch import tracing
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
-from tests.integration.participant.calls import RESERVE, Behaviour, PlainInventory, ReserveContext, as_step
 from tests.integration.participant.test_answers import answer_of, reserve, serving_servicer
+from tests.support.participant.calls import RESERVE, Behaviour, PlainInventory, ReserveContext, as_step
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context

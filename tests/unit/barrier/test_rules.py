@@ -10,9 +10,9 @@ from amends.barrier.calls import GuardedCall
 from amends.barrier.entering import LEAVES_MARK, Entered
 from amends.barrier.rules import RULES, Do, Found, Question, is_recorded, lookup_of, what_to_do
 from amends.barrier.statements import Row
+from amends.participant._dispatch.guards import Answer
+from amends.participant._dispatch.wire import Refusal
 from amends.participant.context import Direction, ServedCall, StepContext, StepKind
-from amends.participant.guards import Answer
-from amends.participant.wire import Refusal
 
 STEP = StepContext.from_metadata(
     (

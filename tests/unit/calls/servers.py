@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 
 import grpc
 
-from amends_coordinator.core.ids import IdempotencyKey, Instant, SagaId, StepName
-from amends_coordinator.core.states import Direction, StepKind
+from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName
+from amends_coordinator.core.model.states import Direction, StepKind
 from amends_coordinator.ports.participants import CallRequest
 from amends_coordinator.system import SystemClock
 

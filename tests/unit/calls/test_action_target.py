@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import pytest
 
 from amends_coordinator.calls.unary import UnaryParticipants
-from amends_coordinator.core.answer import Answer
-from amends_coordinator.core.ids import Instant
-from amends_coordinator.core.states import Outcome
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.ledger import InstanceRow
 from amends_coordinator.ports.participants import CallRequest
 from amends_coordinator.system import SystemClock

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING
 import grpc
 
 from amends_coordinator.calls.unary import UnaryParticipants
-from amends_coordinator.core.ids import IdempotencyKey, Instant, SagaId, StepName
-from amends_coordinator.core.states import Direction, Outcome, StepKind
+from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName
+from amends_coordinator.core.model.states import Direction, Outcome, StepKind
 from amends_coordinator.ports.ledger import InstanceRow
 from amends_coordinator.ports.participants import FULL, CallRequest
 from amends_coordinator.system import SystemClock
-from tests.waiting import eventually, pause
+from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence
 
-    from amends_coordinator.core.answer import Answer
+    from amends_coordinator.core.model.answer import Answer
 
 LONG_US = 20_000_000
 SHORT_US = 300_000

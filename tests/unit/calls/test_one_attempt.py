@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from amends_coordinator.calls.unary import UnaryParticipants
-from amends_coordinator.core.states import Outcome
+from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.system import SystemClock
-from tests.scenarios.frames import tcp_server
+from tests.support.scenarios.frames import tcp_server
 from tests.unit.calls.servers import compensation
 from tests.unit.calls.test_action_target import Directory
 

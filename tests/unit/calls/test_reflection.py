@@ -19,7 +19,7 @@ from acme.v1 import charges_pb2, price_pb2
 from amends_coordinator.calls import reflection
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.secrets import Secrets
-from amends_coordinator.definitions.schema import Schema
+from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.ports.connections import StaticConnection
 from amends_coordinator.ports.describing import NotDescribedError
 

@@ -10,9 +10,9 @@ import pytest
 
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.secrets import SecretError, Secrets
-from amends_coordinator.calls.static_channels import check_files
+from amends_coordinator.calls.tls import check_files
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
-from tests.scenarios.certificates import Authority
+from tests.support.scenarios.certificates import Authority
 
 
 def faults_of(folder: Path, tls: TlsOptions, *, token_file: str = "") -> dict[str, str]:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from amends_coordinator.calls.secrets import Secrets
 from amends_coordinator.calls.unary import UnaryParticipants
-from amends_coordinator.core.ids import Instant
-from amends_coordinator.core.states import Outcome
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 from amends_coordinator.ports.ledger import InstanceRow
 from amends_coordinator.system import SystemClock

@@ -12,9 +12,9 @@ import pytest
 from amends_coordinator.calls import unary_call
 from amends_coordinator.calls.channels import Connection
 from amends_coordinator.calls.sending import send
-from amends_coordinator.core.answer import Answer
-from amends_coordinator.core.states import Outcome
-from tests.scenarios.frames import Wire, message, wire_server
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.states import Outcome
+from tests.support.scenarios.frames import Wire, message, wire_server
 from tests.unit.calls.servers import compensation
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ import re
 import pytest
 from rich.text import Text
 
-from amends.cli.bars import DRAWN, PLAIN, Drawing, Glyphs, draw
-from amends.cli.formats import micros
-from amends.cli.timeline import timeline
+from amends._timeline.timeline import timeline
+from amends.cli.render.bars import DRAWN, PLAIN, Drawing, Glyphs, draw
+from amends.cli.render.formats import micros
 from amends.v1.saga_pb2 import (
     DIRECTION_ACTION,
     OUTCOME_NOT_SENT,
@@ -21,7 +21,7 @@ from amends.v1.saga_pb2 import (
     Intent,
     Saga,
 )
-from tests.unit.cli.sagas import at, attempt, committed_saga, killed_saga, long_saga, stuck_saga
+from tests.support.cli.sagas import at, attempt, committed_saga, killed_saga, long_saga, stuck_saga
 
 COMMITTED = """\
                 |0                |500 ms            |1.00 s  1.42 s|

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from amends.cli.commentary import Commentary
+from amends.cli.render.commentary import Commentary
 from amends_coordinator.bootstrap import happenings as told
-from amends_coordinator.core.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
+from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 
 if TYPE_CHECKING:
     import pytest

@@ -7,10 +7,10 @@ import io
 import pytest
 from rich.console import Console
 
-from amends.cli.rows import progress, saga_line, saga_rows
+from amends.cli.render.rows import progress, saga_line, saga_rows
 from amends.v1.saga_pb2 import Saga
-from tests.docs.pages import CHECKOUT
-from tests.unit.cli.sagas import at, committed_saga, stuck_saga
+from tests.support.cli.sagas import at, committed_saga, stuck_saga
+from tests.support.docs.pages import CHECKOUT
 
 PIPE = Console(file=io.StringIO(), force_terminal=False)
 

@@ -7,10 +7,10 @@ import io
 import pytest
 from rich.console import Console
 
-from amends.cli.formats import cut, duration
-from amends.cli.show import console, saga_tree
+from amends.cli.render.formats import cut, duration
+from amends.cli.render.show import console, saga_tree
 from amends.v1.saga_pb2 import RESOLUTION_UNDONE_BY_HAND, Intent, Saga
-from tests.unit.cli.sagas import at, committed_saga, stuck_saga
+from tests.support.cli.sagas import at, committed_saga, stuck_saga
 
 COMMITTED = """\
 order-1042  order  COMMITTED  in 1.42 s  version 0123456789abcdef

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.effects import CallAction, CallCompensation
-from amends_coordinator.core.events import AttemptEnded, Started
-from amends_coordinator.core.ids import StepName
-from amends_coordinator.core.states import Direction, SagaState
-from tests.unit.core.sagas import SECOND, at, pivot, read, retriable, retry, saga_of, step
-from tests.unit.core.stories import answer, play
+from amends_coordinator.core.model.effects import CallAction, CallCompensation
+from amends_coordinator.core.model.events import AttemptEnded, Started
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.states import Direction, SagaState
+from tests.support.core.sagas import SECOND, at, pivot, read, retriable, retry, saga_of, step
+from tests.support.core.stories import answer, play
 
 
 def test_action_in_flight_is_repeated_after_a_crash() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from amends_coordinator.core.answer import EXECUTED_TRAILER, SEALED_TRAILER, classify
-from amends_coordinator.core.states import Outcome
+from amends_coordinator.core.model.answer import EXECUTED_TRAILER, SEALED_TRAILER, classify
+from amends_coordinator.core.model.states import Outcome
 
 CODES = [code.name for code in grpc.StatusCode]
 REFUSALS = {"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"}

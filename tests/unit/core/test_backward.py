@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.events import AttemptEnded, Started
-from amends_coordinator.core.ids import StepName
-from amends_coordinator.core.saga import Failure
-from amends_coordinator.core.states import Direction, Guarantee, SagaState
-from tests.unit.core.sagas import at, pivot, read, retry, saga_of, step
-from tests.unit.core.stories import answer, play
+from amends_coordinator.core.model.events import AttemptEnded, Started
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.saga import Failure
+from amends_coordinator.core.model.states import Direction, Guarantee, SagaState
+from tests.support.core.sagas import at, pivot, read, retry, saga_of, step
+from tests.support.core.stories import answer, play
 
 
 def test_third_is_rejected_and_the_others_undone_newest_first() -> None:

@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from amends_coordinator.core.answer import Answer
 from amends_coordinator.core.budget import backoff_us, charge, stalled
-from amends_coordinator.core.ids import Instant, NodeId, StepName
-from amends_coordinator.core.plan import RetryPlan
-from amends_coordinator.core.saga import Attempt, Intent
-from amends_coordinator.core.states import Direction, Outcome
-from tests.unit.core.sagas import SECOND, retry
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.ids import Instant, NodeId, StepName
+from amends_coordinator.core.model.plan import RetryPlan
+from amends_coordinator.core.model.saga import Attempt, Intent
+from amends_coordinator.core.model.states import Direction, Outcome
+from tests.support.core.sagas import SECOND, retry
 
 MILLISECOND = 1_000
 ACTION_RETRY = RetryPlan(

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from amends_coordinator.core.states import Guarantee, SagaState
-from tests.unit.core.sagas import pivot, read, retriable, retry, saga_of, step
-from tests.unit.core.stories import play
+from amends_coordinator.core.model.states import Guarantee, SagaState
+from tests.support.core.sagas import pivot, read, retriable, retry, saga_of, step
+from tests.support.core.stories import play
 
 
 def test_everything_goes_well() -> None:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from amends_coordinator.core.command_rules import accept_abort, decide_verb
+from amends_coordinator.core.commands import RunNow
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.events import Adopted, AttemptEnded, DriverFailed, Event, Started, Woken
-from amends_coordinator.core.ids import StepName
-from amends_coordinator.core.operate import accept_abort, decide_verb
-from amends_coordinator.core.saga import Saga
-from amends_coordinator.core.states import Direction, SagaState
-from amends_coordinator.core.verbs import RunNow
-from tests.unit.core.sagas import SECOND, at, saga_of, step
-from tests.unit.core.stories import answer
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed, Event, Started, Woken
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.states import Direction, SagaState
+from tests.support.core.sagas import SECOND, at, saga_of, step
+from tests.support.core.stories import answer
 
 RESERVE, PAY = StepName("reserve"), StepName("pay")
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from amends_coordinator.core.ids import Instant
-from amends_coordinator.core.saga import Failure
-from tests.unit.core.sagas import SECOND, pivot, retriable, retry, saga_of, saga_with, step
-from tests.unit.core.stories import play
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.saga import Failure
+from tests.support.core.sagas import SECOND, pivot, retriable, retry, saga_of, saga_with, step
+from tests.support.core.stories import play
 
 
 def test_terminated_past_the_point_and_rolled_back_all_the_same() -> None:

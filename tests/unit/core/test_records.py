@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.effects import CallAction, CallCompensation, Finish, WakeAt
-from amends_coordinator.core.events import Adopted, AttemptEnded, BindingFailed, Started, Woken
-from amends_coordinator.core.ids import SagaId, StepName
-from amends_coordinator.core.saga import Saga, idempotency_key
-from amends_coordinator.core.states import Direction, IntentState, Outcome, SagaState
+from amends_coordinator.core.model.effects import CallAction, CallCompensation, Finish, WakeAt
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Started, Woken
+from amends_coordinator.core.model.ids import SagaId, StepName
+from amends_coordinator.core.model.saga import Saga, idempotency_key
+from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.core.transitions import (
     INTENT_TRANSITIONS,
     SAGA_TRANSITIONS,
@@ -21,8 +21,8 @@ from amends_coordinator.core.transitions import (
     move_intent,
     move_saga,
 )
-from tests.unit.core.sagas import at, read, retriable, retry, saga_of, saga_with, step
-from tests.unit.core.stories import answer
+from tests.support.core.sagas import at, read, retriable, retry, saga_of, saga_with, step
+from tests.support.core.stories import answer
 
 RESERVE = StepName("reserve")
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from amends_coordinator.core.plan import StepPlan
-from amends_coordinator.core.saga import Saga
-from amends_coordinator.core.states import OnUnknown, Resolution
-from tests.unit.core.sagas import pivot, retriable, retry, saga_of, step
-from tests.unit.core.stories import PERSON, play
+from amends_coordinator.core.model.plan import StepPlan
+from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.states import OnUnknown, Resolution
+from tests.support.core.sagas import pivot, retriable, retry, saga_of, step
+from tests.support.core.stories import PERSON, play
 
 QUICK = retry(total_s=2)
 

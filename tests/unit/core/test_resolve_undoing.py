@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from amends_coordinator.core.saga import Saga
-from tests.unit.core.sagas import pivot, retriable, retry, saga_of, step
-from tests.unit.core.stories import play
+from amends_coordinator.core.model.saga import Saga
+from tests.support.core.sagas import pivot, retriable, retry, saga_of, step
+from tests.support.core.stories import play
 
 QUICK = retry(total_s=2)
 

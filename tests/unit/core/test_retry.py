@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.unit.core.sagas import pivot, retriable, retry, saga_of, step
-from tests.unit.core.stories import play
+from tests.support.core.sagas import pivot, retriable, retry, saga_of, step
+from tests.support.core.stories import play
 
 QUICK = retry(total_s=2)
 SEALING = pivot("ship", lookup=True, lookup_seals=True, budget=QUICK)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from amends_coordinator.core.saga import Saga
-from amends_coordinator.core.states import FailurePolicy
-from tests.unit.core.sagas import pivot, read, retry, saga_of, saga_with, step
-from tests.unit.core.stories import play
+from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.states import FailurePolicy
+from tests.support.core.sagas import pivot, read, retry, saga_of, saga_with, step
+from tests.support.core.stories import play
 
 QUICK = retry(total_s=2)
 

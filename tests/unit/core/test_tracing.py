@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-from amends_coordinator.core.ids import Instant, SagaId, StepName
-from amends_coordinator.core.states import Direction
+from amends_coordinator.core.model.ids import Instant, SagaId, StepName
+from amends_coordinator.core.model.states import Direction
 from amends_coordinator.core.tracing import attempt_span_id, attempt_traceparent, saga_span_id, trace_of
-from tests.unit.grpc_api.samples import compiled_errand, failed_saga
+from tests.support.api.samples import compiled_errand, failed_saga
 
 SAGA = failed_saga(compiled_errand()).saga
 ORPHAN = replace(SAGA, traceparent="")

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.events import AttemptEnded
-from amends_coordinator.core.states import FailurePolicy, IntentState, SagaState
-from tests.unit.core.sagas import at, read, retriable, retry, saga_of, step
-from tests.unit.core.stories import answer, play
+from amends_coordinator.core.model.events import AttemptEnded
+from amends_coordinator.core.model.states import FailurePolicy, IntentState, SagaState
+from tests.support.core.sagas import at, read, retriable, retry, saga_of, step
+from tests.support.core.stories import answer, play
 
 
 def test_not_found_is_no_proof_where_the_action_is_known() -> None:

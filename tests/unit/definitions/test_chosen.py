@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from amends_coordinator.core.ids import StepName
+from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.definitions.errors import PayloadError
 from definitions_test.v1.lodging_pb2 import Trip
-from tests.unit.definitions.samples import TRIP, compiled, definition, registered, saga
+from tests.support.definitions.samples import TRIP, compiled, definition, registered, saga
 
 CHOSEN = TRIP.replace('name: "pay"', 'name: "pay" participant_input: "guest"').replace(
     'name: "tell"', 'name: "tell" participant: "post"'

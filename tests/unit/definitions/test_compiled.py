@@ -11,15 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.definition import StoredDefinition
-from amends_coordinator.core.ids import DefinitionVersion, Instant, StepName
-from amends_coordinator.core.states import Direction
+from amends_coordinator.core.model.definition import StoredDefinition
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
+from amends_coordinator.core.model.states import Direction
+from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.compiled import BindingError, PayloadError, compile_definition
 from amends_coordinator.definitions.errors import DamagedPayloadError, DescriptorError
-from amends_coordinator.definitions.keys import key_uuid
 from definitions_test.v1 import lodging_pb2, money_pb2
-from tests.unit.definitions.samples import (
+from tests.support.definitions.samples import (
     PACKAGE,
     SERVICE,
     TRIP,

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from amends.v1 import annotations_pb2
-from amends_coordinator.definitions.descriptors import conflicts, file_digest, fingerprints_of, services_of
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.definitions.registration import Fault, InvalidDefinitionError, resolve
-from amends_coordinator.definitions.schema import Schema
-from tests.unit.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition
+from amends_coordinator.definitions.protobuf.descriptors import conflicts, file_digest, fingerprints_of, services_of
+from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.validation.registration import Fault, InvalidDefinitionError, resolve
+from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition
 
 if TYPE_CHECKING:
     from collections.abc import Callable

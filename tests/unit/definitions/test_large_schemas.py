@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet
 
-from amends_coordinator.core.ids import StepName
-from amends_coordinator.core.states import Direction
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.compiled import compile_definition
-from amends_coordinator.definitions.outlook import outlook_of
-from amends_coordinator.definitions.registration import resolve
-from tests.unit.definitions.samples import ANNOUNCED, SERVICE, definition, saga, stored
+from amends_coordinator.definitions.explain import outlook_of
+from amends_coordinator.definitions.validation.registration import resolve
+from tests.support.definitions.samples import ANNOUNCED, SERVICE, definition, saga, stored
 
 COUNT = 2_000
 TYPES = [

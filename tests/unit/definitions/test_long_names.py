@@ -6,7 +6,7 @@ import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.definitions.registration import InvalidDefinitionError, resolve
+from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 
 
 def definition_of(service: str) -> pb.SagaDefinition:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from amends_coordinator.definitions.outlook import Outlook, StepOutlook, outlook_of
-from tests.unit.definitions.samples import PACKAGE, SERVICE, definition, registered
+from amends_coordinator.definitions.explain import Outlook, StepOutlook, outlook_of
+from tests.support.definitions.samples import PACKAGE, SERVICE, definition, registered
 
 HEAD = f'name: "trip" input_type: "{PACKAGE}.Trip"'
 OF_HOLD = 'request { bindings { target: "hold_id" step_response { step: "hold" path: "hold_id" } } }'

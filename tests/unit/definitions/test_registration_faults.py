@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.compiled import compile_definition
-from amends_coordinator.definitions.outlook import outlook_of
-from amends_coordinator.definitions.registration import InvalidDefinitionError, resolve
-from tests.unit.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, TRIP, definition, stored
+from amends_coordinator.definitions.explain import outlook_of
+from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
+from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, TRIP, definition, stored
 
 RICH = f"""{TRIP}
 on_compensated {{ name: "sorry" action {{ method: "{SERVICE}/Everything" request {{

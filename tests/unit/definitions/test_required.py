@@ -9,12 +9,12 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 from amends.cli.errors import CommandError
 from amends.cli.payloads import input_from_json
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.ids import StepName
-from amends_coordinator.core.states import Direction
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.compiled import compile_definition
 from amends_coordinator.definitions.errors import PayloadError
-from amends_coordinator.definitions.registration import InvalidDefinitionError, resolve
-from tests.unit.definitions.samples import definition, intent, saga, stored
+from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
+from tests.support.definitions.samples import definition, intent, saga, stored
 
 OLDER = """
 name: "older.proto" package: "older" syntax: "proto2"

@@ -8,10 +8,10 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 
 from amends.cli.payloads import pool_of
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.plan import RetryPlan
-from amends_coordinator.core.states import FailurePolicy, Guarantee, StepKind
-from amends_coordinator.definitions.registration import InvalidDefinitionError, resolve
-from tests.unit.definitions.samples import (
+from amends_coordinator.core.model.plan import RetryPlan
+from amends_coordinator.core.model.states import FailurePolicy, Guarantee, StepKind
+from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
+from tests.support.definitions.samples import (
     ANNOUNCED,
     PACKAGE,
     SERVICE,

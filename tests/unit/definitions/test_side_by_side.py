@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.states import StepKind
+from amends_coordinator.core.model.states import StepKind
 from amends_coordinator.definitions.compiled import compile_definition
-from amends_coordinator.definitions.registration import InvalidDefinitionError, resolve
-from tests.unit.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition, registered, stored
+from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
+from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition, registered, stored
 
 HEAD = f'name: "trip" input_type: "{PACKAGE}.Trip"'
 PIVOT, RETRIABLE, READ_ONLY = (f"kind: STEP_KIND_{kind}" for kind in ("PIVOT", "RETRIABLE", "READ_ONLY"))

@@ -11,16 +11,16 @@ from hypothesis import strategies as st
 
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.answer import REJECTED_CODES
-from amends_coordinator.core.ids import StepName
-from amends_coordinator.core.plan import StepPlan
-from amends_coordinator.core.saga import Failure, Saga
-from amends_coordinator.core.states import Direction, Guarantee, OnUnknown
-from amends_coordinator.definitions.codes import CodeSets
+from amends_coordinator.core.model.answer import REJECTED_CODES
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.plan import StepPlan
+from amends_coordinator.core.model.saga import Failure, Saga
+from amends_coordinator.core.model.states import Direction, Guarantee, OnUnknown
 from amends_coordinator.definitions.compiled import CompiledDefinition, compile_definition
-from amends_coordinator.definitions.registration import InvalidDefinitionError, resolve
+from amends_coordinator.definitions.validation.codes import CodeSets
+from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from definitions_test.v1 import lodging_pb2
-from tests.unit.definitions.samples import (
+from tests.support.definitions.samples import (
     ANNOUNCED,
     PACKAGE,
     SERVICE,

@@ -6,9 +6,9 @@ import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 
-from amends_coordinator.definitions.type_index import FileIndex, TypeIndex, with_json_names
+from amends_coordinator.definitions.protobuf.type_index import FileIndex, TypeIndex, with_json_names
 from scenario.v1 import scenario_pb2
-from tests.unit.grpc_api.samples import files_of
+from tests.support.api.samples import files_of
 from typed.v1 import typed_pb2
 
 SCENARIO = "scenario/v1/scenario.proto"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from amends_coordinator.definitions.registration import InvalidDefinitionError
-from tests.unit.definitions.samples import PACKAGE, SERVICE, bindings, definition, registered
+from amends_coordinator.definitions.validation.registration import InvalidDefinitionError
+from tests.support.definitions.samples import PACKAGE, SERVICE, bindings, definition, registered
 
 DEFAULT = 'bindings {{ target: "{}" default_value {{}} }}'
 BOUND = 'bindings {{ target: "{}" input: "guest" }}'

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from amends_coordinator.ledger.memory import MemoryLedger
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import ROOMY, LedgerUnavailableError, WriteRefusedError
-from tests.waiting import pause
+from tests.support.waiting import pause
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from amends_coordinator.core.ids import Instant, SagaId
+    from amends_coordinator.core.model.ids import Instant, SagaId
     from amends_coordinator.ports.ledger import NewSaga, Room, Started, StoredSaga, Write
 
 

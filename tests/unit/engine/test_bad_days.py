@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends import Retry
-from amends_coordinator.core.ids import NodeId, SagaId
-from amends_coordinator.core.states import Outcome, SagaState
-from amends_coordinator.ledger.memory import MemoryLedger
-from amends_coordinator.ports.driving import StartRequest
+from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.core.model.states import Outcome, SagaState
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
 from amends_coordinator.system import SystemClock
-from tests.scenarios.sagas import steps
+from tests.support.engine.rig import LOST, NODE, NOT_SENT, REFUSED, Rig, rig, stored, succeed
+from tests.support.scenarios.sagas import steps
+from tests.support.waiting import eventually, pause
 from tests.unit.engine.ledgers import Every, LyingLedger, Once, Plan, SlowLedger
-from tests.unit.engine.rig import LOST, NODE, NOT_SENT, REFUSED, Rig, rig, stored, succeed
-from tests.waiting import eventually, pause
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.definition import StoredDefinition
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.ports.ledger import StoredSaga, Write
     from amends_coordinator.ports.participants import CallRequest
 

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from amends_coordinator.core.decision import Decision, Records
-from amends_coordinator.core.ids import Instant, StepName
-from amends_coordinator.core.states import Direction
-from amends_coordinator.engine.choosing import choose_participants
+from amends_coordinator.core.model.decision import Decision, Records
+from amends_coordinator.core.model.ids import Instant, StepName
+from amends_coordinator.core.model.states import Direction
+from amends_coordinator.engine.execution.choosing import choose_participants
 from definitions_test.v1.lodging_pb2 import Trip
-from tests.unit.definitions.samples import TRIP, compiled, intent, saga
-from tests.unit.engine.rig import Directory
+from tests.support.definitions.samples import TRIP, compiled, intent, saga
+from tests.support.engine.rig import Directory
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.saga import Intent
+    from amends_coordinator.core.model.saga import Intent
 
 INN = "inn.Inn"
 DESK = "inn.Desk"

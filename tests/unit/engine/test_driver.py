@@ -7,21 +7,21 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from amends import Saga
-from amends_coordinator.core.ids import SagaId
-from amends_coordinator.core.states import DeadLetterReason, SagaState
-from amends_coordinator.ledger.memory import MemoryLedger
-from amends_coordinator.ports.driving import StartRequest
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import ROOMY
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.scenarios.sagas import Do
-from tests.unit.engine.rig import NOT_SENT, Rig, rig, stored, succeed
-from tests.waiting import eventually, pause
+from tests.support.engine.rig import NOT_SENT, Rig, rig, stored, succeed
+from tests.support.scenarios.sagas import Do
+from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.ids import Instant
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.ports.ledger import Room, StoredSaga, Write
     from amends_coordinator.ports.participants import CallRequest
 

@@ -8,21 +8,21 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends import Saga
-from amends_coordinator.core.ids import SagaId
-from amends_coordinator.core.states import DeadLetterReason, SagaState
-from amends_coordinator.engine import drivers
-from amends_coordinator.ledger.memory import MemoryLedger
-from amends_coordinator.ports.driving import Person, StartRequest
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.engine.execution import supervisor as drivers
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import Person, StartRequest
 from amends_coordinator.ports.ledger import Write
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo
+from tests.support.engine.rig import rig, stored, succeed
+from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo
+from tests.support.waiting import eventually, pause
 from tests.unit.engine.ledgers import LyingLedger, Plan
-from tests.unit.engine.rig import rig, stored, succeed
-from tests.waiting import eventually, pause
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.definition import StoredDefinition
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.ports.participants import CallRequest
 
 

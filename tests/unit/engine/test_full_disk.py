@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from amends_coordinator.core.ids import SagaId
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.ledger.sql import SqlLedger
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from scenario.v1.scenario_pb2 import DoResponse
-from tests.unit.engine.rig import rig, succeed
-from tests.unit.ledger.databases import dialect, make_file
+from tests.support.engine.rig import rig, succeed
+from tests.support.ledger.databases import dialect, make_file
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from amends_coordinator.core.answer import Answer
+    from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.ports.participants import CallRequest
 
 LARGE = b"\x1a\xc0\xb8\x02" + b"x" * 40_000

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 
-from amends_coordinator.core.ids import Instant
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.engine.lease import Lease
-from amends_coordinator.ledger.memory import MemoryLedger
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.engine.cluster.lease import Lease
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError, Write
-from tests.unit.engine.rig import rig
-from tests.waiting import eventually, pause
+from tests.support.engine.rig import rig
+from tests.support.waiting import eventually, pause
 
 
 class HandClock:

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from amends_coordinator.core.ids import NodeId, SagaId
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.engine.driver import Driver
-from amends_coordinator.ledger.memory import MemoryLedger
-from amends_coordinator.ports.driving import StoppingError
+from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.engine.execution.driver import Driver
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import StoppingError
 from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.engine.rig import LOST, REFUSED, Rig, rig, succeed
+from tests.support.waiting import eventually, pause
 from tests.unit.engine.ledgers import LyingLedger, Plan
-from tests.unit.engine.rig import LOST, REFUSED, Rig, rig, succeed
-from tests.waiting import eventually, pause
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.answer import Answer
+    from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.ports.participants import CallRequest
 
 ROOM = 5

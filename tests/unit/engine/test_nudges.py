@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from amends_coordinator.core.ids import SagaId
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.ledger.memory import MemoryLedger
-from amends_coordinator.ports.driving import Person
-from tests.unit.engine.rig import rig, succeed
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import Person
+from tests.support.engine.rig import rig, succeed
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.saga import Failure
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.saga import Failure
     from amends_coordinator.ports.ledger import NewSaga, Started
     from amends_coordinator.ports.participants import CallRequest
     from amends_coordinator.ports.repairs import AbortAnswer, AuditEntry

@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends import Saga
-from amends_coordinator.core.ids import NodeId, SagaId
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.ledger.memory import MemoryLedger
-from amends_coordinator.ports.driving import Person, StartRequest
+from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import Person, StartRequest
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.scenarios.sagas import Do, Undo
-from tests.unit.engine.rig import rig, stored, succeed
-from tests.waiting import eventually
+from tests.support.engine.rig import rig, stored, succeed
+from tests.support.scenarios.sagas import Do, Undo
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.answer import Answer
-    from amends_coordinator.core.definition import StoredDefinition
+    from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.ports.ledger import NewSaga, Started
     from amends_coordinator.ports.participants import CallRequest
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.ids import SagaId
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.engine.retention import EMPTIED_AT_ONCE
-from amends_coordinator.ledger.memory import MemoryLedger
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.engine.cluster.retention import EMPTIED_AT_ONCE
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError
-from tests.unit.engine.rig import rig
-from tests.waiting import eventually
+from tests.support.engine.rig import rig
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.ids import Instant
+    from amends_coordinator.core.model.ids import Instant
 
 SOON_S = 0.05
 MANY = 250

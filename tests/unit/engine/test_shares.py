@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends import Saga
-from amends_coordinator.core.answer import Answer
-from amends_coordinator.core.ids import NodeId, SagaId
-from amends_coordinator.core.states import Outcome, SagaState
-from amends_coordinator.engine import shares
-from amends_coordinator.engine.shares import Shares
-from amends_coordinator.engine.standing import Standing
-from amends_coordinator.ledger.memory import MemoryLedger
-from amends_coordinator.ports.driving import Person, StartRequest
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.core.model.states import Outcome, SagaState
+from amends_coordinator.engine.execution import quotas as shares
+from amends_coordinator.engine.execution.quotas import Shares
+from amends_coordinator.engine.execution.standing import Standing
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import Person, StartRequest
 from amends_coordinator.ports.participants import FULL
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo
-from tests.unit.engine.rig import LOST, NOT_SENT, Rig, rig, stored, succeed
-from tests.waiting import eventually
+from tests.support.engine.rig import LOST, NOT_SENT, Rig, rig, stored, succeed
+from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.definition import StoredDefinition
+    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.ports.participants import CallRequest
 
 ROOM, SHARE = 20, 10

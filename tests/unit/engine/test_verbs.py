@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends import Retry, Saga
-from amends.options import Guarantee, OnUnknown
-from amends_coordinator.core.answer import Answer
-from amends_coordinator.core.ids import DeadLetterId, SagaId
-from amends_coordinator.core.states import IntentState, Outcome, Resolution, SagaState
-from amends_coordinator.core.verbs import Refusal, VerbRefusedError
-from amends_coordinator.engine.verbs import DECISIONS_AT_MOST
-from amends_coordinator.ledger.memory import MemoryLedger
-from amends_coordinator.ports.driving import Person, SagaBusyError, StartRequest
+from amends._definition.options import Guarantee, OnUnknown
+from amends_coordinator.core.commands import Refusal, VerbRefusedError
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.ids import DeadLetterId, SagaId
+from amends_coordinator.core.model.states import IntentState, Outcome, Resolution, SagaState
+from amends_coordinator.engine.commands import DECISIONS_AT_MOST
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import Person, SagaBusyError, StartRequest
 from amends_coordinator.ports.ledger import StoredSaga, SupersededError
 from scenario.v1.scenario_pb2 import FindResponse, ScenarioInput, ScenarioOutput
-from tests.scenarios.sagas import Undo
-from tests.scenarios.test_lookups import DoFindable, Find
-from tests.unit.engine.rig import LOST, Rig, rig, stored
-from tests.waiting import pause
+from tests.e2e.scenarios.test_lookups import DoFindable, Find
+from tests.support.engine.rig import LOST, Rig, rig, stored
+from tests.support.scenarios.sagas import Undo
+from tests.support.waiting import pause
 
 if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Write

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends import Retry, Saga
-from amends_coordinator.core.answer import Answer
-from amends_coordinator.core.ids import Instant, NodeId, SagaId
-from amends_coordinator.core.states import IntentState, Outcome, Resolution, SagaState
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
+from amends_coordinator.core.model.states import IntentState, Outcome, Resolution, SagaState
 from amends_coordinator.engine.waiting import Waiters
-from amends_coordinator.engine.watching import ASKED_AT_ONCE
-from amends_coordinator.ledger.memory import MemoryLedger
-from amends_coordinator.ports.driving import (
+from amends_coordinator.engine.watch import ASKED_AT_ONCE
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import (
     Person,
     StartRequest,
     StoppingError,
@@ -27,10 +27,10 @@ from amends_coordinator.ports.driving import (
 )
 from amends_coordinator.ports.ledger import LedgerUnavailableError, StoredSaga, UnreadableSagaError
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.conformance.ledger.rigs import lose_definition_of
-from tests.scenarios.sagas import Do, Undo
-from tests.unit.engine.rig import REFUSED, Rig, rig, stored, succeed
-from tests.waiting import eventually, pause
+from tests.support.engine.rig import REFUSED, Rig, rig, stored, succeed
+from tests.support.ledger.rigs import lose_definition_of
+from tests.support.scenarios.sagas import Do, Undo
+from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,9 +11,9 @@ import pytest
 from google.rpc import error_details_pb2  # type: ignore[import-untyped]  # ships no types
 
 from amends.v1.error_reason_pb2 import ErrorReason
-from amends_coordinator.core.verbs import Refusal, VerbRefusedError
+from amends_coordinator.core.commands import Refusal, VerbRefusedError
 from amends_coordinator.definitions.errors import DescriptorError, Fault, InvalidDefinitionError, PayloadError
-from amends_coordinator.engine.registry_errors import DescriptorConflictError, UnknownParticipantError
+from amends_coordinator.engine.registry.errors import DescriptorConflictError, UnknownParticipantError
 from amends_coordinator.grpc_api.errors import (
     REFUSALS,
     RULES,
@@ -25,7 +25,7 @@ from amends_coordinator.grpc_api.errors import (
     status_of,
 )
 from amends_coordinator.grpc_api.validation import InvalidRequestError
-from amends_coordinator.ports.driving import SagaBusyError, StoppingError, TooManyWatchersError
+from amends_coordinator.ports.engine import SagaBusyError, StoppingError, TooManyWatchersError
 from amends_coordinator.ports.ledger import (
     LedgerUnavailableError,
     NodeFencedError,

@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from amends_coordinator.core.ids import Instant, NodeId
+from amends_coordinator.core.model.ids import Instant, NodeId
 from amends_coordinator.definitions.catalog import Catalog
-from amends_coordinator.definitions.type_index import FileIndex
-from amends_coordinator.engine.registry import Registry
-from amends_coordinator.grpc_api.known_types import KnownTypes
-from amends_coordinator.ledger.memory import MemoryLedger
-from tests.unit.engine.rig import Telemetry
-from tests.unit.grpc_api.samples import NOW, ManualClock, stored_errand
+from amends_coordinator.definitions.protobuf.type_index import FileIndex
+from amends_coordinator.engine.registry.registry import Registry
+from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from tests.support.api.samples import NOW, ManualClock, stored_errand
+from tests.support.engine.rig import Telemetry
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from amends_coordinator.core.ids import DefinitionVersion
+    from amends_coordinator.core.model.ids import DefinitionVersion
     from amends_coordinator.ports.ledger import DefinitionPage
 
 TYPE = "scenario.v1.DoRequest"

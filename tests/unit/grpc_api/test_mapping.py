@@ -8,12 +8,12 @@ import pytest
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends.v1 import saga_pb2
-from amends_coordinator.core.ids import Instant
-from amends_coordinator.core.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
-from amends_coordinator.definitions.keys import key_uuid
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
+from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.grpc_api.mapping import definition_message, saga_summary, saga_with_rows
 from scenario.v1 import scenario_pb2
-from tests.unit.grpc_api.samples import NOW, compiled_errand, errand, failed_saga, stored_errand
+from tests.support.api.samples import NOW, compiled_errand, errand, failed_saga, stored_errand
 
 
 def test_saga_with_rows() -> None:

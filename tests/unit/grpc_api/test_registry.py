@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-from amends_coordinator.core.ids import NodeId
+from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.engine.announcements import Announcement
-from amends_coordinator.engine.registry import Registry
-from amends_coordinator.engine.registry_errors import (
+from amends_coordinator.engine.registry.announcements import Announcement
+from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,
     UndescribedServicesError,
     UnknownParticipantError,
 )
-from amends_coordinator.ledger.memory import MemoryLedger
+from amends_coordinator.engine.registry.registry import Registry
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, ParticipantRow
-from tests.unit.engine.rig import Telemetry
-from tests.unit.grpc_api.samples import SERVICE, ManualClock, other_file, scenario_files
+from tests.support.api.samples import SERVICE, ManualClock, other_file, scenario_files
+from tests.support.engine.rig import Telemetry
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -8,8 +8,8 @@ import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet, ServiceDescriptorProto
 
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.engine.announcements import StaticParticipant
-from amends_coordinator.engine.registry_errors import (
+from amends_coordinator.engine.registry.announcements import StaticParticipant
+from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,
     NameTakenError,
     NotStaticError,
@@ -17,7 +17,7 @@ from amends_coordinator.engine.registry_errors import (
     UndescribedServicesError,
 )
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
-from tests.unit.grpc_api.samples import SERVICE, files_of, other_file, scenario_files
+from tests.support.api.samples import SERVICE, files_of, other_file, scenario_files
 from tests.unit.grpc_api.test_registry import LEASE_US, Bench, announcement, bench
 from typed.v1 import typed_pb2
 

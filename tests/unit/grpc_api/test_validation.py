@@ -11,7 +11,7 @@ from google.protobuf.duration_pb2 import Duration
 from hypothesis import given
 from hypothesis import strategies as st
 
-from amends_coordinator.core.ids import Instant, SagaId
+from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.grpc_api.validation import (
     NAME,
     SAGA_ID,

@@ -11,9 +11,9 @@ from sqlalchemy import Connection
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import OperationalError
 
-from amends_coordinator.ledger.postgresql import PostgresqlDialect
-from amends_coordinator.ledger.sql import SqlLedger
-from tests.conformance.ledger.sagas import DEFINITION, NODE, plan_of
+from amends_coordinator.ledger.sql.ledger import SqlLedger
+from amends_coordinator.ledger.sql.postgresql.dialect import PostgresqlDialect
+from tests.support.ledger.sagas import DEFINITION, NODE, plan_of
 
 LEASE_S = 6.0
 """No test waits for it, and no machine is so busy that what answers at all takes longer."""

@@ -10,20 +10,21 @@ from pathlib import Path
 
 import pytest
 
-from amends_coordinator.core.ids import NodeId, SagaId
-from amends_coordinator.ledger import migrate, open_ledger
-from amends_coordinator.ledger.sql import SqlLedger
+from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.ledger import open_ledger
+from amends_coordinator.ledger.sql import migrate
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerUnavailableError, NodeFencedError
-from tests.conformance.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, stored, write
-from tests.postgres import PostgresServer
+from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, stored, write
+from tests.support.postgres import PostgresServer
+from tests.support.waiting import eventually
 from tests.unit.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, open_server
-from tests.waiting import eventually
 
 NEXT = NodeId("node-2")
 
 HOLDER = """
 import asyncio, sys
-from tests.conformance.ledger.sagas import new, saga
+from tests.support.ledger.sagas import new, saga
 from tests.unit.ledger.servers import open_server
 
 async def hold() -> None:

@@ -14,9 +14,9 @@ from typing import Any, cast
 
 import pytest
 
-from amends_coordinator.core.ids import NodeId, SagaId, StepName
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.ledger.sql import SqlLedger
+from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import (
     LedgerUnavailableError,
     Started,
@@ -25,9 +25,9 @@ from amends_coordinator.ports.ledger import (
     Write,
     WriteRefusedError,
 )
-from tests.conformance.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, stored, write
-from tests.unit.ledger.databases import Fault, dialect, faulty, make_file, open_file, query
-from tests.waiting import eventually
+from tests.support.ledger.databases import Fault, dialect, faulty, make_file, open_file, query
+from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, stored, write
+from tests.support.waiting import eventually
 
 
 async def opened_with(fault: Fault, folder: Path, *, patience_s: float = 10.0) -> SqlLedger:

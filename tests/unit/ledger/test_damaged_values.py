@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from amends_coordinator.core.ids import SagaId
-from amends_coordinator.core.states import DeadLetterReason
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.ports.ledger import UnreadableSagaError
 from amends_coordinator.ports.listing import SagaFilter
 from amends_coordinator.ports.repairs import LetterFilter
-from tests.conformance.ledger.sagas import after, new, saga
-from tests.unit.ledger.databases import make_file, open_file
+from tests.support.ledger.databases import make_file, open_file
+from tests.support.ledger.sagas import after, new, saga
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest_asyncio
 
-from amends_coordinator.core.saga import Saga
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.ledger.sql import SqlLedger
+from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import Write
-from tests.conformance.ledger.sagas import advanced, after, new, saga, succeeded, write
-from tests.unit.ledger.databases import make_file, open_file, query
+from tests.support.ledger.databases import make_file, open_file, query
+from tests.support.ledger.sagas import advanced, after, new, saga, succeeded, write
 
 
 @pytest_asyncio.fixture

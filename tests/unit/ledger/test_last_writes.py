@@ -11,18 +11,20 @@ from typing import Any
 
 import pytest
 
-from amends_coordinator.core.ids import Instant, StepName
-from amends_coordinator.core.saga import Intent, Saga
-from amends_coordinator.core.states import Direction
-from amends_coordinator.ledger import last_writes, rows, schema
-from amends_coordinator.ledger.instants import instant_to_text
-from amends_coordinator.ledger.last_writes import LastWrites
-from amends_coordinator.ledger.row_by_row import UnlikeSeen
-from amends_coordinator.ledger.statements import Statements
+from amends_coordinator.core.model.ids import Instant, StepName
+from amends_coordinator.core.model.saga import Intent, Saga
+from amends_coordinator.core.model.states import Direction
+from amends_coordinator.ledger.sql import encode as rows
+from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ledger.sql.instants import instant_to_text
+from amends_coordinator.ledger.sql.sqlite.row_by_row import UnlikeSeen
+from amends_coordinator.ledger.sql.write import last_writes
+from amends_coordinator.ledger.sql.write.last_writes import LastWrites
+from amends_coordinator.ledger.sql.write.statements import Statements
 from amends_coordinator.ports.ledger import LedgerUnavailableError, WriteRefusedError
-from tests.conformance.ledger.sagas import NODE, advanced, after, full, intent, new, saga, stored, write
-from tests.unit.ledger.databases import Fault, dialect, faulty, make_file, open_file, query
-from tests.waiting import eventually
+from tests.support.ledger.databases import Fault, dialect, faulty, make_file, open_file, query
+from tests.support.ledger.sagas import NODE, advanced, after, full, intent, new, saga, stored, write
+from tests.support.waiting import eventually
 
 NEVER_CHANGE = {"id", "plan", "input", "labels", "created_time", "traceparent", "tracestate"}
 ROWS_OF_THEIR_OWN = {"intents"}

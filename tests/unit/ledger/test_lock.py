@@ -10,17 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from amends_coordinator.core.ids import NodeId, SagaId
-from amends_coordinator.ledger.sql import SqlLedger
+from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerLockedError
-from tests.conformance.ledger.sagas import after, plan_of
-from tests.unit.ledger.databases import dialect, make_file
+from tests.support.ledger.databases import dialect, make_file
+from tests.support.ledger.sagas import after, plan_of
 
 HOLDER = """
 import asyncio, sys
 from pathlib import Path
-from tests.conformance.ledger.sagas import new, saga
-from tests.unit.ledger.databases import open_file
+from tests.support.ledger.sagas import new, saga
+from tests.support.ledger.databases import open_file
 
 async def hold() -> None:
     ledger = await open_file(Path(sys.argv[1]))

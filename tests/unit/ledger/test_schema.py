@@ -17,12 +17,12 @@ from alembic.script import ScriptDirectory
 from sqlalchemy import create_engine, create_mock_engine
 from sqlalchemy.engine import make_url
 
-from amends_coordinator.ledger import migrate, schema
-from amends_coordinator.ledger.sql import SqlLedger
-from amends_coordinator.ledger.sqlite import SqliteDialect
+from amends_coordinator.ledger.sql import migrate, schema
+from amends_coordinator.ledger.sql.ledger import SqlLedger
+from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerSchemaError, LedgerUnavailableError
-from tests.conformance.ledger.sagas import NODE, plan_of
-from tests.unit.ledger.databases import make_file, open_file, query
+from tests.support.ledger.databases import make_file, open_file, query
+from tests.support.ledger.sagas import NODE, plan_of
 
 
 def shape(path: Path) -> list[tuple[object, ...]]:

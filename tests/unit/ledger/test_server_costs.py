@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, event
 
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.ledger import purge, reads, tasks
-from amends_coordinator.ledger.plans import Plans
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.sql.read import reads
+from amends_coordinator.ledger.sql.read.plans import Plans
+from amends_coordinator.ledger.sql.write import purge, tasks
 from amends_coordinator.ports.listing import SagaFilter
-from tests.conformance.ledger.sagas import NODE, advanced, after, new, plan_of, saga, write
+from tests.support.ledger.sagas import NODE, advanced, after, new, plan_of, saga, write
 from tests.unit.ledger.servers import FaultyDialect, open_server
 
 

@@ -13,15 +13,15 @@ import pytest
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
-from amends_coordinator.core.ids import NodeId, SagaId, StepName
-from amends_coordinator.core.saga import Failure, Saga
-from amends_coordinator.ledger.sql import SqlLedger
+from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
+from amends_coordinator.core.model.saga import Failure, Saga
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError, Started, SupersededError, Write, WriteRefusedError
 from amends_coordinator.ports.repairs import AuditEntry
-from tests.conformance.ledger.sagas import advanced, after, new, plan_of, saga, stored, write
-from tests.postgres import PostgresServer
+from tests.support.ledger.sagas import advanced, after, new, plan_of, saga, stored, write
+from tests.support.postgres import PostgresServer
+from tests.support.waiting import eventually
 from tests.unit.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, lose_answer, open_server, times
-from tests.waiting import eventually
 
 
 def end_session(connection: Connection) -> None:

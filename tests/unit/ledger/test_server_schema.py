@@ -8,10 +8,11 @@ import pytest
 from sqlalchemy import create_engine
 from sqlalchemy.engine import make_url
 
-from amends_coordinator.ledger import migrate, open_ledger, schema
+from amends_coordinator.ledger import open_ledger
+from amends_coordinator.ledger.sql import migrate, schema
 from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError, LedgerUnavailableError
-from tests.conformance.ledger.sagas import NODE, plan_of
-from tests.postgres import PostgresServer
+from tests.support.ledger.sagas import NODE, plan_of
+from tests.support.postgres import PostgresServer
 from tests.unit.ledger.servers import ask
 
 SHAPES: tuple[LiteralString, ...] = (

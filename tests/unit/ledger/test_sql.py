@@ -10,14 +10,16 @@ from typing import Any
 
 from sqlalchemy import Connection, event
 
-from amends_coordinator.core.states import SagaState
-from amends_coordinator.ledger import purge, reads, schema, tasks
-from amends_coordinator.ledger.plans import Plans
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ledger.sql.read import reads
+from amends_coordinator.ledger.sql.read.plans import Plans
+from amends_coordinator.ledger.sql.write import purge, tasks
 from amends_coordinator.ports.ledger import ROOMY, Room
 from amends_coordinator.ports.listing import SagaFilter
-from tests.conformance.ledger.sagas import NODE, advanced, after, full, new, plan_of, saga, write
-from tests.docs.pages import CHECKOUT
-from tests.unit.ledger.databases import dialect, make_file, open_file, query
+from tests.support.docs.pages import CHECKOUT
+from tests.support.ledger.databases import dialect, make_file, open_file, query
+from tests.support.ledger.sagas import NODE, advanced, after, full, new, plan_of, saga, write
 
 
 async def test_plain_sql_says_what_is_going_on(tmp_path: Path) -> None:

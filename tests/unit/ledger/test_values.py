@@ -10,15 +10,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from sqlalchemy.dialects import postgresql
 
-from amends_coordinator.core.ids import Instant, NodeId
-from amends_coordinator.core.saga import Attempt
-from amends_coordinator.core.states import Outcome
+from amends_coordinator.core.model.ids import Instant, NodeId
+from amends_coordinator.core.model.saga import Attempt
+from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ledger import open_ledger
-from amends_coordinator.ledger.instants import InstantType, instant_to_text, text_to_instant
-from amends_coordinator.ledger.memory import MemoryLedger
-from amends_coordinator.ledger.rows import attempts_to_json, clean
-from amends_coordinator.ledger.sql import SqlLedger
-from amends_coordinator.ledger.values import attempts_from_json
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ledger.sql.decode import attempts_from_json
+from amends_coordinator.ledger.sql.encode import attempts_to_json, clean
+from amends_coordinator.ledger.sql.instants import InstantType, instant_to_text, text_to_instant
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerError
 
 EARLIEST, LATEST = -62_135_596_800_000_000, 253_402_300_799_999_999

@@ -10,14 +10,14 @@ from typing import LiteralString, TypeAlias
 
 import pytest
 
-from amends_coordinator.core.ids import SagaId
-from amends_coordinator.core.states import DeadLetterReason
-from amends_coordinator.ledger.sql import SqlLedger
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.states import DeadLetterReason
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
-from tests.conformance.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga
-from tests.conformance.ledger.sagas import write as decision
-from tests.conformance.ledger.verbs import cause, entry, parked, put, retried, write
-from tests.unit.ledger.databases import Fault, dialect, faulty, make_file, open_file
+from tests.support.ledger.databases import Fault, dialect, faulty, make_file, open_file
+from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga
+from tests.support.ledger.sagas import write as decision
+from tests.support.ledger.verbs import cause, entry, parked, put, retried, write
 from tests.unit.ledger.servers import lose_answer, open_server, operator, times
 
 SAGA = SagaId("order-1")

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from amends import SagaClient
-from tests.unit.sdk_initiator.coordinator import TellingCoordinator, serving
+from tests.support.client.coordinator import TellingCoordinator, serving
 
 
 @pytest.fixture

@@ -46,8 +46,8 @@ from amends import (
 )
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as api
-from tests.unit.sdk_initiator.coordinator import Refusal, TellingCoordinator, error_info, serving
-from tests.unit.sdk_initiator.listed import CallingClient, ListedStarts, ListingClient
+from tests.support.client.coordinator import Refusal, TellingCoordinator, error_info, serving
+from tests.support.client.listed import CallingClient, ListedStarts, ListingClient
 from tests.unit.sdk_initiator.travel import Quote, whole_saga
 from typed.v1.typed_pb2 import BookRequest, PlanTrip, TripPlanned
 

@@ -8,7 +8,7 @@ import pytest
 
 from amends import KEY_NAMESPACE, InvalidRequestError, SagaClient, key_uuid
 from amends.keys import new_saga_id
-from tests.unit.sdk_initiator.coordinator import TellingCoordinator
+from tests.support.client.coordinator import TellingCoordinator
 from tests.unit.sdk_initiator.travel import whole_saga
 from typed.v1.typed_pb2 import PlanTrip
 

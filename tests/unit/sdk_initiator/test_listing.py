@@ -10,7 +10,7 @@ from google.protobuf.json_format import MessageToDict
 
 from amends import DefinitionError, SagaClient
 from amends.v1 import saga_pb2
-from tests.unit.sdk_initiator.coordinator import TellingCoordinator
+from tests.support.client.coordinator import TellingCoordinator
 
 State = saga_pb2.Saga
 

@@ -9,11 +9,11 @@ from datetime import timedelta
 import grpc
 import pytest
 
-from amends import notices
+from amends._client import notices
+from amends._client.notices import Notices, trouble
 from amends.errors import CoordinatorUnavailableError
-from amends.notices import Notices, trouble
 from amends.v1 import saga_pb2
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 SILENT = CoordinatorUnavailableError(
     "starting saga 's'",

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from amends import DefinitionError, Saga, Step
-from amends.steps import StepKind
+from amends._definition.steps import StepKind
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.definitions.registration import InvalidDefinitionError, resolve
+from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from tests.unit.sdk_initiator.travel import Charge, Issue, Mail, Quote, Refund
 from typed.v1.typed_pb2 import PlanTrip
 

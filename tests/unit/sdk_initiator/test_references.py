@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from amends import AmendsError, NotAValueError, UnknownFieldError
-from amends.references import source_of
+from amends._definition.references import source_of
 from tests.unit.sdk_initiator.travel import Book, new_saga
 
 # `Any`: a reference is anything but what the checkers take it for, and these tests use it in ways they would refuse.

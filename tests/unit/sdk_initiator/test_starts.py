@@ -11,14 +11,15 @@ import grpc
 import pytest
 from opentelemetry import trace
 
-from amends import ClientClosedError, CoordinatorUnavailableError, SagaClient, SagaIdInUseError, start_stream, starts
+from amends import ClientClosedError, CoordinatorUnavailableError, SagaClient, SagaIdInUseError
+from amends._client import start_stream, starts
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1 import saga_service_pb2 as api
 from amends.v1.saga_service_pb2 import StartSagaRequest
-from tests.unit.sdk_initiator.coordinator import Context, Refusal, TellingCoordinator, error_info, serving
-from tests.unit.sdk_initiator.listed import ListedStarts, ListingClient
+from tests.support.client.coordinator import Context, Refusal, TellingCoordinator, error_info, serving
+from tests.support.client.listed import ListedStarts, ListingClient
+from tests.support.waiting import eventually, pause
 from tests.unit.sdk_initiator.travel import whole_saga
-from tests.waiting import eventually, pause
 from typed.v1.typed_pb2 import PlanTrip
 
 if TYPE_CHECKING:

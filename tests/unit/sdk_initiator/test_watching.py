@@ -18,9 +18,9 @@ from amends import (
 )
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as api
-from tests.unit.sdk_initiator.coordinator import Refusal, TellingCoordinator, error_info, serving
+from tests.support.client.coordinator import Refusal, TellingCoordinator, error_info, serving
+from tests.support.waiting import eventually
 from tests.unit.sdk_initiator.travel import whole_saga
-from tests.waiting import eventually
 
 State = saga_pb2.Saga
 

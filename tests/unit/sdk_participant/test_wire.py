@@ -10,7 +10,8 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from hypothesis import given
 from hypothesis import strategies as st
 
-from amends.participant import REFUSAL_CODES, Rejected, TryLater, wire
+from amends.participant import REFUSAL_CODES, Rejected, TryLater
+from amends.participant._dispatch import wire
 
 # gRPC refuses to send more than 8 KiB of metadata; a handler's own trailers need some of it.
 ROOM_BYTES = 6 * 1024

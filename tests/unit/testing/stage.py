@@ -19,7 +19,7 @@ from scenario.v1.scenario_pb2 import (
     UndoResponse,
 )
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer
-from tests.scenarios.sagas import Do, ScenarioSaga, Undo
+from tests.support.scenarios.sagas import Do, ScenarioSaga, Undo
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from amends import Committed, Compensated, barrier, current_step
 from amends.testing import Answer, CallSite, NoFault, Outcome, Rehearsal, run
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput, UndoRequest, UndoResponse
-from tests.scenarios.sagas import steps
+from tests.support.scenarios.sagas import steps
 from tests.unit.testing.stage import At, Steps
 
 if TYPE_CHECKING:

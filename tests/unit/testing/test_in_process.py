@@ -12,13 +12,13 @@ import grpc.aio
 import pytest
 
 from amends import Rejected, TryLater, current_step
-from amends.participant.aio_server import ServedCalls
-from amends.participant.discretion import Discretion
-from amends.participant.in_flight import CallsInFlight
-from amends.participant.services import read_servicer
-from amends.participant.step_calls import StepCalls
-from amends.participant.threads import HandlerThreads
-from amends.testing.participants import Participant
+from amends.participant._dispatch.aio_server import ServedCalls
+from amends.participant._dispatch.error_masking import Discretion
+from amends.participant._dispatch.in_flight import CallsInFlight
+from amends.participant._dispatch.services import read_servicer
+from amends.participant._dispatch.step_calls import StepCalls
+from amends.participant._dispatch.threads import HandlerThreads
+from amends.testing._runtime.participants import Participant
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse
 from tests.unit.testing.stage import Steps
 

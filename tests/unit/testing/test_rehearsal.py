@@ -29,7 +29,7 @@ from amends.testing import Rehearsal, StandsStillError, StuckError, WrongLoopErr
 from amends.v1 import operator_service_pb2, saga_pb2
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput, ScenarioOutput, UndoRequest, UndoResponse
-from tests.scenarios.sagas import Do, ScenarioSaga, Undo, steps
+from tests.support.scenarios.sagas import Do, ScenarioSaga, Undo, steps
 from tests.unit.testing.stage import Steps
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ import pytest
 
 from amends import Committed, Compensated, current_step
 from amends.participant import Direction, StepKind
-from amends.participant.guards import Answer as Stored
+from amends.participant._dispatch.guards import Answer as Stored
 from amends.testing import (
     Answer,
     CallSite,
@@ -29,9 +29,9 @@ from amends.testing import (
     held,
     run,
 )
-from amends_coordinator.core.ids import NodeId
+from amends_coordinator.core.model.ids import NodeId
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
-from tests.scenarios.sagas import ScenarioSaga, steps
+from tests.support.scenarios.sagas import ScenarioSaga, steps
 from tests.unit.testing.stage import At, Steps, side_by_side
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""Immutable values that the core reads and returns."""

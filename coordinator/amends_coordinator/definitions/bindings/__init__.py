@@ -1,0 +1,1 @@
+"""Builds step requests from a definition's bindings."""

@@ -1,0 +1,1 @@
+"""Protobuf descriptors, message classes and field types."""

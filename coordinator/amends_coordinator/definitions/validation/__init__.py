@@ -1,0 +1,1 @@
+"""Checks that run when a definition is registered."""

@@ -1,0 +1,1 @@
+"""Background work of a node: lease, sweeps and retention."""

@@ -1,0 +1,1 @@
+"""Runs the sagas that this node has loaded."""

@@ -1,0 +1,1 @@
+"""Tracks participants and their instances."""

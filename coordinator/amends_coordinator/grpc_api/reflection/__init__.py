@@ -1,0 +1,1 @@
+"""Server reflection, including the types of participants and definitions."""

@@ -1,0 +1,1 @@
+"""In-memory ledger for tests and simulation."""

@@ -1,0 +1,1 @@
+"""SQL ledger for SQLite and PostgreSQL."""

@@ -1,0 +1,1 @@
+"""Arranges a saga's attempts on a timeline."""

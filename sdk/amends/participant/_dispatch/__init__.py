@@ -1,0 +1,1 @@
+"""Dispatches step calls to a participant's handlers."""

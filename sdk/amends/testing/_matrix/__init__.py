@@ -1,0 +1,1 @@
+"""The fault matrix: injects every fault at every call of a saga."""

@@ -1,0 +1,1 @@
+"""Runs a coordinator and participants in one process on virtual time."""

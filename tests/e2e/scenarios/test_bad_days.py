@@ -1,0 +1,175 @@
+"""Days on which the ledger is locked, processes are told to stop or are killed, and clients go away."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import sqlite3
+from contextlib import closing, suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+import grpc
+import pytest
+
+from amends import Committed, Compensated, SagaClient
+from amends.v1 import saga_pb2, saga_service_pb2_grpc
+from amends.v1 import saga_service_pb2 as pb
+from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.api.refusals import refused
+from tests.support.scenarios.inside import inside
+from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.outside import writes_blocked, writing_steadily
+from tests.support.scenarios.raw import raw_steps
+from tests.support.scenarios.sagas import ScenarioSaga, Scene, scene, steps
+from tests.support.waiting import eventually, pause
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from amends import SagaHandle
+    from scenario.v1.scenario_pb2 import ScenarioOutput
+
+pytestmark = [pytest.mark.scenario, pytest.mark.crash]
+
+BOUND = timedelta(seconds=60)
+MANY = 50
+GOOD, REFUSED = ("a", "b", "c"), ("a", "b", "refused")
+
+
+def definition(number: int) -> ScenarioSaga:
+    """Two in three sagas go well, the third is refused at its last step. Their undos find their work by key: whoever is
+    stopped in the middle of a call leaves it unknown, and an unsealed no says "not yet" then.
+    """
+    return steps(*(REFUSED if number % 3 == 2 else GOOD), by_key=True)
+
+
+async def start_many(client: SagaClient, count: int = MANY) -> list[SagaHandle[ScenarioOutput]]:
+    """Start so many sagas at once."""
+    numbers = range(count)
+    starts = (client.start(definition(n), ScenarioInput(amount=n), saga_id=f"s-{n}") for n in numbers)
+    return list(await asyncio.gather(*starts))
+
+
+async def start_slowly(client: SagaClient, chance: random.Random) -> None:
+    """Start the sagas one after the other over the kills; a start that is killed is sent again by the client."""
+    for number in range(MANY):
+        await client.start(definition(number), ScenarioInput(amount=number), saga_id=f"s-{number}")
+        if number >= MANY // 2:
+            await after(chance.random() * 0.1)
+
+
+async def all_end_well(stage: Scene, count: int = MANY) -> None:
+    """Each saga ends as its definition says, and the journal doesn't contradict it."""
+    async with SagaClient(stage.coordinator.address) as client:
+        for number in range(count):
+            end = await client.handle(definition(number), f"s-{number}").wait(BOUND)
+            assert isinstance(end, Compensated if number % 3 == 2 else Committed), f"s-{number}: {end}"
+            judge(await client.get(f"s-{number}"), stage.journal)
+
+
+async def test_the_ledger_is_locked_for_some_seconds(tmp_path: Path) -> None:
+    """Starts answer UNAVAILABLE with RetryInfo, running sagas hold still, and all goes on by itself; no driver's word
+    reaches a client (S11, S12, L1).
+    """
+    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
+        stage.script(b=["delay:1500"], refused=["reject"])
+        handles = await start_many(client, 10)
+        with writes_blocked(tmp_path / "ledger.db"):
+            async with grpc.aio.insecure_channel(stage.coordinator.address) as channel:
+                stub = saga_service_pb2_grpc.SagaServiceStub(channel)
+                known = (await stub.GetSaga(pb.GetSagaRequest(saga_id="s-0"))).saga
+                assert known.state == saga_pb2.Saga.STATE_RUNNING
+                again = pb.StartSagaRequest(saga_id="new", definition_name=known.definition_name, input=known.input)
+                refusal = await refused(stub.StartSaga(again, timeout=30))
+                assert (await stub.GetSaga(pb.GetSagaRequest(saga_id="s-0"))).saga.state == saga_pb2.Saga.STATE_RUNNING
+        assert (refusal.code, refusal.reason) == (grpc.StatusCode.UNAVAILABLE, "LEDGER_UNAVAILABLE")
+        assert refusal.retry_s > 0
+        assert "lock" not in refusal.message
+        assert all(not isinstance(end, Exception) for end in await asyncio.gather(*(h.wait(BOUND) for h in handles)))
+        await all_end_well(stage, 10)
+
+
+async def test_f16_an_outside_process_writes_all_the_time(tmp_path: Path) -> None:
+    """F16: nothing fails or stalls; no "locked" reaches a client or a log at error."""
+    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
+        stage.script(b=["delay:300"], refused=["reject"])
+        with writing_steadily(tmp_path / "ledger.db", every_s=0.05) as writes:
+            handles = await start_many(client)
+            await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
+            assert writes.count > 3
+        await all_end_well(stage)
+        assert "locked" not in stage.coordinator.log_text()
+
+
+@pytest.mark.parametrize("way", ["SIGTERM", "SIGINT"])
+async def test_told_to_stop_in_the_middle(tmp_path: Path, way: str) -> None:
+    """SIGTERM and SIGINT end coordinator and participant with 0 and no traceback; restarted, every saga ends (L1)."""
+    async with scene(tmp_path) as stage:
+        stage.script(b=["delay:400"], refused=["reject"])
+        async with SagaClient(stage.coordinator.address) as client:
+            await start_many(client, 20)
+            await eventually(lambda: len(stage.journal.effects()) > 20, what="sagas are in their middle", bound_s=30)
+        participant = stage.participant
+        assert participant is not None
+        ends = (stage.coordinator, participant)
+        codes = await asyncio.gather(*(each.stop() if way == "SIGTERM" else each.interrupt() for each in ends))
+        assert codes == [0, 0]
+        assert "Traceback" not in participant.log_text()
+        await stage.coordinator.start()
+        await stage.start_participant()
+        await all_end_well(stage, 20)
+
+
+async def test_clients_that_go_away(tmp_path: Path) -> None:
+    """S11: a client that goes away during StartSaga changes nothing: the saga is there and ends, or it never was."""
+    chance = random.Random(7)
+    async with raw_steps() as participant, inside(tmp_path) as coordinator:
+        await coordinator.announce("raw", participant.address)
+        first = await (await coordinator.client.start(steps("a"), ScenarioInput(), saga_id="first")).get()
+        for number in range(40):
+            request = pb.StartSagaRequest(
+                saga_id=f"s-{number}", definition_name=first.definition_name, input=first.input
+            )
+            call = coordinator.sagas.StartSaga(request)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(call.wait_for_connection(), chance.random() * 0.01)
+            call.cancel()
+        listed = [saga.saga_id async for saga in coordinator.client.list()]
+        for saga_id in listed:
+            assert isinstance(await coordinator.client.handle(steps("a"), saga_id).wait(BOUND), Committed)
+
+
+async def test_f14_killed_again_and_again(tmp_path: Path) -> None:
+    """F14, F15, S1, S2, S8, L1: kill -9 at random moments of coordinator or participant under 50 sagas; after the last
+    restart everything ends by itself, and the journal agrees. AMENDS_TEST_KILLS and AMENDS_TEST_SEED set how often, and
+    replay a failure.
+    """
+    kills = int(os.environ.get("AMENDS_TEST_KILLS", "3"))
+    seed = int(os.environ.get("AMENDS_TEST_SEED", "0")) or random.randrange(1, 1 << 30)
+    print(f"replay with AMENDS_TEST_SEED={seed} AMENDS_TEST_KILLS={kills}")  # noqa: T201  # a failing random test says how to replay it
+    chance = random.Random(seed)
+    async with scene(tmp_path) as stage:
+        stage.script(a=["delay:50"], b=["unavailable", "delay:100"], refused=["reject"], undo_a=["delay:100"])
+        async with SagaClient(stage.coordinator.address, unavailable_timeout=BOUND) as client:
+            starting = asyncio.create_task(start_slowly(client, chance))
+            for number in range(kills):
+                await after(chance.random() * 0.5)
+                if number % 4 == 3 and stage.participant is not None:
+                    await stage.participant.kill()
+                    await stage.start_participant()
+                else:
+                    await stage.coordinator.kill()
+                    await stage.coordinator.start()
+            await starting
+        await all_end_well(stage)
+        with closing(sqlite3.connect(tmp_path / "ledger.db")) as ledger:
+            assert ledger.execute("PRAGMA integrity_check").fetchone() == ("ok",)
+
+
+async def after(moment_s: float) -> None:
+    """A random moment: there is no condition to wait for, that is the test."""
+    end_s = asyncio.get_running_loop().time() + moment_s
+    while asyncio.get_running_loop().time() < end_s:
+        await pause()

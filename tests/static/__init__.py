@@ -1,0 +1,1 @@
+"""Checks that read source code without running it."""
