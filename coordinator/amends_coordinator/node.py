@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from amends_coordinator.calls.reflection import Reflection
-from amends_coordinator.calls.secrets import Secrets
+from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.calls.unary import UnaryParticipants
 from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.declared_participants import DeclaredParticipants

@@ -16,9 +16,9 @@ from uuid import UUID
 
 import structlog
 
-from amends_coordinator.calls.handed_channels import HandedChannels
+from amends_coordinator.calls.fixed_channels import FixedChannels
 from amends_coordinator.calls.reflection import Reflection
-from amends_coordinator.calls.secrets import Secrets
+from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.engine import Engine
@@ -155,7 +155,7 @@ class RehearsedCoordinator:
         self._registry = Registry(ledger=self._ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
         self._engine = Engine(
             ledger=self._ledger,
-            participants=HandedChannels(
+            participants=FixedChannels(
                 {each.name: each.channel for each in participants},
                 clock=clock,
                 ledger_name=ledger_name,

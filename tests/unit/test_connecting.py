@@ -15,7 +15,7 @@ import grpc.aio
 import pytest
 
 from amends._client import transport as coordinator_calls
-from amends.participant import announcing
+from amends.participant import registration as announcing
 from amends_coordinator.calls.channels import channel_options
 from tests.support.scenarios.frames import Wire, message, wire_server
 

@@ -12,14 +12,13 @@ from typing import TYPE_CHECKING
 
 import grpc.aio
 
-from amends_coordinator.calls.secrets import SecretError, Secrets
-from amends_coordinator.calls.tls import Material, material, open_channel
-from amends_coordinator.calls.unary_call import Calls
+from amends_coordinator.calls.attempt import Calls
+from amends_coordinator.calls.tls import Material, SecretError, Secrets, material, open_channel
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from amends_coordinator.calls.unary_call import Caller
+    from amends_coordinator.calls.attempt import Caller
     from amends_coordinator.ports.connections import StaticConnection
     from amends_coordinator.ports.ledger import InstanceRow
 

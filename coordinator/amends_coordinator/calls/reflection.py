@@ -18,11 +18,9 @@ from google.protobuf.message import DecodeError
 # grpcio-reflection ships no types.
 from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untyped]  # ships no types
 
-from amends_coordinator.calls.answers import without_sent
+from amends_coordinator.calls.attempt import Pairs, without_sent
 from amends_coordinator.calls.channels import channel_options
-from amends_coordinator.calls.metadata import Pairs
-from amends_coordinator.calls.secrets import SecretError
-from amends_coordinator.calls.tls import connection_faults, material, open_channel
+from amends_coordinator.calls.tls import SecretError, connection_faults, material, open_channel
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.descriptors import is_of_every_server
@@ -32,7 +30,7 @@ from amends_coordinator.ports.describing import NotDescribedError
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from amends_coordinator.calls.secrets import Secrets
+    from amends_coordinator.calls.tls import Secrets
     from amends_coordinator.ports.connections import StaticConnection
 
 _pb: Any = reflection_pb2  # Any: untyped, see above

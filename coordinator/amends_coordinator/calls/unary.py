@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from amends_coordinator.calls.attempt import NOT_ENOUGH_TIME_US, send
 from amends_coordinator.calls.capacity import Capacity, Slot, WithdrawnError
 from amends_coordinator.calls.channels import Channels
-from amends_coordinator.calls.secrets import Secrets
-from amends_coordinator.calls.sending import NOT_ENOUGH_TIME_US, send
+from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant
 from amends_coordinator.core.model.states import Direction, Outcome

@@ -115,7 +115,7 @@ METRIC_BATCH_DURATION = "amends.ledger.batch.duration"
 METRIC_LEDGER_UNAVAILABLE = "amends.ledger.unavailable"
 METRIC_FENCED = "amends.node.fenced"
 METRIC_DRIVER_FAILED = "amends.driver.failed"
-METRIC_IN_FLIGHT = "amends.participant._dispatch.in_flight"
+METRIC_IN_FLIGHT = "amends.participant.in_flight"
 METRIC_QUEUE = "amends.participant.queue"
 
 LABEL_DEFINITION = "definition"

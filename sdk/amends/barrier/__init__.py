@@ -24,8 +24,7 @@ except ImportError as error:
         name="sqlalchemy",
     ) from error
 
-from amends.barrier.effect import Effect, effect
-from amends.barrier.effect_course import EffectState
+from amends.barrier.effect import Effect, EffectState, effect
 from amends.barrier.errors import BarrierUseError
 from amends.barrier.hooks import before_commit
 from amends.barrier.lookup import lookup

@@ -8,7 +8,7 @@ from amends.barrier.effect import AsyncEffect, SyncEffect
 from amends.barrier.errors import BarrierUseError
 from amends.barrier.transaction import AsyncTransaction, SyncTransaction
 from amends.participant.context import current_step
-from amends.participant.refusals import NotInStep
+from amends.participant.errors import NotInStep
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -11,12 +11,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
 from google.protobuf.message import DecodeError, Message
 from sqlalchemy.ext.asyncio import async_sessionmaker
 
-from amends.barrier.answers import verdict_of
-from amends.barrier.calls import GuardedCall, guarded_call
-from amends.barrier.databases import commit, connection_of, entering
-from amends.barrier.entering import LEAVES_MARK, enter_lookup
+from amends.barrier.claims import LEAVES_MARK, GuardedCall, enter_lookup, guarded_call, verdict_of
+from amends.barrier.databases import commit, connection_of, entering, in_time, limit_waiting
 from amends.barrier.errors import BarrierUseError, Unclear
-from amends.barrier.waiting import in_time, limit_waiting
 from amends.participant._dispatch import wire
 from amends.participant._dispatch.guards import Answer, Decided
 from amends.participant.context import Direction

@@ -17,7 +17,7 @@ from amends.barrier.transaction import AsyncTransaction, SyncTransaction
 from amends.outbox import writing
 from amends.outbox.errors import OutboxUseError
 from amends.participant.context import current_step
-from amends.participant.refusals import NotInStep
+from amends.participant.errors import NotInStep
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

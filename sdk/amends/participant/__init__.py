@@ -6,12 +6,16 @@ from amends.participant._dispatch.aio_server import StepInterceptor
 from amends.participant._dispatch.sync_server import SyncStepInterceptor
 from amends.participant.context import ActionTarget, Direction, StepContext, StepKind, current_step, step_context
 from amends.participant.errors import (
+    REFUSAL_CODES,
     CannotListenError,
     DescriptorConflictError,
     InvalidParticipantError,
+    NotDone,
+    NotInStep,
     NotStartedError,
+    Rejected,
+    TryLater,
 )
-from amends.participant.refusals import REFUSAL_CODES, NotDone, NotInStep, Rejected, TryLater
 from amends.participant.registration import Announcer, SyncAnnouncer
 from amends.participant.server import ParticipantServer
 

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, NamedTuple, NewType, TypeVar, cast
 
 from google.protobuf import descriptor_pool, message_factory
 
-from amends.participant.refusals import NotInStep
+from amends.participant.errors import NotInStep
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable
 
     from google.protobuf.message import Message
 
-    from amends.participant._dispatch.arrived_call import Call
+    from amends.participant._dispatch.call import Call
     from amends.participant._dispatch.guards import Guard, SyncGuard
 
 SagaId = NewType("SagaId", str)

@@ -24,14 +24,13 @@ from typing import Self
 import grpc
 
 from amends.participant._dispatch.aio_server import ServedCalls, StepInterceptor
-from amends.participant._dispatch.error_masking import Discretion
+from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
+from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.health import Health
-from amends.participant._dispatch.in_flight import CallsInFlight
 from amends.participant._dispatch.services import ServedService, check_streams, descriptors_of, read_servicer
 from amends.participant._dispatch.step_calls import StepCalls
-from amends.participant._dispatch.threads import HandlerThreads
-from amends.participant.announcing import WILDCARDS, Announcement, Announcing, check_who_and_where, first_of
 from amends.participant.errors import CannotListenError, InvalidParticipantError, NotStartedError
+from amends.participant.registration import WILDCARDS, Announcement, Announcing, check_who_and_where, first_of
 
 log = logging.getLogger("amends.participant")
 
@@ -205,7 +204,7 @@ class ParticipantServer:
         in_flight, health = CallsInFlight(), Health(self._services)
         calls = StepCalls(self._name, capacity=self._capacity, in_flight=in_flight)
         threads = HandlerThreads(self._threads)
-        interceptors = (Discretion(self._name), *self._interceptors) if self._interceptors else ()
+        interceptors = (ErrorMaskingInterceptor(self._name), *self._interceptors) if self._interceptors else ()
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=interceptors)
         server.add_generic_rpc_handlers((ServedCalls(calls, services=self._services.values(), threads=threads),))
         health.serve_at(server)

@@ -16,7 +16,7 @@ from amends.v1 import (
     saga_service_pb2_grpc,
 )
 from amends_coordinator.calls.reflection import Reflection
-from amends_coordinator.calls.secrets import Secrets
+from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.cluster.lease import Lease

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from amends.participant import context
-from amends.participant._dispatch.key_memory import KeyInUseError, KeyMemory, wait_in_thread, wait_on_loop
+from amends.participant._dispatch.concurrency import KeyInUseError, KeyMemory, wait_in_thread, wait_on_loop
 from amends.participant.context import StepContext
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from tests.integration.participant.test_answers import reserve, serving

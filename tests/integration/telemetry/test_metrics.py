@@ -148,9 +148,7 @@ async def test_what_stands_and_what_the_ledger_does_is_measured(sink: Receiver, 
     async with inside(tmp_path, **settings(sink)) as coordinator, raw_steps({"a": [Reply(delay_s=60)]}) as participant:
         await coordinator.announce("steps", participant.address)
         await coordinator.client.start(steps("a"), ScenarioInput(amount=1), saga_id="waits")
-        await sink.until(
-            lambda it: it.value("amends.participant._dispatch.in_flight", participant="steps") == 1, "a call"
-        )
+        await sink.until(lambda it: it.value("amends.participant.in_flight", participant="steps") == 1, "a call")
         await sink.exported_again()
         assert sink.value("amends.saga.running", state="running") == 1
         assert sink.value("amends.ledger.batch.size") == sink.value("amends.ledger.batch.duration") > 0

@@ -5,9 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from amends.barrier.answers import verdict_of
-from amends.barrier.calls import GuardedCall
-from amends.barrier.entering import LEAVES_MARK, Entered
+from amends.barrier.claims import LEAVES_MARK, Entered, GuardedCall, verdict_of
 from amends.barrier.rules import RULES, Do, Found, Question, is_recorded, lookup_of, what_to_do
 from amends.barrier.statements import Row
 from amends.participant._dispatch.guards import Answer

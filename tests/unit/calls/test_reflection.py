@@ -18,7 +18,7 @@ from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untype
 from acme.v1 import charges_pb2, price_pb2
 from amends_coordinator.calls import reflection
 from amends_coordinator.calls.reflection import Reflection
-from amends_coordinator.calls.secrets import Secrets
+from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.ports.connections import StaticConnection
 from amends_coordinator.ports.describing import NotDescribedError

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from amends_coordinator.calls.reflection import Reflection
-from amends_coordinator.calls.secrets import SecretError, Secrets
-from amends_coordinator.calls.tls import check_files
+from amends_coordinator.calls.tls import SecretError, Secrets, check_files
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 from tests.support.scenarios.certificates import Authority
 

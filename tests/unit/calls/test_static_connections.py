@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from amends_coordinator.calls.secrets import Secrets
+from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.calls.unary import UnaryParticipants
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import Outcome

@@ -9,9 +9,9 @@ import grpc
 import grpc.aio
 import pytest
 
-from amends_coordinator.calls import unary_call
+from amends_coordinator.calls import attempt as unary_call
+from amends_coordinator.calls.attempt import send
 from amends_coordinator.calls.channels import Connection
-from amends_coordinator.calls.sending import send
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.states import Outcome
 from tests.support.scenarios.frames import Wire, message, wire_server

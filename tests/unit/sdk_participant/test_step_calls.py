@@ -12,12 +12,10 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, text_format
 from google.protobuf.message import Message
 
-from amends.participant._dispatch.arrived_call import Call
+from amends.participant._dispatch.call import Call, ReceivedRequest, ServedMethod
+from amends.participant._dispatch.concurrency import CallsInFlight, at_once
 from amends.participant._dispatch.guards import Verdict
-from amends.participant._dispatch.in_flight import CallsInFlight
-from amends.participant._dispatch.served_method import ReceivedRequest, ServedMethod
 from amends.participant._dispatch.step_calls import StepCalls
-from amends.participant._dispatch.threads import at_once
 from amends.participant._dispatch.wire import Refusal
 from amends.participant.context import StepContext
 from tests.support.participant.calls import as_step

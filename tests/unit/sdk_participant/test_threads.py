@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from amends.participant._dispatch.threads import HandlerThreads, at_once, until_ended
+from amends.participant._dispatch.concurrency import HandlerThreads, at_once, until_ended
 
 BOUND_S = 10
 

@@ -13,11 +13,10 @@ import pytest
 
 from amends import Rejected, TryLater, current_step
 from amends.participant._dispatch.aio_server import ServedCalls
-from amends.participant._dispatch.error_masking import Discretion
-from amends.participant._dispatch.in_flight import CallsInFlight
+from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
+from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.services import read_servicer
 from amends.participant._dispatch.step_calls import StepCalls
-from amends.participant._dispatch.threads import HandlerThreads
 from amends.testing._runtime.participants import Participant
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse
 from tests.unit.testing.stage import Steps
@@ -119,7 +118,7 @@ async def deny(_: bytes, context: Context) -> None:
 @asynccontextmanager
 async def network(*interceptors: grpc.aio.ServerInterceptor) -> AsyncGenerator[grpc.aio.Channel]:
     """A channel over a network to the servicer."""
-    stand_before = (Discretion("steps"), *interceptors) if interceptors else ()
+    stand_before = (ErrorMaskingInterceptor("steps"), *interceptors) if interceptors else ()
     server, threads = grpc.aio.server(interceptors=stand_before), HandlerThreads(1)
     calls = StepCalls("steps", capacity=0, in_flight=CallsInFlight())
     server.add_generic_rpc_handlers((ServedCalls(calls, services=read_servicer(Behaving()), threads=threads),))

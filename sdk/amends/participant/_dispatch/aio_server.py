@@ -15,15 +15,12 @@ import grpc
 from google.protobuf.message import Message
 
 from amends.participant._dispatch import wire
-from amends.participant._dispatch.arrived_call import Call, Pairs
+from amends.participant._dispatch.call import GRPCS_OWN, Call, Pairs, ReceivedRequest, ServedMethod, served_method
+from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads, wait_on_loop
 from amends.participant._dispatch.error_masking import discreet
 from amends.participant._dispatch.guards import Verdict
 from amends.participant._dispatch.handler_contexts import ContextInThread
-from amends.participant._dispatch.in_flight import CallsInFlight
-from amends.participant._dispatch.key_memory import wait_on_loop
-from amends.participant._dispatch.served_method import GRPCS_OWN, ReceivedRequest, ServedMethod, served_method
 from amends.participant._dispatch.step_calls import StepCalls, log
-from amends.participant._dispatch.threads import HandlerThreads
 from amends.participant.context import StepContext, by_key
 
 # The stubs make requests and responses type variables of each call; here they are whatever the handler takes. At run

@@ -15,7 +15,7 @@ import grpc
 
 from amends.participant._dispatch import wire
 from amends.participant._dispatch.step_calls import ENDS_MORE_THAN_A_CALL, log
-from amends.participant.refusals import Rejected, TryLater, refusal_in
+from amends.participant.errors import Rejected, TryLater, refusal_in
 
 if TYPE_CHECKING:
     Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 PASSED_ON = (*ENDS_MORE_THAN_A_CALL, grpc.aio.BaseError)  # what gRPC raises itself is its own business
 
 
-class Discretion(grpc.aio.ServerInterceptor):
+class ErrorMaskingInterceptor(grpc.aio.ServerInterceptor):
     """Stands before all interceptors of a server.
 
     Args:

@@ -35,15 +35,13 @@ from typing import Any, cast
 import grpc
 
 from amends.participant._dispatch import wire
-from amends.participant._dispatch.arrived_call import Call, HandlerContext
+from amends.participant._dispatch.call import Call, HandlerContext
+from amends.participant._dispatch.concurrency import CallsInFlight, KeyInUseError, KeyMemory, until_ended
 from amends.participant._dispatch.guards import Answer, Guard, SyncGuard, Verdict, tell_about_to_commit
-from amends.participant._dispatch.in_flight import CallsInFlight
-from amends.participant._dispatch.key_memory import KeyInUseError, KeyMemory
 from amends.participant._dispatch.services import place_of
-from amends.participant._dispatch.threads import until_ended
 from amends.participant._dispatch.tracing import StepSpan
 from amends.participant.context import StepContext, enter, leave, step_of
-from amends.participant.refusals import REFUSAL_CODES, NotInStep, Rejected, TryLater, refusal_in
+from amends.participant.errors import REFUSAL_CODES, NotInStep, Rejected, TryLater, refusal_in
 
 log = logging.getLogger("amends.participant")
 

@@ -11,15 +11,12 @@ import grpc
 from google.protobuf.message import Message
 
 from amends.participant._dispatch import wire
-from amends.participant._dispatch.arrived_call import Call, Pairs
+from amends.participant._dispatch.call import GRPCS_OWN, Call, Pairs, ReceivedRequest, ServedMethod, served_method
+from amends.participant._dispatch.concurrency import CallsInFlight, at_once, wait_in_thread
 from amends.participant._dispatch.error_masking import discreet_in_thread
 from amends.participant._dispatch.guards import Verdict
 from amends.participant._dispatch.handler_contexts import ContextOfSyncServer
-from amends.participant._dispatch.in_flight import CallsInFlight
-from amends.participant._dispatch.key_memory import wait_in_thread
-from amends.participant._dispatch.served_method import GRPCS_OWN, ReceivedRequest, ServedMethod, served_method
 from amends.participant._dispatch.step_calls import StepCalls
-from amends.participant._dispatch.threads import at_once
 from amends.participant.context import StepContext, by_key
 
 # Any: messages of every method; at run time this class takes no parameters.

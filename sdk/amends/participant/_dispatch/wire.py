@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]
 
 from amends.participant.context import cut_utf8
-from amends.participant.refusals import Rejected, TryLater
+from amends.participant.errors import Rejected, TryLater
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

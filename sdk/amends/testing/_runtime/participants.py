@@ -5,11 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from amends.participant._dispatch.aio_server import ServedCalls
-from amends.participant._dispatch.error_masking import Discretion
-from amends.participant._dispatch.in_flight import CallsInFlight
+from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
+from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.services import descriptors_of, read_servicer
 from amends.participant._dispatch.step_calls import StepCalls
-from amends.participant._dispatch.threads import HandlerThreads
 from amends.testing._runtime.in_process import InProcessServer
 from amends_coordinator.bootstrap import RehearsedParticipant
 
@@ -50,7 +49,7 @@ class Participant:
         self._services = _services_of(servicers)
         self._threads = HandlerThreads(THREADS)
         self._process = self._begin_process()
-        stand_before = (Discretion(name), *interceptors) if interceptors else ()
+        stand_before = (ErrorMaskingInterceptor(name), *interceptors) if interceptors else ()
         self._server = InProcessServer(name, self._serve, begin=begin, interceptors=stand_before)
 
     def described(self) -> RehearsedParticipant:

@@ -7,9 +7,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from amends_coordinator.calls.answers import no_answer
-from amends_coordinator.calls.sending import NOT_ENOUGH_TIME_US, send
-from amends_coordinator.calls.unary_call import outer
+from amends_coordinator.calls.attempt import NOT_ENOUGH_TIME_US, no_answer, outer, send
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.states import Outcome
 
@@ -23,7 +21,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.participants import CallRequest
 
 
-class HandedChannels:
+class FixedChannels:
     """Calls participants over the channels that it was given.
 
     Args:
