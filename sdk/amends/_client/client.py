@@ -15,10 +15,8 @@ import grpc
 from google.protobuf.message import Message
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from amends._client.handle import SagaHandle, abort_saga
+from amends._client.handle import ENDS, LONGEST_WAIT, LONGEST_WAIT_S, SHORTEST_WAIT, SagaHandle, abort_saga, watch_saga
 from amends._client.transport import Bounds, CoordinatorCalls, check_target
-from amends._client.waiting import ENDS, LONGEST_WAIT, LONGEST_WAIT_S, SHORTEST_WAIT
-from amends._client.watching import watch_saga
 from amends._definition.descriptors import descriptor_of
 from amends._definition.options import check_duration, check_instant
 from amends.errors import (

@@ -14,14 +14,12 @@ import typer
 from amends.cli.commands.check import check
 from amends.cli.commands.deadletter import deadletter_commands
 from amends.cli.commands.definition import definition_commands
-from amends.cli.commands.dev import dev
 from amends.cli.commands.generate import generate
 from amends.cli.commands.listing import list_sagas
-from amends.cli.commands.node import migrate, serve
+from amends.cli.commands.node import dev, migrate, serve
 from amends.cli.commands.participant import participant_commands
-from amends.cli.commands.saga import saga_commands
-from amends.cli.commands.saga_verbs import abort, run_now, terminate
-from amends.cli.commands.watching import watch
+from amends.cli.commands.saga import abort, run_now, saga_commands, terminate
+from amends.cli.commands.watch import watch
 from amends.cli.errors import PlainErrors
 
 app = typer.Typer(

@@ -14,8 +14,8 @@ from google.rpc.error_details_pb2 import BadRequest, ErrorInfo  # type: ignore[i
 from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]  # has no py.typed
 
 from amends._client.transport import CHANNEL_OPTIONS
+from amends._formats import cut
 from amends.cli.errors import CommandError
-from amends.cli.render.formats import cut
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

@@ -2,7 +2,8 @@
 
 The types live in a descriptor pool of their own, so that two definitions may know one type in different versions and
 this process needs none of the generated modules.
-"""
+
+Asks the coordinator for the types of a saga's payloads."""
 
 from __future__ import annotations
 
@@ -14,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any as Json
 
+import grpc
 from google.protobuf.any_pb2 import Any
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
@@ -23,9 +25,12 @@ from google.protobuf.message import DecodeError, EncodeError
 from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.wrappers_pb2 import BytesValue
 
+from amends.cli.connection import CALL_TIMEOUT_S
 from amends.cli.errors import CommandError
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 
 FIELD = re.compile(r"^Failed to parse (?P<field>\S+) field: ")
 UNKNOWN_FIELD = re.compile(
@@ -218,3 +223,17 @@ def explain_parse_error(said: str, type_name: str, option: str) -> list[str]:
         said = pythons.sub(meant, said)
     where = f"field {'.'.join(path)} of {type_name}" if path else type_name
     return [f"{option}: {where}: {said.strip().rstrip('.')}."]
+
+
+async def types_of(sagas: SagaServiceStub, saga: Saga) -> DescriptorPool:
+    """The types of the saga's payloads; none if its definition can't be had, then they are shown as bytes."""
+    return await types_at_hand(sagas, saga) or DescriptorPool()
+
+
+async def types_at_hand(sagas: SagaServiceStub, saga: Saga) -> DescriptorPool | None:
+    """The same; None if its definition can't be had now."""
+    request = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
+    try:
+        return pool_of((await sagas.GetSagaDefinition(request, timeout=CALL_TIMEOUT_S)).definition)
+    except (grpc.aio.AioRpcError, CommandError):
+        return None

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 
-from amends._timeline.timeline import timeline
+from amends._formats import micros
+from amends._timeline import timeline
 from amends.cli.render.bars import draw
-from amends.cli.render.formats import micros
-from amends.cli.render.picture import WIDTH_IN_A_PIPE
+from amends.cli.render.views import WIDTH_IN_A_PIPE
 from tests.support.cli.sagas import at, stuck_saga
 from tests.support.docs.pages import CHECKOUT
 

@@ -11,7 +11,8 @@ from google.protobuf.message import Message
 from typer.testing import CliRunner
 
 from amends.cli.app import app
-from amends.cli.commands import deadletter, saga_verbs
+from amends.cli.commands import deadletter
+from amends.cli.commands import saga as saga_verbs
 from amends.v1.operator_service_pb2 import (
     DeadLetterGroup,
     ListDeadLettersRequest,

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from amends import CompensationFailed, ParticipantServer, Retry, SagaClient
 from amends.cli.app import app
-from amends.cli.commands.dev import playground
+from amends.cli.commands.node import playground
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.sagas import steps

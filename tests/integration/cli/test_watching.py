@@ -6,8 +6,8 @@ import grpc
 import pytest
 from typer.testing import CliRunner
 
-from amends.cli import following
 from amends.cli.app import app
+from amends.cli.commands import watch as following
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 from tests.integration.cli.api import SagaApi, refuse
 from tests.support.cli.sagas import at, committed_saga, stuck_saga

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from amends.cli.render.axis import Axis, axis
+from amends.cli.render.bars import Axis, axis
 
 HOUR_US = 3_600_000_000
 

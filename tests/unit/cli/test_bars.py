@@ -7,9 +7,9 @@ import re
 import pytest
 from rich.text import Text
 
-from amends._timeline.timeline import timeline
+from amends._formats import micros
+from amends._timeline import timeline
 from amends.cli.render.bars import DRAWN, PLAIN, Drawing, Glyphs, draw
-from amends.cli.render.formats import micros
 from amends.v1.saga_pb2 import (
     DIRECTION_ACTION,
     OUTCOME_NOT_SENT,

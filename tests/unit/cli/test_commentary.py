@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from amends.cli.render.commentary import Commentary
+from amends.cli.render.events import Commentary
 from amends_coordinator.bootstrap import happenings as told
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 

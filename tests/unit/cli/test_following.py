@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, cast
 import grpc
 import pytest
 
-from amends.cli.following import changes_of, lists_of
+from amends.cli.commands.watch import changes_of, lists_of
 from amends.v1.saga_service_pb2 import ListSagasRequest
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
-from amends.cli.durations import read_duration, read_instant
 from amends.cli.errors import CommandError
+from amends.cli.options import read_duration, read_instant
 
 NOW = datetime(2026, 11, 30, 12, tzinfo=UTC)
 

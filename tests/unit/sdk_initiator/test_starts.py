@@ -12,7 +12,8 @@ import pytest
 from opentelemetry import trace
 
 from amends import ClientClosedError, CoordinatorUnavailableError, SagaClient, SagaIdInUseError
-from amends._client import start_stream, starts
+from amends._client import starts
+from amends._client import starts as start_stream
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1 import saga_service_pb2 as api
 from amends.v1.saga_service_pb2 import StartSagaRequest

@@ -11,11 +11,11 @@ import typer
 from google.protobuf.any_pb2 import Any
 from rich.text import Text
 
+from amends._formats import LONGEST_NAME, cut, enum_word, instant
 from amends.cli.connection import CALL_TIMEOUT_S, DEFAULT_COORDINATOR, Coordinator, operator_at, sagas_at
 from amends.cli.errors import CommandError
+from amends.cli.options import Reason, login_name
 from amends.cli.payloads import read_text, response_from_json
-from amends.cli.people import Reason, login_name
-from amends.cli.render.formats import LONGEST_NAME, cut, enum_word, instant
 from amends.cli.render.show import BAD, QUIET, columns, console, saga_state
 from amends.v1.operator_service_pb2 import (
     DeadLetterGroup,

@@ -12,13 +12,13 @@ import typer
 from google.protobuf.json_format import MessageToDict, MessageToJson
 from rich.text import Text
 
+from amends._formats import LONGEST_NAME, cut, instant, micros
 from amends.cli.commands.check import Targets, checked, checked_definition
 from amends.cli.connection import CALL_TIMEOUT_S, DEFAULT_COORDINATOR, Coordinator, reason_of, sagas_at
 from amends.cli.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.errors import USAGE, CommandError
 from amends.cli.payloads import pool_of
 from amends.cli.render.check_report import Checked, print_report
-from amends.cli.render.formats import LONGEST_NAME, cut, instant, micros
 from amends.cli.render.show import columns, console
 from amends.cli.targets import candidates
 from amends.v1.saga_definition_pb2 import SagaDefinition

@@ -8,9 +8,8 @@ import typer
 from google.protobuf.descriptor_pool import DescriptorPool
 
 from amends.cli.connection import CALL_TIMEOUT_S, DEFAULT_COORDINATOR, Coordinator, sagas_at
-from amends.cli.filters import filtered, is_empty
-from amends.cli.payload_types import types_of
-from amends.cli.payloads import saga_json
+from amends.cli.options import filtered, is_empty
+from amends.cli.payloads import saga_json, types_of
 from amends.cli.render.rows import saga_rows
 from amends.cli.render.show import console
 from amends.v1.saga_pb2 import Saga

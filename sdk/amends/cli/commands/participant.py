@@ -11,10 +11,10 @@ import typer
 from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
+from amends._formats import LONGEST_NAME, cut, instant
 from amends.cli.connection import CALL_TIMEOUT_S, DEFAULT_COORDINATOR, Coordinator, participants_at
 from amends.cli.definition_files import Includes, described_types
 from amends.cli.errors import USAGE, CommandError
-from amends.cli.render.formats import LONGEST_NAME, cut, instant
 from amends.cli.render.show import BAD, QUIET, columns, console
 from amends.v1.registry_service_pb2 import (
     DeregisterParticipantRequest,

@@ -15,7 +15,7 @@ from typing import Any as Json
 from rich.console import Console
 from rich.text import Text
 
-from amends.cli.render.formats import cut
+from amends._formats import cut
 from amends.cli.render.show import BACKWARD, BAD, GOOD, QUIET
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.text import Text
 from rich.tree import Tree
 
-from amends.cli.render.formats import LONGEST_NAME, cut, duration, enum_word, instant, micros
+from amends._formats import LONGEST_NAME, cut, duration, enum_word, instant, micros
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Outcome, Resolution, Saga
 
 # Lines that go to a file or a pipe are not wrapped: whoever searches in them wants one fact per line.

@@ -1,20 +1,28 @@
-"""What is shown of sagas that are followed: drawn anew on a terminal, a line for each change in a pipe."""
+"""What is shown of sagas that are followed: drawn anew on a terminal, a line for each change in a pipe.
+
+A saga as people look at it: its tree, and below it its times as bars, as wide as there is room for.
+
+Says in lines what has changed about a saga between two looks at it."""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator
 from types import TracebackType
 from typing import Self
 
 import typer
-from rich.console import Console, Group, RenderableType
+from google.protobuf.timestamp_pb2 import Timestamp
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.live import Live
 from rich.text import Text
 
-from amends.cli.render.news import news
-from amends.cli.render.picture import SagaPicture
+from amends._formats import LONGEST_NAME, cut, enum_word, instant
+from amends._timeline import timeline
+from amends.cli.render.bars import DRAWN, PLAIN, Drawing, draw
 from amends.cli.render.rows import saga_line, saga_rows
-from amends.cli.render.show import BACKWARD, QUIET
-from amends.v1.saga_pb2 import Saga
+from amends.cli.render.show import BACKWARD, BAD, BUSY, GOOD, QUIET, age, saga_state, saga_tree, state_text
+from amends.v1.saga_pb2 import DeadLetter, Direction, Intent, Saga
 
 HINT = Text("Ctrl-C ends this", QUIET)
 LOST = "the coordinator doesn't answer; reconnecting ..."
@@ -138,3 +146,96 @@ class ListLines(Lines):
             if self._known.get(saga.saga_id) != saga.write_count:
                 self.output.print(saga_line(saga, self.output), soft_wrap=True)
         self._known = {saga.saga_id: saga.write_count for saga in shown}
+
+
+WIDEST, WIDTH_IN_A_PIPE = 200, 100
+
+
+class SagaPicture:
+    """The whole saga; what goes on in it reaches to the moment at which it is printed.
+
+    Arguments:
+        saga: with its rows.
+        lines_around: how many lines of the terminal are taken already. Where the rest is not enough the tree is left
+            out, but for its head, and then the oldest bars. None: as many lines as it takes.
+    """
+
+    def __init__(self, saga: Saga, *, lines_around: int | None = None) -> None:
+        self._saga, self._lines_around = saga, lines_around
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        tree = saga_tree(self._saga)
+        bars = _bars(self._saga, console)
+        if bars is None:
+            yield tree
+            return
+        room = None if self._lines_around is None else console.height - self._lines_around
+        lines = bars.lines()
+        if room is None or len(console.render_lines(tree, options, pad=False)) + 1 + len(lines) <= room:
+            yield tree
+            yield Text()
+        else:
+            yield tree.label
+            lines = bars.lines(room - 1)
+        for line in lines:
+            line.no_wrap, line.overflow = True, "ellipsis" if console.is_terminal else "ignore"
+            yield line
+
+
+def _bars(saga: Saga, output: Console) -> Drawing | None:
+    """None where nothing is known but how it stands: retention has emptied the saga, or it has no rows yet."""
+    if not saga.intents:
+        return None
+    width = min(output.width, WIDEST) if output.is_terminal else WIDTH_IN_A_PIPE
+    glyphs = PLAIN if output.options.ascii_only else DRAWN
+    return draw(timeline(saga, time.time_ns() // 1_000), width, glyphs)
+
+
+def news(before: Saga | None, saga: Saga) -> Iterator[Text]:
+    """A line for each call, dead letter and state that is new since `before` (None: everything is)."""
+    if before is None:
+        yield _line(saga.create_time, Text.assemble((cut(saga.saga_id), "bold"), f"  {cut(saga.definition_name)}"))
+    known = Saga() if before is None else before
+    intents = {(intent.step, intent.direction): intent for intent in known.intents}
+    for intent in saga.intents:
+        earlier = intents.get((intent.step, intent.direction), Intent())
+        if (earlier.state, earlier.attempt_count) != (intent.state, intent.attempt_count):
+            yield _call(intent)
+    letters = {letter.dead_letter_id: letter.HasField("close_time") for letter in known.dead_letters}
+    for letter in saga.dead_letters:
+        if letters.get(letter.dead_letter_id) != letter.HasField("close_time"):
+            yield _dead_letter(letter)
+    if known.state != saga.state:
+        yield _state(saga)
+
+
+def _line(time: Timestamp, text: Text) -> Text:
+    return Text.assemble((instant(time), QUIET), "  ", text)
+
+
+def _call(intent: Intent) -> Text:
+    direction = enum_word(Direction.DESCRIPTOR, intent.direction).lower()
+    line = Text.assemble((cut(intent.step, LONGEST_NAME), "bold"), f"  {direction}  ")
+    line.append_text(state_text(enum_word(Intent.State.DESCRIPTOR, intent.state)))
+    line.append(f"  #{intent.attempt_count}")
+    if intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
+        line.append(f"  {cut(intent.last_error)}")
+    if intent.HasField("next_attempt_time"):
+        line.append(f"  next attempt at {instant(intent.next_attempt_time)}", BUSY)
+    return _line(intent.update_time, line)
+
+
+def _dead_letter(letter: DeadLetter) -> Text:
+    closed = letter.HasField("close_time")
+    line = Text.assemble("dead letter ", ("closed", GOOD) if closed else ("open", BAD))
+    line.append(f"  {enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason)}  {cut(letter.dead_letter_id, 256)}")
+    return _line(letter.close_time if closed else letter.open_time, line)
+
+
+def _state(saga: Saga) -> Text:
+    line = state_text(saga_state(saga))
+    if saga.HasField("end_time"):
+        line.append(f"  {age(saga)}")
+    elif saga.HasField("failure"):
+        line.append(f"  {cut(saga.failure.step, LONGEST_NAME)} {cut(saga.failure.reason, LONGEST_NAME)}".rstrip())
+    return _line(saga.update_time, line)

@@ -1,26 +1,30 @@
-"""The command `saga watch`, and `saga get --follow`: one saga until it ends, or a list while somebody looks."""
+"""The command `saga watch`, and `saga get --follow`: one saga until it ends, or a list while somebody looks.
+
+Follows sagas over restarts of the coordinator: one by its stream, many by asking again and again."""
+
 
 import asyncio
 import signal
 import threading
-from collections.abc import Coroutine
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from contextlib import aclosing, contextmanager
 from typing import Annotated, NoReturn
 
+import grpc
 import typer
 from google.protobuf.descriptor_pool import DescriptorPool
 
-from amends.cli.commands.listing import DEFAULT_LIMIT
-from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, sagas_at
+from amends._client.transport import Pauses
+from amends.cli.commands.listing import DEFAULT_LIMIT, newest
+from amends.cli.connection import BROKEN_OFF, DEFAULT_COORDINATOR, Coordinator, sagas_at
 from amends.cli.errors import CommandError
-from amends.cli.filters import filtered, is_empty
-from amends.cli.following import changes_of, lists_of
-from amends.cli.payload_types import types_at_hand
-from amends.cli.payloads import saga_json
+from amends.cli.options import filtered, is_empty
+from amends.cli.payloads import saga_json, types_at_hand
 from amends.cli.render.show import console
 from amends.cli.render.views import LINES_AROUND, Lines, ListLines, ListScreen, NewsLines, SagaScreen
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import ListSagasRequest
+from amends.v1.saga_service_pb2 import ListSagasRequest, WatchSagaRequest
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 
 INTERRUPTED = 130
 """The exit code of a command that Ctrl-C ended before it had its answer, as shells know it."""
@@ -116,3 +120,67 @@ async def _watch_list(address: str, wanted: ListSagasRequest, limit: int) -> int
             async for found in lists:
                 view.show(found)
     return 0
+
+
+ASK_INTERVAL_S = 1.0
+"""How often the list is asked for."""
+
+Lost = Callable[[], None]
+
+
+async def changes_of(sagas: SagaServiceStub, saga_id: str, lost: Lost) -> AsyncGenerator[Saga]:
+    """A saga as it is, then each time it changes, until nothing is left to do.
+
+    Arguments:
+        sagas: the coordinator.
+        saga_id: the saga.
+        lost: called each time the coordinator doesn't answer any more; it is asked until it does. Before it has
+            answered once, that is an error instead.
+    """
+    request, pauses, heard = WatchSagaRequest(saga_id=saga_id), Pauses(), False
+    while True:
+        stream = sagas.WatchSaga(request)
+        try:
+            async for message in stream:
+                request.known_write_count, pauses, heard = message.saga.write_count, Pauses(), True
+                yield message.saga
+            return
+        except grpc.aio.AioRpcError as error:
+            with _cancellation_heard():
+                if not heard or error.code() not in BROKEN_OFF:
+                    raise
+        finally:
+            stream.cancel()
+        lost()
+        await asyncio.sleep(pauses.next_s())
+
+
+async def lists_of(
+    sagas: SagaServiceStub, wanted: ListSagasRequest, limit: Callable[[], int], lost: Lost
+) -> AsyncGenerator[list[Saga]]:
+    """The newest sagas of those that are wanted, again and again; `limit` says how many, `lost` is as above."""
+    pauses, heard = Pauses(), False
+    while True:
+        try:
+            with _cancellation_heard():
+                found = [saga async for saga in newest(sagas, wanted, limit())]
+        except grpc.aio.AioRpcError as error:
+            if not heard or error.code() not in BROKEN_OFF:
+                raise
+            lost()
+            await asyncio.sleep(pauses.next_s())
+            continue
+        pauses, heard = Pauses(), True
+        yield found
+        await asyncio.sleep(ASK_INTERVAL_S)
+
+
+@contextmanager
+def _cancellation_heard() -> Generator[None]:
+    """gRPC keeps a cancellation to itself where a call ends in the same moment, and Ctrl-C would be lost."""
+    try:
+        yield
+    finally:
+        task = asyncio.current_task()
+        if task is not None and task.cancelling():
+            raise asyncio.CancelledError

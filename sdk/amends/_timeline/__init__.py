@@ -1,1 +1,0 @@
-"""Arranges a saga's attempts on a timeline."""
