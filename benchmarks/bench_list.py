@@ -24,7 +24,7 @@ from amends._definition.definition import build_definition
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagasRequest, RegisterSagaDefinitionRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
-from amends_coordinator.ledger.sql.migrate import upgrade
+from amends_coordinator.ledger.factory import upgrade
 from benchmarks import list_questions, list_rows
 from benchmarks.list_fill import fill
 from benchmarks.load import Do, Undo

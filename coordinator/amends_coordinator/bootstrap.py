@@ -22,10 +22,9 @@ from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.grpc_api.server import CannotListenError, target
-from amends_coordinator.ledger.factory import MEMORY_URL, open_ledger, place_of, sqlite_file
+from amends_coordinator.ledger.factory import MEMORY_URL, open_ledger, place_of, sqlite_file, upgrade
 from amends_coordinator.ledger.memory.ledger import MemoryStore
 from amends_coordinator.ledger.memory.watched import LedgerWrite
-from amends_coordinator.ledger.sql.migrate import upgrade
 from amends_coordinator.node import Coordinator
 from amends_coordinator.ports.ledger import LedgerError, LedgerLockedError, LedgerUnavailableError, NodeFencedError
 from amends_coordinator.ports.participants import CallRequest

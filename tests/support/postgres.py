@@ -214,7 +214,7 @@ class LedgerDatabases:
 
     def __init__(self, server: PostgresServer) -> None:
         # Loaded by those who want a database only: this module is read by every test run.
-        from amends_coordinator.ledger.sql.migrate import upgrade
+        from amends_coordinator.ledger.factory import upgrade
         from amends_coordinator.ledger.sql.schema import metadata
 
         self.server = server

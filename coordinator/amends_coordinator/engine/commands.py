@@ -28,8 +28,7 @@ from amends_coordinator.core.text import clean_text
 from amends_coordinator.engine.execution.notify import tell
 from amends_coordinator.engine.unbroken import Unbroken
 from amends_coordinator.ports.engine import SagaBusyError
-from amends_coordinator.ports.ledger import StoredSaga, SupersededError, Write
-from amends_coordinator.ports.repairs import AuditEntry
+from amends_coordinator.ports.ledger import AuditEntry, StoredSaga, SupersededError, Write
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -41,7 +40,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.execution.driver import Surroundings
     from amends_coordinator.ports.clock import Ids
     from amends_coordinator.ports.engine import Person
-    from amends_coordinator.ports.repairs import AbortAnswer
+    from amends_coordinator.ports.ledger import AbortAnswer
 
 DECISIONS_AT_MOST = 20
 """How often a verb is decided again because the saga was written meanwhile, before the person is asked to try again."""

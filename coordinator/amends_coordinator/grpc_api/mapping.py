@@ -21,8 +21,7 @@ from amends_coordinator.core.model.states import (
 from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.engine.registry.connections import connection_message
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
-from amends_coordinator.ports.ledger import UnreadableDefinitionError
-from amends_coordinator.ports.repairs import FoundLetter
+from amends_coordinator.ports.ledger import FoundLetter, UnreadableDefinitionError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -32,8 +31,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.registry.announcements import Announced
-    from amends_coordinator.ports.ledger import StoredSaga
-    from amends_coordinator.ports.repairs import AuditEntry, LetterGroup, NodeRow
+    from amends_coordinator.ports.ledger import AuditEntry, LetterGroup, NodeRow, StoredSaga
 
 TYPE_PREFIX = "type.googleapis.com/"
 _MICROS = 1_000_000

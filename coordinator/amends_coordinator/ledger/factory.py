@@ -17,8 +17,7 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import URL
 
     from amends_coordinator.ledger.sql.dialect import SqlDialect
-    from amends_coordinator.ports.ledger import Ledger
-    from amends_coordinator.ports.repairs import LettersOpened
+    from amends_coordinator.ports.ledger import Ledger, LettersOpened
 
 MEMORY_URL = "memory:"
 
@@ -99,3 +98,20 @@ def _parsed(url: str) -> URL:
         return make_url(url)
     except (ArgumentError, ValueError):  # a port that is no number is a ValueError
         raise LedgerError(f"the ledger's URL can't be read: write {_FORMS}") from None
+
+
+def upgrade(url: str) -> None:
+    """Bring a ledger's schema to the newest that this release knows, making the database if there is none.
+
+    Repeating it changes nothing. It takes the ledger's lock, so no coordinator runs meanwhile.
+
+    Raises:
+        LedgerLockedError: a process uses the ledger.
+        LedgerSchemaError: the schema is newer than this release, or what is there is no database.
+        LedgerUnavailableError: the database can't be made or reached.
+    """
+    from amends_coordinator.ledger.sql.migrate import upgrade_database
+
+    if url == MEMORY_URL:
+        return
+    upgrade_database(dialect_of(url))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import UnreadableSagaError
-from amends_coordinator.ports.listing import SagaFilter, Span
+from amends_coordinator.ports.ledger.filters import SagaFilter, Span
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import NodeId, SagaId

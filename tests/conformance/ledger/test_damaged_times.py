@@ -12,9 +12,8 @@ import pytest
 
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, SagaId
 from amends_coordinator.core.model.states import DeadLetterReason
-from amends_coordinator.ports.ledger import UnreadableDefinitionError, UnreadableSagaError
-from amends_coordinator.ports.listing import SagaFilter, Span
-from amends_coordinator.ports.repairs import LetterFilter
+from amends_coordinator.ports.ledger import LetterFilter, UnreadableDefinitionError, UnreadableSagaError
+from amends_coordinator.ports.ledger.filters import SagaFilter, Span
 from tests.support.ledger.rigs import PostgresRig, Rig, SqliteRig, opened
 from tests.support.ledger.sagas import DEFINITION, after, new, saga
 

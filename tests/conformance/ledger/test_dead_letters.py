@@ -6,8 +6,7 @@ from dataclasses import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, SagaId
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
-from amends_coordinator.ports.ledger import Ledger
-from amends_coordinator.ports.repairs import LetterFilter
+from amends_coordinator.ports.ledger import Ledger, LetterFilter
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import after, new, saga
 from tests.support.ledger.verbs import entry, letter, parked, put, retried, write

@@ -16,7 +16,7 @@ from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ledger.sql.read import index_scans as lanes
 from amends_coordinator.ledger.sql.read import listing
 from amends_coordinator.ports.ledger import Ledger
-from amends_coordinator.ports.listing import SagaFilter, ServedBy, Span
+from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import DEFINITION, after, new, plan_of, saga, succeeded, write
 

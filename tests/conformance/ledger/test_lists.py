@@ -7,7 +7,7 @@ from dataclasses import replace
 from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger
-from amends_coordinator.ports.listing import SagaFilter
+from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.ledger.sagas import after, full, new, saga, stored, write
 
 ALL = SagaFilter()

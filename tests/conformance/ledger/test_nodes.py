@@ -19,7 +19,7 @@ from amends_coordinator.ports.ledger import (
     UnknownPlanError,
     UnreadableSagaError,
 )
-from amends_coordinator.ports.listing import SagaFilter
+from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, full, new, plan_of, saga, stored, write
 

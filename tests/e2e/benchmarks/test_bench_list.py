@@ -21,10 +21,10 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import dialect_of
 from amends_coordinator.ledger.sql.dialect import SqlDialect
 from amends_coordinator.ledger.sql.read import listing, reads
-from amends_coordinator.ledger.sql.read.plans import Plans
+from amends_coordinator.ledger.sql.read.reads import Plans
 from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 from amends_coordinator.ledger.sql.write.tasks import put_definition
-from amends_coordinator.ports.listing import SagaFilter, ServedBy, Span
+from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 from benchmarks import list_rows
 from benchmarks.list_fill import fill
 from tests.support.ledger.rigs import empty_ledger

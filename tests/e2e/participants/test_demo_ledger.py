@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from sqlalchemy import create_engine
 
-from amends_coordinator.ledger.sql.migrate import upgrade
+from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql.schema import metadata
 from shop.demo.errors import DemoFailedError
 from shop.demo.ledger import QUERIES, DemoLedger, chosen_ledger, file_ledger

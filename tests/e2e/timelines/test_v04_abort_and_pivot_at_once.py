@@ -28,9 +28,8 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.saga import Failure
-    from amends_coordinator.ports.ledger import Write
+    from amends_coordinator.ports.ledger import AbortAnswer, AuditEntry, Write
     from amends_coordinator.ports.participants import CallRequest
-    from amends_coordinator.ports.repairs import AbortAnswer, AuditEntry
 
 pytestmark = pytest.mark.timeline
 

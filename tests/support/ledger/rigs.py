@@ -18,9 +18,9 @@ from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId
 from amends_coordinator.core.model.plan import Plan
 from amends_coordinator.ledger import open_ledger
+from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.memory.ledger import MemoryLedger, MemoryStore
 from amends_coordinator.ledger.sql.ledger import SqlLedger
-from amends_coordinator.ledger.sql.migrate import upgrade
 from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 from amends_coordinator.ports.ledger import Ledger
 from tests.support.ledger.sagas import DEFINITION, NODE, plan_of

@@ -7,8 +7,7 @@ from dataclasses import replace
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, StepName
 from amends_coordinator.core.model.saga import DeadLetter, Failure, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState
-from amends_coordinator.ports.ledger import Ledger, Write
-from amends_coordinator.ports.repairs import AuditEntry
+from amends_coordinator.ports.ledger import AuditEntry, Ledger, Write
 from tests.support.ledger.sagas import after, new, saga
 
 

@@ -16,9 +16,8 @@ from tests.support.engine.rig import rig, succeed
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.saga import Failure
-    from amends_coordinator.ports.ledger import NewSaga, Started
+    from amends_coordinator.ports.ledger import AbortAnswer, AuditEntry, NewSaga, Started
     from amends_coordinator.ports.participants import CallRequest
-    from amends_coordinator.ports.repairs import AbortAnswer, AuditEntry
 
 SOMEBODY = Person(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 BOUND_S = 8.0

@@ -15,9 +15,8 @@ from tests.support.engine.rig import rig, succeed
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
-    from amends_coordinator.ports.ledger import Write
+    from amends_coordinator.ports.ledger import AuditEntry, Write
     from amends_coordinator.ports.participants import CallRequest
-    from amends_coordinator.ports.repairs import AuditEntry
 
 ADA = Person(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 SAGA = SagaId("s")

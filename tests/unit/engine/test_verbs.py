@@ -25,9 +25,8 @@ from tests.support.scenarios.sagas import Undo
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
-    from amends_coordinator.ports.ledger import Write
+    from amends_coordinator.ports.ledger import AuditEntry, Write
     from amends_coordinator.ports.participants import CallRequest
-    from amends_coordinator.ports.repairs import AuditEntry
 
 ADA = Person(actor="unauthenticated:test", claimed_actor="ada", reason="looked into their books")
 SAGA = SagaId("s")

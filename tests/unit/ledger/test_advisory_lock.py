@@ -12,7 +12,7 @@ import pytest
 
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.ledger import open_ledger
-from amends_coordinator.ledger.sql import migrate
+from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerUnavailableError, NodeFencedError
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, stored, write
@@ -64,7 +64,7 @@ async def test_a_second_process_is_refused_until_the_first_is_killed(postgres_le
         with pytest.raises(LedgerLockedError, match=r"session \d+ \(amends\) from 127.0.0.1 holds the lock.*Stop that"):
             await ledger.open(NEXT, plans=plan_of)
         with pytest.raises(LedgerLockedError):
-            migrate.upgrade(postgres_ledger)
+            upgrade(postgres_ledger)
         holder.kill()
         await asyncio.to_thread(holder.wait)
         begun = time.monotonic()
@@ -174,7 +174,7 @@ async def test_two_ledgers_in_one_database(postgres_ledger: str) -> None:
     ask(postgres_ledger, "CREATE SCHEMA other")
     other_url = f"{postgres_ledger}?options=-csearch_path%3Dother"
     try:
-        migrate.upgrade(other_url)
+        upgrade(other_url)
         one, other = open_ledger(postgres_ledger), open_ledger(other_url)
         await one.open(NODE, plans=plan_of)
         await other.open(NODE, plans=plan_of)

@@ -11,9 +11,8 @@ import pytest
 
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import DeadLetterReason
-from amends_coordinator.ports.ledger import UnreadableSagaError
-from amends_coordinator.ports.listing import SagaFilter
-from amends_coordinator.ports.repairs import LetterFilter
+from amends_coordinator.ports.ledger import LetterFilter, UnreadableSagaError
+from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.ledger.databases import make_file, open_file
 from tests.support.ledger.sagas import after, new, saga
 

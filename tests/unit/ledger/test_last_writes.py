@@ -17,10 +17,10 @@ from amends_coordinator.core.model.states import Direction
 from amends_coordinator.ledger.sql import encode as rows
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.instants import instant_to_text
-from amends_coordinator.ledger.sql.sqlite.row_by_row import UnlikeSeen
+from amends_coordinator.ledger.sql.sqlite.direct import UnlikeSeen
 from amends_coordinator.ledger.sql.write import last_writes
+from amends_coordinator.ledger.sql.write.batch import Statements
 from amends_coordinator.ledger.sql.write.last_writes import LastWrites
-from amends_coordinator.ledger.sql.write.statements import Statements
 from amends_coordinator.ports.ledger import LedgerUnavailableError, WriteRefusedError
 from tests.support.ledger.databases import Fault, dialect, faulty, make_file, open_file, query
 from tests.support.ledger.sagas import NODE, advanced, after, full, intent, new, saga, stored, write

@@ -17,6 +17,7 @@ from alembic.script import ScriptDirectory
 from sqlalchemy import create_engine, create_mock_engine
 from sqlalchemy.engine import make_url
 
+from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql import migrate, schema
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
@@ -40,7 +41,7 @@ def normal(sql: str) -> str:
 
 def test_migrated_is_what_the_tables_say(tmp_path: Path) -> None:
     """A database that was migrated and one made from the MetaData are the same."""
-    migrate.upgrade(f"sqlite:///{tmp_path / 'migrated.sqlite3'}")
+    upgrade(f"sqlite:///{tmp_path / 'migrated.sqlite3'}")
     engine = create_engine(f"sqlite:///{tmp_path / 'made.sqlite3'}")
     schema.metadata.create_all(engine)
     engine.dispose()
@@ -102,9 +103,9 @@ def test_this_release_knows_the_newest_revision() -> None:
 def test_upgrade_repeats_and_needs_the_lock(tmp_path: Path) -> None:
     """Upgrading twice changes nothing; memory needs none."""
     url = f"sqlite:///{tmp_path / 'ledger.sqlite3'}"
-    migrate.upgrade(url)
-    migrate.upgrade(url)
-    migrate.upgrade("memory:")
+    upgrade(url)
+    upgrade(url)
+    upgrade("memory:")
 
 
 async def test_upgrade_waits_for_no_running_coordinator(tmp_path: Path) -> None:
@@ -112,7 +113,7 @@ async def test_upgrade_waits_for_no_running_coordinator(tmp_path: Path) -> None:
     path = make_file(tmp_path)
     ledger = await open_file(path)
     with pytest.raises(LedgerLockedError):
-        migrate.upgrade(f"sqlite:///{path}")
+        upgrade(f"sqlite:///{path}")
     await ledger.close()
 
 
@@ -151,7 +152,7 @@ async def test_an_unknown_schema_is_refused(tmp_path: Path) -> None:
     with pytest.raises(LedgerSchemaError, match="9999"):
         await ledger_of(path).open(NODE, plans=plan_of)
     with pytest.raises(LedgerSchemaError, match="unknown to this release"):
-        migrate.upgrade(f"sqlite:///{path}")
+        upgrade(f"sqlite:///{path}")
 
 
 async def refusal(path: Path) -> str:
@@ -159,7 +160,7 @@ async def refusal(path: Path) -> str:
     with pytest.raises(LedgerSchemaError) as opening:
         await ledger_of(path).open(NODE, plans=plan_of)
     with pytest.raises(LedgerSchemaError) as migrating:
-        migrate.upgrade(f"sqlite:///{path}")
+        upgrade(f"sqlite:///{path}")
     assert str(opening.value) == str(migrating.value)
     return str(opening.value)
 
@@ -212,4 +213,4 @@ async def test_a_database_that_another_process_keeps(tmp_path: Path) -> None:
 def test_a_folder_that_is_missing(tmp_path: Path) -> None:
     """The message names the file and what to do."""
     with pytest.raises(LedgerUnavailableError, match="make its folder"):
-        migrate.upgrade(f"sqlite:///{tmp_path / 'missing' / 'ledger.sqlite3'}")
+        upgrade(f"sqlite:///{tmp_path / 'missing' / 'ledger.sqlite3'}")

@@ -11,9 +11,9 @@ from sqlalchemy import Connection, event
 
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.read import reads
-from amends_coordinator.ledger.sql.read.plans import Plans
-from amends_coordinator.ledger.sql.write import purge, tasks
-from amends_coordinator.ports.listing import SagaFilter
+from amends_coordinator.ledger.sql.read.reads import Plans
+from amends_coordinator.ledger.sql.write import tasks
+from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.ledger.sagas import NODE, advanced, after, new, plan_of, saga, write
 from tests.unit.ledger.servers import FaultyDialect, open_server
 
@@ -83,7 +83,7 @@ def test_claims_use_the_index_of_due_sagas(postgres_ledger: str) -> None:
 def test_retention_uses_the_index_of_what_is_still_whole(postgres_ledger: str) -> None:
     """L2: a million ended sagas that are young, or emptied already, cost a look for old ones nothing."""
     found = plan_of_question(
-        postgres_ledger, lambda connection: purge.purge(connection, ended_before=after(1), limit=5)
+        postgres_ledger, lambda connection: tasks.purge(connection, ended_before=after(1), limit=5)
     )
     assert "Index Scan using ix_saga_retention" in found
     assert "Sort" not in found

@@ -16,8 +16,14 @@ from sqlalchemy.exc import DBAPIError
 from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
 from amends_coordinator.core.model.saga import Failure, Saga
 from amends_coordinator.ledger.sql.ledger import SqlLedger
-from amends_coordinator.ports.ledger import LedgerUnavailableError, Started, SupersededError, Write, WriteRefusedError
-from amends_coordinator.ports.repairs import AuditEntry
+from amends_coordinator.ports.ledger import (
+    AuditEntry,
+    LedgerUnavailableError,
+    Started,
+    SupersededError,
+    Write,
+    WriteRefusedError,
+)
 from tests.support.ledger.sagas import advanced, after, new, plan_of, saga, stored, write
 from tests.support.postgres import PostgresServer
 from tests.support.waiting import eventually

@@ -9,7 +9,8 @@ from sqlalchemy import create_engine
 from sqlalchemy.engine import make_url
 
 from amends_coordinator.ledger import open_ledger
-from amends_coordinator.ledger.sql import migrate, schema
+from amends_coordinator.ledger.factory import upgrade
+from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError, LedgerUnavailableError
 from tests.support.ledger.sagas import NODE, plan_of
 from tests.support.postgres import PostgresServer
@@ -62,9 +63,9 @@ def test_ids_sort_as_they_do_in_python(postgres_ledger: str) -> None:
 
 def test_upgrade_repeats(postgres_database: str) -> None:
     """Upgrading twice changes nothing."""
-    migrate.upgrade(postgres_database)
+    upgrade(postgres_database)
     first = shape(postgres_database)
-    migrate.upgrade(postgres_database)
+    upgrade(postgres_database)
     assert shape(postgres_database) == first
 
 
@@ -83,11 +84,11 @@ async def test_a_database_without_a_ledger(postgres_database: str) -> None:
 
 async def test_an_unknown_schema(postgres_database: str) -> None:
     """A newer release's schema is neither used nor migrated."""
-    migrate.upgrade(postgres_database)
+    upgrade(postgres_database)
     ask(postgres_database, "UPDATE alembic_version SET version_num = '9999'")
     assert "9999" in await refusal(postgres_database, LedgerSchemaError)
     with pytest.raises(LedgerSchemaError, match="unknown to this release"):
-        migrate.upgrade(postgres_database)
+        upgrade(postgres_database)
 
 
 async def test_a_database_that_is_not_there(postgres: PostgresServer) -> None:
@@ -98,7 +99,7 @@ async def test_a_database_that_is_not_there(postgres: PostgresServer) -> None:
         "it with createdb; correct that and start again, or name another database"
     )
     with pytest.raises(LedgerUnavailableError, match="make it with createdb"):
-        migrate.upgrade(url)
+        upgrade(url)
 
 
 async def test_a_database_that_can_not_hold_every_text(postgres: PostgresServer) -> None:
@@ -108,7 +109,7 @@ async def test_a_database_that_can_not_hold_every_text(postgres: PostgresServer)
     try:
         assert "its encoding is LATIN1" in await refusal(postgres.url("latin"), LedgerSchemaError)
         with pytest.raises(LedgerSchemaError, match="createdb --encoding=UTF8"):
-            migrate.upgrade(postgres.url("latin"))
+            upgrade(postgres.url("latin"))
     finally:
         postgres.drop_database("latin")
 
@@ -131,5 +132,5 @@ async def test_no_error_shows_the_password(url: str) -> None:
 
 def _migration_refused(url: str) -> str:
     with pytest.raises(LedgerUnavailableError) as caught:
-        migrate.upgrade(url)
+        upgrade(url)
     return str(caught.value)

@@ -13,10 +13,10 @@ from sqlalchemy import Connection, event
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.read import reads
-from amends_coordinator.ledger.sql.read.plans import Plans
-from amends_coordinator.ledger.sql.write import purge, tasks
+from amends_coordinator.ledger.sql.read.reads import Plans
+from amends_coordinator.ledger.sql.write import tasks
 from amends_coordinator.ports.ledger import ROOMY, Room
-from amends_coordinator.ports.listing import SagaFilter
+from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.docs.pages import CHECKOUT
 from tests.support.ledger.databases import dialect, make_file, open_file, query
 from tests.support.ledger.sagas import NODE, advanced, after, full, new, plan_of, saga, write
@@ -77,7 +77,7 @@ def test_claims_use_the_index_of_due_sagas(tmp_path: Path) -> None:
 
 def test_retention_uses_the_index_of_what_is_still_whole(tmp_path: Path) -> None:
     """A million ended sagas that are young, or emptied already, cost a look for old ones nothing."""
-    found = plan_for(make_file(tmp_path), lambda connection: purge.purge(connection, ended_before=after(1), limit=5))
+    found = plan_for(make_file(tmp_path), lambda connection: tasks.purge(connection, ended_before=after(1), limit=5))
     assert found == "SEARCH saga USING INDEX ix_saga_retention (ended_time<?)"
 
 

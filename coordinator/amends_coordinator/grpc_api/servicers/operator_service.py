@@ -21,7 +21,7 @@ from amends_coordinator.grpc_api.mapping import (
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.servicers.actors import claimed_actor, person
 from amends_coordinator.grpc_api.validation import REASON_LIMIT_BYTES, Checks, text_page_token, type_name
-from amends_coordinator.ports.repairs import LetterFilter
+from amends_coordinator.ports.ledger import LetterFilter
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -34,8 +34,7 @@ if TYPE_CHECKING:
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.ports.engine import Operating
-    from amends_coordinator.ports.ledger import Ledger, StoredSaga
-    from amends_coordinator.ports.repairs import FoundLetter
+    from amends_coordinator.ports.ledger import FoundLetter, Ledger, StoredSaga
 
 
 class OperatorService:

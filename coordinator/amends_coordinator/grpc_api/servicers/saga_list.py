@@ -14,7 +14,7 @@ from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, saga_summary
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.validation import NAME, VERSION, saga_page_token
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
-from amends_coordinator.ports.listing import SagaFilter, Span
+from amends_coordinator.ports.ledger.filters import SagaFilter, Span
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.validation import Checks
     from amends_coordinator.ports.ledger import Ledger, StoredSaga
-    from amends_coordinator.ports.listing import Position, ServedBy
+    from amends_coordinator.ports.ledger.filters import Position, ServedBy
 
     _Earliest = Literal["earliest_create_time", "earliest_update_time"]
     _Latest = Literal["latest_create_time", "latest_update_time"]

@@ -12,7 +12,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from amends.v1.saga_definition_pb2 import SagaDefinition
-from amends_coordinator.ports.listing import ServedBy
+from amends_coordinator.ports.ledger.filters import ServedBy
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

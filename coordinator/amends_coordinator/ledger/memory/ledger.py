@@ -2,7 +2,8 @@
 
 What a database would keep is in a `MemoryStore`; a `MemoryLedger` is one process's access to it. So a test can let an
 incarnation crash (`abandon`) and open the same store again, as a restarted process opens its file again.
-"""
+
+What lists of sagas let through, said plainly: the ledger in memory looks at every saga."""
 
 from __future__ import annotations
 
@@ -14,16 +15,15 @@ import structlog
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
-from amends_coordinator.ledger.memory.lists import lets_through
-from amends_coordinator.ledger.memory.operator_store import MemoryRepairs
+from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
 from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, emptied, goes_first, merged
 from amends_coordinator.ledger.picking import Picking
-from amends_coordinator.ledger.sql.read.measuring import measures_of
 from amends_coordinator.ports.ledger import (
     ROOMY,
     DefinitionPage,
     InputHash,
     LedgerLockedError,
+    Measures,
     Page,
     Started,
     StoredSaga,
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.core.model.saga import Saga
-    from amends_coordinator.ports.ledger import InstanceRow, Measures, NewSaga, ParticipantRow, Room, Write
-    from amends_coordinator.ports.listing import SagaFilter
+    from amends_coordinator.ports.ledger import InstanceRow, NewSaga, ParticipantRow, Room, Write
+    from amends_coordinator.ports.ledger.filters import SagaFilter
 
 __all__ = ["MemoryLedger", "MemoryStore"]
 
@@ -48,7 +48,7 @@ _log: Any = structlog.get_logger("amends_coordinator.ledger.memory.ledger")
 _UNREADABLE_PAUSE_US = 60_000_000
 
 
-class MemoryLedger(MemoryRepairs):
+class MemoryLedger(MemoryOperatorStore):
     """The ledger port on a `MemoryStore` (a new one unless given)."""
 
     async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan]) -> None:
@@ -309,3 +309,54 @@ def _is_due(stored: StoredSaga, node: NodeId, now: Instant) -> bool:
 def _is_over(saga: Saga, now: Instant) -> bool:
     """Whether the saga's timeout rolls it back, so that it is looked at whatever it waits for."""
     return saga.state is SagaState.RUNNING and not saga.point_of_no_return_passed and saga.deadline_time <= now
+
+
+def measures_of(records: Sequence[Record], now: Instant) -> Measures:
+    """The same of a ledger in memory."""
+    stored = [record.stored for record in records]
+    sagas = [each.saga for each in stored]
+    letters = [letter.opened_time for saga in sagas for letter in saga.dead_letters if letter.closed_time is None]
+    due_times = [each.saga.due_time for each in stored if each.owner is None and each.saga.due_time is not None]
+    compensating = (saga for saga in sagas if saga.state is SagaState.COMPENSATING)
+    return Measures(
+        unfinished={state: sum(saga.state is state for saga in sagas) for state in SagaState if not state.ended},
+        open_dead_letter_count=len(letters),
+        oldest_open_time=min(letters, default=None),
+        oldest_due_time=min((time for time in due_times if time <= now), default=None),
+        oldest_compensating_time=min(
+            (saga.failure.time for saga in compensating if saga.failure is not None), default=None
+        ),
+    )
+
+
+def lets_through(wanted: SagaFilter, record: Record) -> bool:
+    """Whether a saga passes everything that is set."""
+    saga = record.stored.saga
+    return (
+        saga.state in wanted.possible_states
+        and wanted.definition_name in ("", saga.plan.name)
+        and wanted.definition_version in ("", saga.plan.version)
+        and all(saga.labels.get(key) == value for key, value in wanted.labels.items())
+        and (saga.attention_required or not wanted.attention_required)
+        and (saga.unproven or not wanted.unproven)
+        and (saga.compensations_owed > 0 or not wanted.compensations_owed)
+        and _is_served(wanted, record)
+        and wanted.created.holds(saga.created_time)
+        and wanted.updated.holds(saga.updated_time)
+        and _is_stalled(wanted, saga)
+    )
+
+
+def _is_served(wanted: SagaFilter, record: Record) -> bool:
+    served, plan = wanted.served_by, record.stored.saga.plan
+    if served is None:
+        return True
+    by_definition = plan.name in served.names or (plan.name, plan.version) in served.versions
+    return by_definition or served.participant in record.participants
+
+
+def _is_stalled(wanted: SagaFilter, saga: Saga) -> bool:
+    if wanted.stalled_since is None:
+        return True
+    unfinished = not saga.state.ended or saga.due_time is not None
+    return unfinished and saga.progress_time <= wanted.stalled_since

@@ -10,8 +10,7 @@ from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId
 from amends_coordinator.core.model.saga import DeadLetter
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.memory.store import MemoryAccess, goes_first, merged
-from amends_coordinator.ports.ledger import SupersededError, WriteRefusedError
-from amends_coordinator.ports.repairs import (
+from amends_coordinator.ports.ledger import (
     AbortAnswer,
     AuditPage,
     FoundLetter,
@@ -19,6 +18,8 @@ from amends_coordinator.ports.repairs import (
     LetterGroup,
     LetterPage,
     NodeRow,
+    SupersededError,
+    WriteRefusedError,
 )
 
 if TYPE_CHECKING:
@@ -27,11 +28,10 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Failure, Saga
     from amends_coordinator.core.model.states import DeadLetterReason
     from amends_coordinator.ledger.memory.store import Record
-    from amends_coordinator.ports.ledger import Write
-    from amends_coordinator.ports.repairs import AuditEntry
+    from amends_coordinator.ports.ledger import AuditEntry, Write
 
 
-class MemoryRepairs(MemoryAccess):
+class MemoryOperatorStore(MemoryAccess):
     """See the module."""
 
     async def append_verb(self, write: Write, audit: AuditEntry) -> int:

@@ -12,6 +12,7 @@ from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import (
+    AuditEntry,
     InputHash,
     InstanceRow,
     LedgerUnavailableError,
@@ -21,7 +22,6 @@ from amends_coordinator.ports.ledger import (
     UnknownPlanError,
     Write,
 )
-from amends_coordinator.ports.repairs import AuditEntry
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DeadLetterId
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.core.model.states import Direction
-    from amends_coordinator.ports.repairs import LettersOpened
+    from amends_coordinator.ports.ledger import LettersOpened
 
 
 @dataclass(slots=True, kw_only=True)

@@ -14,8 +14,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import NodeId, SagaId
     from amends_coordinator.core.model.saga import Failure, Intent, Saga
     from amends_coordinator.ledger.memory.ledger import MemoryStore
-    from amends_coordinator.ports.ledger import NewSaga, Started, Write
-    from amends_coordinator.ports.repairs import AbortAnswer, AuditEntry
+    from amends_coordinator.ports.ledger import AbortAnswer, AuditEntry, NewSaga, Started, Write
 
 T = TypeVar("T")
 

@@ -1,13 +1,29 @@
-"""From rows to the core's values. `rows` goes the other way."""
+"""From rows to the core's values. `rows` goes the other way.
+
+Holds rows to the kinds of their columns: SQLite keeps whatever is put into one. What isn't text, a number or bytes
+where it has to be must be noticed before anything is made of it. (Times are checked where they are decoded; a flag is
+set by anything that isn't 0.)
+
+Values that no release has written: somebody's hand has. What they must not do is hide the rows beside them.
+
+A time that is none can't even be fetched, and takes the whole answer of the database with it. So where a list meets
+one, it is asked again, for the rows whose times are sound: that costs the list nothing as long as all of them are.
+"""
 
 from __future__ import annotations
 
 import json
+import re
+from functools import cache
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import structlog
+from sqlalchemy import Boolean, Integer, LargeBinary, String, and_, func, literal, or_
+from sqlalchemy.exc import DataError, DBAPIError, SQLAlchemyError
 
 from amends_coordinator.core.model.definition import StoredDefinition
-from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, NodeId, SagaId, StepName
+from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -17,13 +33,13 @@ from amends_coordinator.core.model.states import (
     Resolution,
     SagaState,
 )
-from amends_coordinator.ledger.sql.instants import text_to_instant
+from amends_coordinator.ledger.sql.instants import InstantType, text_to_instant
 from amends_coordinator.ports.ledger import InputHash, InstanceRow, ParticipantRow, StoredSaga
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from sqlalchemy import RowMapping
+    from sqlalchemy import Column, ColumnElement, Connection, RowMapping, Table
 
     from amends_coordinator.core.model.plan import Plan
 
@@ -185,3 +201,86 @@ def instance(row: RowMapping) -> InstanceRow:
         capacity=row["capacity"],
         lease_end_time=row["lease_end_time"],
     )
+
+
+_BROKEN = re.compile("[\ud800-\udfff]")
+"""What bytes that are no UTF-8 are read as."""
+
+
+def require_kinds(table: Table, rows: Iterable[RowMapping]) -> None:
+    """Return if the texts, numbers and bytes of these rows are such.
+
+    Raises:
+        TypeError: with the column, and what is in it instead.
+    """
+    kinds = _kinds(table)
+    for row in rows:
+        for name, kind in kinds.items():
+            value = row[name]
+            if value is None:
+                continue
+            if type(value) is not kind:
+                raise TypeError(f"{table.name}.{name} is {type(value).__name__}, not {kind.__name__}")
+            if isinstance(value, str) and not value.isascii() and _BROKEN.search(value):
+                raise TypeError(f"{table.name}.{name} is no UTF-8")
+
+
+@cache
+def _kinds(table: Table) -> Mapping[str, type[object]]:
+    kinds: dict[str, type[object]] = {}
+    for column in table.columns:
+        if isinstance(column.type, LargeBinary):
+            kinds[column.name] = bytes
+        elif isinstance(column.type, String):
+            kinds[column.name] = str
+        elif isinstance(column.type, Integer) and not isinstance(column.type, Boolean):
+            kinds[column.name] = int
+    return kinds
+
+
+T = TypeVar("T")
+
+FIRST_INSTANT = Instant(-62_135_596_800_000_000)
+LAST_INSTANT = Instant(253_402_300_799_999_999)
+"""What databases know of time: the years 1 to 9999."""
+
+ANYHOW = ""
+"""Stands for the kind of database where nothing is asked about times."""
+
+_log: Any = structlog.get_logger("amends_coordinator.ledger.sql.decode")
+
+
+def problem_of(error: Exception) -> str | None:
+    """What is wrong with a value that could not be fetched; None: the error is no value's, but the database's."""
+    if isinstance(error, DBAPIError):
+        return str(error.orig) if isinstance(error, DataError) else None
+    return None if isinstance(error, SQLAlchemyError) else repr(error)
+
+
+def among_sound(connection: Connection, what: str, ask: Callable[[str], T]) -> T:
+    """The answer to a question about many rows, without those whose times are damaged.
+
+    Args:
+        connection: where it is asked.
+        what: the rows, for the log.
+        ask: asks; it is given the kind of database if it is to leave out what `is_sound` isn't true for.
+    """
+    try:
+        return ask(ANYHOW)
+    except Exception as error:
+        problem = problem_of(error)
+        if problem is None:
+            raise
+    _log.error("rows with a damaged time are left out of a list: mend them with SQL", rows=what, error=problem)
+    return ask(connection.dialect.name)
+
+
+def is_sound(column: Column[Any] | ColumnElement[Any], database: str) -> ColumnElement[bool]:
+    """Whether a time, if there is one, can be fetched. (Any: a column's type says nothing here.)"""
+    if database == "sqlite":
+        second = func.substr(column, 1, 19)
+        as_read = func.strftime("%Y-%m-%d %H:%M:%S", second, "+0 days")  # counted anew, so the 30th of February is none
+        is_second = and_(as_read == second, second >= literal("0001"))
+        return or_(column.is_(None), and_(is_second, func.substr(column, 20).op("GLOB")("." + 6 * "[0-9]")))
+    first, last = literal(FIRST_INSTANT, InstantType()), literal(LAST_INSTANT, InstantType())
+    return or_(column.is_(None), and_(column >= first, column <= last))

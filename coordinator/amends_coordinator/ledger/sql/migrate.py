@@ -11,7 +11,6 @@ from alembic.util import CommandError
 from sqlalchemy import inspect, text
 from sqlalchemy.exc import DBAPIError
 
-from amends_coordinator.ledger.factory import MEMORY_URL, dialect_of
 from amends_coordinator.ledger.sql.connection import WriteConnection
 from amends_coordinator.ledger.sql.schema import REVISION
 from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError, LedgerUnavailableError
@@ -20,21 +19,6 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
     from amends_coordinator.ledger.sql.dialect import SqlDialect
-
-
-def upgrade(url: str) -> None:
-    """Bring a ledger's schema to the newest that this release knows, making the database if there is none.
-
-    Repeating it changes nothing. It takes the ledger's lock, so no coordinator runs meanwhile.
-
-    Raises:
-        LedgerLockedError: a process uses the ledger.
-        LedgerSchemaError: the schema is newer than this release, or what is there is no database.
-        LedgerUnavailableError: the database can't be made or reached.
-    """
-    if url == MEMORY_URL:
-        return
-    upgrade_database(dialect_of(url))
 
 
 def upgrade_database(dialect: SqlDialect) -> None:

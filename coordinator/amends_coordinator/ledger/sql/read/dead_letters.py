@@ -11,19 +11,25 @@ from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, Sag
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.ledger.sql import decode as values
 from amends_coordinator.ledger.sql import schema
-from amends_coordinator.ledger.sql.damage import among_sound, is_sound, problem_of
+from amends_coordinator.ledger.sql.decode import among_sound, is_sound, problem_of, require_kinds
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.instants import InstantType
-from amends_coordinator.ledger.sql.kinds import require_kinds
-from amends_coordinator.ports.ledger import UnreadableSagaError
-from amends_coordinator.ports.repairs import AuditEntry, AuditPage, FoundLetter, LetterGroup, LetterPage, NodeRow
+from amends_coordinator.ports.ledger import (
+    AuditEntry,
+    AuditPage,
+    FoundLetter,
+    LetterGroup,
+    LetterPage,
+    NodeRow,
+    UnreadableSagaError,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from sqlalchemy import Connection, RowMapping
 
-    from amends_coordinator.ports.repairs import LetterFilter
+    from amends_coordinator.ports.ledger import LetterFilter
 
 _log: Any = structlog.get_logger("amends_coordinator.ledger.sql.read.dead_letters")
 

@@ -14,14 +14,14 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ledger.sql.damage import FIRST_INSTANT, LAST_INSTANT
+from amends_coordinator.ledger.sql.decode import FIRST_INSTANT, LAST_INSTANT
 from amends_coordinator.ledger.sql.read.list_statements import STATES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from amends_coordinator.ledger.sql.read.list_statements import Shape
-    from amends_coordinator.ports.listing import SagaFilter, ServedBy, Span
+    from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 
     Values = Mapping[str, object]
 

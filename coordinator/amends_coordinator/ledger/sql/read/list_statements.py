@@ -23,7 +23,7 @@ from sqlalchemy import (
 
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql import schema
-from amends_coordinator.ledger.sql.damage import is_sound
+from amends_coordinator.ledger.sql.decode import is_sound
 from amends_coordinator.ledger.sql.instants import InstantType
 
 if TYPE_CHECKING:

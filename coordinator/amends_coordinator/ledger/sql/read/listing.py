@@ -19,7 +19,7 @@ import heapq
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.ids import Instant, SagaId
-from amends_coordinator.ledger.sql.damage import ANYHOW
+from amends_coordinator.ledger.sql.decode import ANYHOW
 from amends_coordinator.ledger.sql.read import index_scans as lanes
 from amends_coordinator.ledger.sql.read import list_statements
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
     from amends_coordinator.ledger.sql.read.index_scans import Condition, Lane, Way
-    from amends_coordinator.ports.listing import Position, SagaFilter
+    from amends_coordinator.ports.ledger.filters import Position, SagaFilter
 
 PROBE = 1_000
 """A way with fewer rows is walked to its end without a thought."""

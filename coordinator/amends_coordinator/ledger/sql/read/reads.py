@@ -1,42 +1,48 @@
-"""The questions that are asked of the ledger. What is asked for many sagas costs a fixed number of queries."""
+"""The questions that are asked of the ledger. What is asked for many sagas costs a fixed number of queries.
+
+The plans of stored definitions: read where a saga is read, made once per definition and process.
+
+What stands in the ledger just now, in a few questions along indexes: none of them looks at sagas that have ended."""
 
 from __future__ import annotations
 
+import threading
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import structlog
-from sqlalchemy import Select, bindparam, func, literal, select, tuple_
+from sqlalchemy import Select, bindparam, false, func, literal, select, text, true, tuple_
 
-from amends_coordinator.core.model.ids import SagaId, StepName
+from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
 from amends_coordinator.core.model.saga import STEP_DONE
 from amends_coordinator.core.model.states import Direction, SagaState
 from amends_coordinator.ledger.sql import decode as values
 from amends_coordinator.ledger.sql import schema
-from amends_coordinator.ledger.sql.damage import among_sound, is_sound, problem_of
+from amends_coordinator.ledger.sql.decode import among_sound, is_sound, problem_of, require_kinds
 from amends_coordinator.ledger.sql.instants import InstantType
-from amends_coordinator.ledger.sql.kinds import require_kinds
 from amends_coordinator.ledger.sql.read import listing
 from amends_coordinator.ports.ledger import (
     DefinitionPage,
     InstanceRow,
+    Measures,
     Page,
     ParticipantRow,
     StoredSaga,
+    UnknownPlanError,
     UnreadableDefinitionError,
     UnreadableSagaError,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from typing import TypeAlias
 
     from sqlalchemy import Connection, RowMapping, Table
 
     from amends_coordinator.core.model.definition import StoredDefinition
-    from amends_coordinator.core.model.ids import DefinitionVersion, Instant
-    from amends_coordinator.ledger.sql.read.plans import Plans
-    from amends_coordinator.ports.listing import Position, SagaFilter
+    from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.ports.ledger.filters import Position, SagaFilter
 
     Readings: TypeAlias = dict[SagaId, StoredSaga | UnreadableSagaError]
 
@@ -307,3 +313,76 @@ _LABELS = _of_sagas(schema.saga_label, "key").with_only_columns(
 )
 _INTENTS = _of_sagas(schema.intent, "position")
 _DEAD_LETTERS = _of_sagas(schema.dead_letter, "position")
+
+
+class Plans:
+    """The plans of stored definitions, each made once."""
+
+    def __init__(self, make_plan: Callable[[StoredDefinition], Plan]) -> None:
+        self._make_plan = make_plan
+        self._made: dict[tuple[str, str], Plan] = {}
+        self._making = threading.Lock()
+
+    def get(self, connection: Connection, name: str, version: str) -> Plan:
+        """The plan of a definition.
+
+        Raises:
+            UnknownPlanError: it isn't stored, or can't be understood.
+        """
+        plan = self._made.get((name, version))
+        if plan is None:
+            with self._making:
+                plan = self._made.get((name, version)) or self._make(connection, name, version)
+                self._made[name, version] = plan
+        return plan
+
+    def _make(self, connection: Connection, name: str, version: str) -> Plan:
+        definition = get_definition(connection, name, DefinitionVersion(version))
+        if definition is None:
+            raise UnknownPlanError(f"the ledger has no definition {name} {version}: register it again")
+        try:
+            return self._make_plan(definition)
+        except Exception as error:
+            raise UnknownPlanError(
+                f"definition {name} {version} gives no plan: {error}; run the release that stored it"
+            ) from error
+
+
+UNFINISHED_STATES = tuple(state for state in SagaState if not state.ended)
+
+
+def measure(connection: Connection, now: Instant) -> Measures:
+    """See the port."""
+    saga, letter = schema.saga, schema.dead_letter
+    unfinished = saga.c.state.in_([state.value for state in UNFINISHED_STATES])
+    by_state = connection.execute(select(saga.c.state, func.count()).where(unfinished).group_by(saga.c.state))
+    counts = {SagaState(state): count for state, count in by_state}
+    open_letters = select(func.count(), func.min(letter.c.opened_time)).where(letter.c.closed_time.is_(None))
+    open_count, oldest_open_time = connection.execute(open_letters).one()
+    compensating = select(func.min(saga.c.failure_time)).where(saga.c.state == SagaState.COMPENSATING.value)
+    return Measures(
+        unfinished={state: counts.get(state, 0) for state in UNFINISHED_STATES},
+        open_dead_letter_count=open_count,
+        oldest_open_time=oldest_open_time,
+        oldest_due_time=_oldest_due_time(connection, now),
+        oldest_compensating_time=connection.execute(compensating).scalar(),
+    )
+
+
+def _oldest_due_time(connection: Connection, now: Instant) -> Instant | None:
+    """Along the index that claims use: of the sagas that go first, then of the others."""
+    saga = schema.saga
+    oldest = (
+        connection.execute(
+            select(saga.c.due_time)
+            .where(text(schema.ACTIVE), saga.c.goes_first == first, saga.c.due_time <= now, saga.c.owner.is_(None))
+            .order_by(saga.c.due_time)
+            .limit(1)
+        ).scalar()
+        for first in (true(), false())
+    )
+    return _oldest(oldest)
+
+
+def _oldest(times: Iterable[Instant | None]) -> Instant | None:
+    return min((time for time in times if time is not None), default=None)

@@ -1,7 +1,11 @@
-"""SQLite as a dialect of the ledger: one file, one writer at a time, and a lock file beside it."""
+"""SQLite as a dialect of the ledger: one file, one writer at a time, and a lock file beside it.
+
+One process per ledger: a lock that the operating system takes back when its holder dies, however it dies."""
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import os
 import sqlite3
 from functools import partial
@@ -17,8 +21,8 @@ from sqlalchemy.pool import NullPool, QueuePool
 from amends_coordinator.ledger.sql.dialect import Fault
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.sqlite import direct
-from amends_coordinator.ledger.sql.sqlite.lock import FileLock
-from amends_coordinator.ledger.sql.sqlite.row_by_row import RowByRow
+from amends_coordinator.ledger.sql.sqlite.direct import RowByRow
+from amends_coordinator.ports.ledger import LedgerLockedError, LedgerUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -215,3 +219,48 @@ class SqliteDialect:
         connection.isolation_level = None  # transactions begin and end where this module says so
         connection.execute(f"PRAGMA busy_timeout = {self._busy_timeout_ms}")
         connection.execute("PRAGMA foreign_keys = ON")
+
+
+class FileLock:
+    """An exclusive `flock` on a file. The file stays; only the lock on it means anything."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._descriptor: int | None = None
+
+    def acquire(self) -> None:
+        """Take the lock, or say at once who has it.
+
+        Raises:
+            LedgerLockedError: another process holds it.
+            LedgerUnavailableError: the file can't be made.
+        """
+        try:
+            descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            raise LedgerUnavailableError(
+                f"the lock file {self._path} can't be opened ({error.strerror}): make its folder exist and be writable"
+            ) from error
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
+            os.close(descriptor)
+            raise LedgerLockedError(
+                f"the ledger is in use: process {holder or 'unknown'} holds {self._path}. "
+                "Stop that process, or give this one another ledger"
+            ) from None
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+        self._descriptor = descriptor
+
+    def require_held(self) -> None:
+        """The operating system takes it from no process that lives."""
+
+    def release(self) -> None:
+        """Give the lock back; nothing happens if it isn't held."""
+        if self._descriptor is not None:
+            descriptor, self._descriptor = self._descriptor, None
+            with contextlib.suppress(OSError):
+                fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may hold a copy of the descriptor
+                os.close(descriptor)

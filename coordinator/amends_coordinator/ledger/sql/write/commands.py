@@ -27,8 +27,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Failure
     from amends_coordinator.core.model.states import DeadLetterReason
     from amends_coordinator.ledger.sql.dialect import SqlDialect
-    from amends_coordinator.ports.ledger import Write
-    from amends_coordinator.ports.repairs import AuditEntry
+    from amends_coordinator.ports.ledger import AuditEntry, Write
 
 _OWNERS_ALONE = frozenset({"version", "written_by"})
 """What of a decision's columns a verb sets in its own way, or not at all."""

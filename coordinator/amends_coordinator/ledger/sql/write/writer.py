@@ -40,12 +40,12 @@ from amends_coordinator.ledger.sql.write.batch import (
     Batch,
     Decision,
     LockedElsewhere,
+    Statements,
     Transaction,
     Verdict,
     encode,
 )
 from amends_coordinator.ledger.sql.write.last_writes import LastWrites
-from amends_coordinator.ledger.sql.write.statements import Statements
 from amends_coordinator.ledger.sql.write.waiting import WaitingDecisions
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NewSaga, Write, WriteRefusedError
 

@@ -13,239 +13,117 @@ Guarantees of every adapter, held by one conformance suite (tests/conformance):
 
 No method may be called on the event loop in a way that blocks it. Driver errors never leave an adapter: everything that
 can go wrong is one of the exceptions below.
+
+The part of the ledger port that people need: aborts, operators' verbs, dead letters and the audit.
+
+Beside the guarantees of `ports.ledger`:
+
+* **Not the owner's** (rule 3): these writes are made by whoever is asked, at whichever node. They have no condition on
+  the owner and leave it and `written_by` alone; they bump `version` and make the saga due at once, so that the node
+  that drives it decides its next event on what was written, and one that nobody drives is taken up.
+* **Told with its audit**: what a person did and who it was are in one transaction.
+* **A locked row holds up nobody else** (B8): a write whose row somebody else keeps locked waits for that row alone.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Protocol
 
 from amends_coordinator.core.model.definition import StoredDefinition
-from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId, StepName
-from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
-from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.core.values import quick
-from amends_coordinator.ports.repairs import Repairs
+from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId
+from amends_coordinator.core.model.saga import Failure
+from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.ports.ledger.filters import SagaFilter
+from amends_coordinator.ports.ledger.records import (
+    ROOMY,
+    AbortAnswer,
+    AuditEntry,
+    AuditPage,
+    DefinitionPage,
+    FoundLetter,
+    InstanceRow,
+    LetterFilter,
+    LetterGroup,
+    LetterPage,
+    Measures,
+    NewSaga,
+    NodeRow,
+    Page,
+    ParticipantRow,
+    Room,
+    Started,
+    StoredSaga,
+    Write,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from amends_coordinator.core.model.plan import Plan
-    from amends_coordinator.ports.connections import StaticConnection
-    from amends_coordinator.ports.listing import SagaFilter
 
 
-class LedgerError(Exception):
-    """Root of everything that a ledger raises."""
-
-
-class LedgerUnavailableError(LedgerError):
-    """The database can't be reached, or is full, or broken. Nothing is known to be stored; the same call may be
-    repeated.
-    """
-
-
-class LedgerLockedError(LedgerError):
-    """Another process holds this ledger. Stop it, or give this one another ledger."""
-
-
-class LedgerSchemaError(LedgerError):
-    """The database's schema is not one that this release knows. Run `amends migrate` with the right release."""
-
-
-class NodeFencedError(LedgerError):
-    """This incarnation was shut out. It must drop everything that it holds and start again as a new one."""
-
-
-class WriteRefusedError(LedgerError):
-    """The database refuses this write's data, and always will. Repeating it is useless."""
-
-
-class UnreadableSagaError(LedgerError):
-    """The saga is stored, but this release can't make sense of it. Only a person can; other sagas are not affected."""
-
-
-class UnreadableDefinitionError(LedgerError):
-    """The definition is stored, but this release can't make sense of it. Mend its row; others are not affected."""
-
-    def __init__(self, name: str, version: str, problem: str) -> None:
-        self.resource = f"{name} {version}".rstrip()
-        super().__init__(
-            f"saga definition {self.resource} is stored, but this release can't read it ({problem}): mend its row with "
-            "SQL, or run the release that wrote it"
-        )
-
-
-class UnknownPlanError(UnreadableSagaError):
-    """A stored saga names a definition that the ledger doesn't have, or whose content gives no plan."""
-
-
-class SupersededError(LedgerError):
-    """Somebody else wrote the saga since the decision was made. Decide the same event again on `current`."""
-
-    def __init__(self, current: StoredSaga) -> None:
-        super().__init__(f"saga {current.saga.id} is at version {current.version} now")
-        self.current = current
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class InputHash:
-    """What is left of the input of a saga that retention has emptied: its hash, and the name of the recipe that made
-    it.
-    """
-
-    value: bytes
-    recipe: str
-
-
-@quick
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredSaga:
-    """A saga as it stands in the ledger. `version` counts its writes, from 1; `owner` drives it (None: nobody).
-
-    `purged` is set where retention has emptied it: only its row is left, and `saga` has neither payloads nor labels nor
-    intents. `waits_for` is as in `Write`, where it was loaded.
-    """
-
-    saga: Saga
-    version: int
-    owner: NodeId | None
-    purged: InputHash | None = None
-    waits_for: str = field(default="", compare=False)
-
-
-@quick
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NewSaga:
-    """A saga to insert with the intents of its first decision.
-
-    `start_token` is new for every request: only the request whose token is stored is the starter. `owner` is None where
-    this node doesn't drive the saga at once; then its `due_time` says when it is to be claimed.
-    `input_hash` is kept when retention empties the saga, with the name of its recipe. `participants` are those that the
-    saga's input chose for its steps, to be found by; those that its definition names are not among them.
-    `waits_for` is as in `Write`.
-    """
-
-    saga: Saga
-    start_token: str
-    owner: NodeId | None
-    input_hash: bytes
-    input_hash_recipe: str
-    participants: tuple[str, ...] = ()
-    waits_for: str = ""
-
-
-@quick
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Started:
-    """What became of a start. `started`: this request began it; else `stored` is the saga that exists."""
-
-    started: bool
-    stored: StoredSaga
-
-
-@quick
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Write:
-    """One decision about one saga.
-
-    `saga` is the saga after it; `seen_version` the version that it was decided on; `intents` and `dead_letters` are the
-    rows that it adds or changes (also part of `saga`); others are left as they are stored. What a saga was started with
-    never changes: its plan, input, labels, creation time and trace context. `waits_for` is the participant that its
-    next call goes to ("": none, or several, of which one may have room); what people write leaves it empty, so that the
-    saga is looked at whatever becomes of that participant.
-    """
-
-    saga: Saga
-    seen_version: int
-    intents: tuple[Intent, ...] = ()
-    dead_letters: tuple[DeadLetter, ...] = ()
-    waits_for: str = ""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Room:
-    """How many more sagas may be taken into memory because of what they wait for (`Write.waits_for`): `each` of any one
-    participant, and fewer of those in `left`.
-    """
-
-    each: int
-    left: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ParticipantRow:
-    """A participant: its services and the serialised `FileDescriptorSet` that describes them. `connection` is the
-    serialised `StaticConnection` of a static one; None: it announces itself.
-    """
-
-    name: str
-    services: tuple[str, ...]
-    descriptors: bytes
-    created_time: Instant
-    updated_time: Instant
-    connection: bytes | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class InstanceRow:
-    """One process of a participant, reachable at `address` until `lease_end_time`. `capacity` 0: unknown.
-
-    `connection` says how a static participant is reached, whose only instance this then is. That one isn't in the
-    ledger: everything about it stands with the participant.
-    """
-
-    participant: str
-    instance_id: str
-    address: str
-    capacity: int
-    lease_end_time: Instant
-    connection: StaticConnection | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Page:
-    """One page of a list, newest first. `next` is where the following page begins (None: this is the last).
-
-    `steps_done`: the steps whose action succeeded or was settled by a person, of each saga that has some (its intents
-    are left out); of a committed one, which has done all, they may be missing.
-    """
-
-    sagas: tuple[StoredSaga, ...]
-    next: tuple[Instant, SagaId] | None
-    steps_done: Mapping[SagaId, frozenset[StepName]]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DefinitionPage:
-    """One page of definitions, newest first. `next` is where the following page begins (None: this is the last)."""
-
-    definitions: tuple[StoredDefinition, ...]
-    next: tuple[Instant, str, DefinitionVersion] | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Measures:
-    """What stands in the ledger just now, for those who watch over it.
-
-    `unfinished`: how many sagas are in each state that is no end, 0 included. `oldest_due_time`: since when the saga is
-    due that has waited longest for a node, `oldest_open_time`: when the oldest open dead letter was opened,
-    `oldest_compensating_time`: since when the saga rolls back that has done so longest; None: there is none.
-    """
-
-    unfinished: Mapping[SagaState, int]
-    open_dead_letter_count: int
-    oldest_open_time: Instant | None
-    oldest_due_time: Instant | None
-    oldest_compensating_time: Instant | None
-
-
-ROOMY = Room(each=1_000_000_000)
-"""Room for any number."""
-
-
-class Ledger(Repairs, Protocol):
+class OperatorStore(Protocol):
+    """See the module. Every method may raise `LedgerUnavailableError`."""
+
+    async def append_verb(self, write: Write, audit: AuditEntry) -> int:
+        """Apply what a person decided on the version that they saw, and the audit entry with it; answers the saga's new
+        version. Sent again with the same audit entry it changes nothing and answers the version that stands.
+
+        Raises:
+            SupersededError: somebody else wrote the saga meanwhile; nothing was applied: decide again.
+            NodeFencedError, WriteRefusedError.
+        """
+        ...
+
+    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
+        """Ask a saga to roll back. Decided by the saga's own row, whoever wrote it last: a saga that runs and hasn't
+        passed its point of no return is marked, with `failure` as its first cause unless it has one. None: there is no
+        such saga. Sent again it answers the same; only the one that marked it leaves an audit entry.
+
+        Raises:
+            UnreadableSagaError: the abort is decided, but this release can't read the saga.
+            NodeFencedError.
+        """
+        ...
+
+    async def put_dead_letter(
+        self, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant
+    ) -> DeadLetterId | None:
+        """Open a dead letter of the whole saga without a decision, because none can be made: its rows can't be read, or
+        the database refuses what is decided. Nothing else about the saga changes but its version. One that is open for
+        this reason already stays the only one; then, and where there is no such saga, the answer is None.
+
+        Raises:
+            NodeFencedError.
+        """
+        ...
+
+    async def load_dead_letter(self, letter_id: DeadLetterId) -> FoundLetter | None:
+        """A dead letter by its id, open or closed."""
+        ...
+
+    async def list_dead_letters(
+        self, wanted: LetterFilter, *, limit: int, after: tuple[Instant, DeadLetterId] | None
+    ) -> LetterPage:
+        """Dead letters, oldest first. One that can't be read is left out and logged."""
+        ...
+
+    async def group_dead_letters(self, wanted: LetterFilter) -> Sequence[LetterGroup]:
+        """How many there are of each kind, most first."""
+        ...
+
+    async def list_audit_entries(
+        self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
+    ) -> AuditPage:
+        """What people did to one saga, or to all, newest first."""
+        ...
+
+    async def list_nodes(self) -> Sequence[NodeRow]:
+        """The incarnations that ever held the ledger, newest first."""
+        ...
+
+
+class Ledger(OperatorStore, Protocol):
     """Durable storage of sagas, definitions, participants and nodes. See the module's guarantees, and `ports.repairs`
     for what people do to sagas.
 
