@@ -1,0 +1,98 @@
+"""Opens gRPC channels to the coordinator. The client, the CLI and participant registration all connect through here."""
+
+from __future__ import annotations
+
+import ipaddress
+import random
+import re
+from collections.abc import Iterable
+from datetime import timedelta
+from typing import Any, TypeAlias
+
+import grpc
+
+from amends.errors import InvalidAddressError
+
+ChannelOptions: TypeAlias = Iterable[tuple[str, Any]]
+
+CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
+    # A retry policy from the resolver would hide attempts from our own retry loop. Transparent retries stay on: they
+    # resend only calls that no server processed, for example after a proxy's GOAWAY.
+    ("grpc.service_config_disable_resolution", 1),
+    # With the default backoff, gRPC can take two minutes to notice that a coordinator is back.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 2_000),
+    # Despite its name, this is the connect timeout. It must allow for proxies and distant servers.
+    ("grpc.min_reconnect_backoff_ms", 5_000),
+    # One response can hold a saga with all its payloads.
+    ("grpc.max_receive_message_length", -1),
+    # Streams have no deadline, so only keepalive detects a dead host. The timeout also sets TCP_USER_TIMEOUT.
+    ("grpc.keepalive_time_ms", 20_000),
+    ("grpc.keepalive_timeout_ms", 10_000),
+)
+INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.1, 2.0
+
+HOST_AND_PORT = re.compile(r"(?P<host>\[[0-9A-Za-z:.%]+\]|[^\s:/\[\]]+):(?P<port>[0-9]{1,5})")
+_LOCAL_SCHEMES = ("unix:", "unix-abstract:", "vsock:")
+_GRPC_SCHEMES = ("dns:", "ipv4:", "ipv6:", "xds:", *_LOCAL_SCHEMES)
+
+
+def check_target(target: object) -> None:
+    """Reject a malformed address. gRPC would default to port 443 or keep trying to resolve it.
+
+    Raises:
+        InvalidAddressError: The target is not HOST:PORT and has no gRPC resolver scheme.
+    """
+    if isinstance(target, str) and target.isprintable():
+        match = HOST_AND_PORT.fullmatch(target)
+        if target.startswith(_GRPC_SCHEMES) or (match and 0 < int(match["port"]) < 65_536):
+            return
+    raise InvalidAddressError(
+        f"Invalid coordinator address {target!r}: expected HOST:PORT, such as localhost:7070 or [::1]:7070."
+    )
+
+
+def open_channel(
+    target: str, credentials: grpc.ChannelCredentials | None = None, options: ChannelOptions = ()
+) -> grpc.aio.Channel:
+    """Open a channel on the running event loop. A loopback target bypasses `http_proxy` and related variables.
+
+    Args:
+        target: An address that `check_target` accepts.
+        credentials: None means plaintext.
+        options: Channel options that override the defaults.
+    """
+    proxy = [("grpc.enable_http_proxy", 0)] if is_local(target) else []
+    merged = list(dict([*CHANNEL_OPTIONS, *proxy, *options]).items())  # gRPC itself would keep the first duplicate
+    if credentials is None:
+        return grpc.aio.insecure_channel(target, options=merged)
+    return grpc.aio.secure_channel(target, credentials, options=merged)
+
+
+def is_local(target: str) -> bool:
+    """Return whether a target names only this machine, without resolving it."""
+    addresses = re.sub(r"^(dns|ipv4|ipv6):(//[^/]*)?/?", "", target).split(",")
+    return target.startswith(_LOCAL_SCHEMES) or all(map(_is_loopback, addresses))
+
+
+def _is_loopback(address: str) -> bool:
+    match = HOST_AND_PORT.fullmatch(address)
+    host = (match["host"] if match else address).strip("[]").rstrip(".").lower()
+    try:
+        ip = ipaddress.ip_address(host.removeprefix("::ffff:"))
+    except ValueError:
+        return host.rpartition(".")[2] == "localhost"
+    return ip.is_loopback or ip.is_unspecified
+
+
+class Backoff:
+    """Exponential backoff. Half of each delay is jitter, so that clients do not all reconnect at once."""
+
+    def __init__(self) -> None:
+        self._next_s = INITIAL_BACKOFF_S
+
+    def next_s(self, requested: timedelta | None = None) -> float:
+        """Return the next delay: at least what the server `requested`, but at most `MAX_BACKOFF_S`."""
+        delay_s = self._next_s * (0.5 + random.random() / 2)
+        self._next_s = min(self._next_s * 2, MAX_BACKOFF_S)
+        return min(max(delay_s, requested.total_seconds() if requested else 0.0), MAX_BACKOFF_S)
