@@ -14,7 +14,7 @@ from amends_coordinator.definitions.bindings.builders import Builder, Place, Ste
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, quote
 from amends_coordinator.definitions.plans import plan_of
-from amends_coordinator.definitions.protobuf.classes import message_class
+from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import PathError
 from amends_coordinator.definitions.protobuf.schema import Schema
 

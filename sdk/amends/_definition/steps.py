@@ -11,8 +11,7 @@ from google.protobuf.message import Message
 
 from amends._definition.methods import check_call
 from amends._definition.options import check_codes, check_duration
-from amends._definition.references import message_reference, source_of
-from amends._definition.shapes import STRING
+from amends._definition.references import STRING, message_reference, source_of
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 

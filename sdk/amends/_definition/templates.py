@@ -9,8 +9,7 @@ from google.protobuf import any_pb2
 from google.protobuf.message import Message
 
 from amends._definition.descriptors import descriptor_of
-from amends._definition.references import Source, find_field, source_of
-from amends._definition.shapes import shape_of_field
+from amends._definition.references import Source, find_field, shape_of_field, source_of
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 

@@ -12,7 +12,7 @@ from google.protobuf import text_format
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends.v1 import saga_definition_pb2
-from amends_coordinator.definitions.protobuf.classes import message_class
+from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.schema import Schema
 from scenario.v1 import scenario_pb2
 from tests.support.api.samples import SERVICE, files_of

@@ -16,7 +16,7 @@ from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.definitions.bindings.moves import Move, clearer, move, writer
 from amends_coordinator.definitions.errors import BindingError, DamagedPayloadError
-from amends_coordinator.definitions.protobuf.classes import message_class
+from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import find_path
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.definitions.errors import PayloadError, quote
-from amends_coordinator.definitions.protobuf.classes import message_class
+from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import STRING, PathError, field_shape, find_path
 from amends_coordinator.definitions.validation.step_order import PARTICIPANT_NAME
 

@@ -6,27 +6,34 @@ Options that others have defined mean nothing here, aren't carried by JSON, and 
 knows them; no comparison looks at them.
 `google/protobuf/*` and our own annotations differ between releases and belong to no participant, so no comparison looks
 at them.
+
+Message classes of descriptors, however many types lead from one to the next.
+
+protobuf makes the classes of a message's fields by calling itself for each, so that a few hundred types that lead from
+one to the next end in a `RecursionError`; large schemas have such chains.
 """
 
 from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf import descriptor_pb2, duration_pb2
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto, FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 
 from amends.v1 import annotations_pb2
 from amends_coordinator.definitions.errors import DescriptorError, quote
-from amends_coordinator.definitions.protobuf.classes import message_class
 from amends_coordinator.definitions.protobuf.fields import is_repeated
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
+    from google.protobuf.descriptor import Descriptor
     from google.protobuf.descriptor_pb2 import FieldDescriptorProto
     from google.protobuf.message import Message
 
@@ -261,8 +268,40 @@ def _files_of_few_options() -> type[Message]:
     return message_class(pool.FindMessageTypeByName(FileDescriptorProto.DESCRIPTOR.full_name))
 
 
-_FILE_OF_FEW_OPTIONS = _files_of_few_options()
-
-
 def _bytes(message: Message) -> bytes:
     return message.SerializeToString(deterministic=True)
+
+
+# Any: the stubs know message classes, but not what makes them.
+_MAKE: Any = type(FileDescriptorProto)
+"""What makes message classes; each is then found at its descriptor."""
+
+
+def message_class(descriptor: Descriptor) -> type[Message]:
+    """The class of a message: the same whenever it is asked for."""
+    if _has_class(descriptor):
+        return GetMessageClass(descriptor)
+    reached = {descriptor.full_name}
+    pending = [descriptor]
+    while pending:
+        current = pending.pop()
+        _MAKE(current.name, (Message,), {"DESCRIPTOR": current, "__module__": None})
+        for inner in _used_by(current):
+            if inner.full_name not in reached and not _has_class(inner):
+                reached.add(inner.full_name)
+                pending.append(inner)
+    return GetMessageClass(descriptor)
+
+
+def _used_by(message: Descriptor) -> Iterator[Descriptor]:
+    """The messages in a message's fields, and those that the extensions in its scope are of and belong to."""
+    yield from (field.message_type for field in message.fields if field.message_type is not None)
+    for extension in message.extensions:
+        yield from (each for each in (extension.containing_type, extension.message_type) if each is not None)
+
+
+def _has_class(descriptor: Descriptor) -> bool:
+    return getattr(descriptor, "_concrete_class", None) is not None
+
+
+_FILE_OF_FEW_OPTIONS = _files_of_few_options()

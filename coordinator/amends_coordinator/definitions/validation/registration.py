@@ -5,7 +5,8 @@ codes, and the compensation and lookup that the methods' annotations name. Their
 and stand in the copy as bindings. The copy carries the files that it needs and no others, so a later deploy of a
 participant changes no saga. Its version is computed from all of that, so the same content has the same version wherever
 it is registered, and resolving a resolved definition changes nothing.
-"""
+
+Registration's checks of what was sent, before anything of it is looked up: files, and fields that nobody knows."""
 
 from __future__ import annotations
 
@@ -14,13 +15,19 @@ import re
 from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.definitions.bindings.by_name import resolve_by_name
 from amends_coordinator.definitions.bindings.chosen import check_chosen
-from amends_coordinator.definitions.bindings.sources import Scope, StepTypes
+from amends_coordinator.definitions.bindings.sources import Scope, StepTypes, resolve_by_name
 from amends_coordinator.definitions.errors import DescriptorError, Fault, FaultList, InvalidDefinitionError, quote
-from amends_coordinator.definitions.protobuf.descriptors import file_digest, is_of_a_library, readable_files
+from amends_coordinator.definitions.protobuf.descriptors import (
+    file_digest,
+    is_of_a_library,
+    is_readable,
+    readable_files,
+)
+from amends_coordinator.definitions.protobuf.fields import is_repeated
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.durations import (
     DAY_US,
@@ -30,19 +37,23 @@ from amends_coordinator.definitions.validation.durations import (
     Span,
     fill_retry,
 )
-from amends_coordinator.definitions.validation.required import check_required
-from amends_coordinator.definitions.validation.sent import check_files, check_unknown_fields
-from amends_coordinator.definitions.validation.step_calls import CallResolver
-from amends_coordinator.definitions.validation.step_options import fill_options
+from amends_coordinator.definitions.validation.step_calls import CallResolver, fill_options
 from amends_coordinator.definitions.validation.step_order import fill_order
-from amends_coordinator.definitions.validation.templates import check_template, sort_bindings, tidy
-from amends_coordinator.definitions.validation.unfilled import check_filled
+from amends_coordinator.definitions.validation.templates import (
+    check_filled,
+    check_required,
+    check_template,
+    sort_bindings,
+    tidy,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from google.protobuf.descriptor import Descriptor
+    from google.protobuf.message import Message
 
+    from amends_coordinator.definitions.errors import FaultList
     from amends_coordinator.definitions.validation.durations import Budget
     from amends_coordinator.definitions.validation.step_order import StepOrder
 
@@ -244,3 +255,34 @@ class _Resolution:
         except DescriptorError as error:
             self._faults.add(path, str(error))
             return None
+
+
+def check_files(files: FileDescriptorSet, faults: FaultList) -> None:
+    """One name, one content: protobuf would take the first and never look at the second."""
+    digests: dict[str, str] = {}
+    for index, file in enumerate(files.file):
+        if not is_readable(file):
+            faults.add(f"descriptors.file[{index}]", "it has text that is not UTF-8; send files as protoc makes them")
+            continue
+        digest = file_digest(file)
+        if digests.setdefault(file.name, digest) != digest:
+            faults.add(
+                f"descriptors.file[{index}]", f"{quote(file.name)} is there twice with different content; send it once"
+            )
+
+
+def check_unknown_fields(message: Message, path: str, faults: FaultList) -> None:
+    """A field that this release doesn't know would be dropped unseen, so it is refused (descriptors may have some)."""
+    unknown = UnknownFieldSet(message)
+    for index in range(len(unknown)):
+        reason = f"this release doesn't know its field number {unknown[index].field_number}"
+        faults.add(path, f"{reason}; leave it out, or use a newer coordinator")
+    for field, value in message.ListFields():
+        if field.message_type is None or field.message_type.full_name == FileDescriptorSet.DESCRIPTOR.full_name:
+            continue
+        place = f"{path}.{field.name}" if path else field.name
+        if is_repeated(field):
+            for index, each in enumerate(value):
+                check_unknown_fields(each, f"{place}[{index}]", faults)
+        else:
+            check_unknown_fields(value, place, faults)

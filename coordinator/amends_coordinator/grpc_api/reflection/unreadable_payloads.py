@@ -27,7 +27,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.definitions.protobuf.classes import message_class
+from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated
 
 if TYPE_CHECKING:

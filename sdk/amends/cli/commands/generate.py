@@ -1,10 +1,12 @@
 """The command `generate`: runs protoc with amends' own include path and typed stubs, and explains the classic mistakes.
 
 Everything is generated into a temporary folder first, so that a failing run leaves nothing half written.
-"""
+
+Explains what protoc says about mistakes that everybody makes once."""
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -19,10 +21,10 @@ from typing import Annotated
 import typer
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-from amends._definition.annotations import unknown_methods
-from amends.cli.commands.protoc_errors import explain
+from amends._definition.descriptors import unknown_methods
 from amends.cli.errors import CommandError
-from amends.protos import include_directory
+from amends.protos import ANNOTATIONS, include_directory
+from amends.v1.annotations_pb2 import StepOptions
 
 PLUGINS = ("protoc-gen-mypy", "protoc-gen-mypy_grpc")
 EXTRA = "pip install 'amends[cli]'"
@@ -164,3 +166,47 @@ def _script_folders() -> Iterator[str | None]:
 
 def _listed(includes: Sequence[Path]) -> str:
     return ", ".join(str(folder) for folder in includes)
+
+
+OWN_IMPORT = ANNOTATIONS.as_posix()
+MISSING_IMPORT = re.compile(
+    r'^(?P<where>.+?:\d+:\d+): Import "(?P<name>[^"]+)" was not found or had errors\.', re.MULTILINE
+)
+NOT_FOUND = re.compile(r"^(?P<name>.+?): File not found\.", re.MULTILINE)
+UNKNOWN_FIELD = re.compile(
+    r'^(?P<where>.+?:\d+:\d+): .*"amends\.v1\.StepOptions" has no field named "(?P<name>[^"]+)"', re.MULTILINE
+)
+UNKNOWN_OPTION = re.compile(r'^(?P<where>.+?:\d+:\d+): Option "(?P<name>\(amends\.v1\.[^"]+)" unknown\.', re.MULTILINE)
+
+
+def explain(said: str, searched: str) -> list[str]:
+    """Lines for people in place of `said`, what protoc wrote; none if it is no classic mistake.
+
+    Arguments:
+        said: protoc's standard error.
+        searched: the include folders that were given, as words.
+    """
+    return [*_missing_imports(said, searched), *_unknown_options(said), *_unknown_fields(said)]
+
+
+def _missing_imports(said: str, searched: str) -> Iterator[str]:
+    absent = {match["name"] for match in NOT_FOUND.finditer(said)}
+    for match in MISSING_IMPORT.finditer(said):
+        if match["name"] not in absent:
+            continue
+        yield f'{match["where"]}: the import "{match["name"]}" is in no include folder ({searched}).'
+        if match["name"].endswith("annotations.proto") and not match["name"].startswith("google/"):
+            yield f'amends\' own options are imported as "{OWN_IMPORT}"; that one is always found.'
+        else:
+            yield "Name the folder that the import is relative to with -I."
+
+
+def _unknown_options(said: str) -> Iterator[str]:
+    for match in UNKNOWN_OPTION.finditer(said):
+        yield f'{match["where"]}: the option {match["name"]} needs this line above: import "{OWN_IMPORT}";'
+
+
+def _unknown_fields(said: str) -> Iterator[str]:
+    known = ", ".join(field.name for field in StepOptions.DESCRIPTOR.fields)
+    for match in UNKNOWN_FIELD.finditer(said):
+        yield f"{match['where']}: (amends.v1.step) has no field {match['name']!r}; it has: {known}."

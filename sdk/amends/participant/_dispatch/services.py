@@ -12,7 +12,7 @@ import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
 
-from amends._definition.annotations import unknown_methods
+from amends._definition.descriptors import unknown_methods
 from amends.participant.errors import InvalidParticipantError
 
 
