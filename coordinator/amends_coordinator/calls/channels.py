@@ -73,7 +73,7 @@ def channel_options(payload_limit_bytes: int) -> list[tuple[str, str | int]]:
         # often, are as good as off.
         ("grpc.keepalive_time_ms", 3_600_000),
         ("grpc.keepalive_timeout_ms", 10_000),
-        ("grpc.max_send_message_length", payload_limit_bytes + room_for_framing),
+        ("grpc.max_send_message_length", -1),  # The engine limits requests; a compensation may combine payloads.
         ("grpc.max_receive_message_length", payload_limit_bytes + room_for_framing),
         ("grpc.max_metadata_size", TRAILERS_LIMIT_BYTES),
         ("grpc.absolute_max_metadata_size", TRAILERS_LIMIT_BYTES),

@@ -72,6 +72,16 @@ class CompiledDefinition:
             raise BindingError(f"step {step} of definition {self.name} has no {direction.value.lower()}")
         return builder.build(saga)
 
+    def request_limit_bytes(self, step: StepName, direction: Direction, payload_limit_bytes: int) -> int:
+        """Return the largest request that a call may have.
+
+        An oversized action fails safely while the saga can still roll back. Every other call must be delivered, and
+        may combine several accepted payloads. Its limit only protects the coordinator's memory.
+        """
+        if direction is Direction.ACTION and step not in self.plan.forward_only:
+            return payload_limit_bytes
+        return max(64 << 20, 4 * payload_limit_bytes)
+
     def output(self, saga: Saga) -> bytes | None:
         """The saga's output; None if the definition has none.
 

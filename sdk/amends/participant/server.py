@@ -36,7 +36,10 @@ log = logging.getLogger("amends.participant")
 
 CLEAN_UP_S = 1.0
 
-SERVER_OPTIONS = (("grpc.so_reuseport", 0),)  # a port that is taken must be an error, not a silent second listener
+SERVER_OPTIONS = (
+    ("grpc.so_reuseport", 0),  # A port in use must be an error, not a silent second listener.
+    ("grpc.max_receive_message_length", 256 << 20),  # The largest request that a coordinator can build.
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,7 +33,7 @@ def decide_and_bind(
         event: what happened.
         definition: the saga's own definition, compiled.
         directory: who serves what just now.
-        payload_limit_bytes: a request larger than this counts as one that can't be built.
+        payload_limit_bytes: the configured payload limit; see `CompiledDefinition.request_limit_bytes`.
     """
     decision = decide(saga, event)
     if decision.records.announced:
@@ -54,8 +54,9 @@ def _bind(decision: Decision, at: Moment, definition: CompiledDefinition, payloa
             continue
         try:
             request = definition.bind(decision.saga, intent.step, intent.direction)
-            if len(request) > payload_limit_bytes:
-                raise BindingError(f"it has {len(request)} bytes, the limit is {payload_limit_bytes}")
+            limit_bytes = definition.request_limit_bytes(intent.step, intent.direction, payload_limit_bytes)
+            if len(request) > limit_bytes:
+                raise BindingError(f"it has {len(request)} bytes, the limit is {limit_bytes}")
         except BindingError as error:
             beside = tuple(other.key for other in decision.records.announced if other is not intent)
             failed = BindingFailed(at, intent.step, intent.direction, clean_text(str(error)), beside)

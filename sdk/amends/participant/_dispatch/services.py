@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import cast
 
@@ -100,6 +102,9 @@ def _register(servicer: object, base: type, register: Register) -> ServedService
     register(servicer, recorder)
     handlers = recorder.handlers[0]
     name = handlers.service_name()
+    # A _pb2_grpc module imports only the modules of its messages, which may not include the service's own.
+    with suppress(ModuleNotFoundError):
+        importlib.import_module(base.__module__.removesuffix("_grpc"))
     try:
         descriptor = descriptor_pool.Default().FindServiceByName(name)
     except KeyError:
