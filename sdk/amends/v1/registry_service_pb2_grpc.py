@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class RegistryServiceStub(object):
-    """Where participants announce themselves, and where those that know nothing of sagas are made known.
+    """Tracks which participants serve which gRPC services, and at which addresses.
     """
 
     def __init__(self, channel):
@@ -53,23 +53,21 @@ class RegistryServiceStub(object):
 
 
 class RegistryServiceServicer(object):
-    """Where participants announce themselves, and where those that know nothing of sagas are made known.
+    """Tracks which participants serve which gRPC services, and at which addresses.
     """
 
     def RegisterParticipant(self, request, context):
-        """Announces one instance of a participant, or renews it; or makes a static participant known, or changes it
-        (`connection`). Safe to repeat. An instance is forgotten when its lease ends, a static participant when it is
-        deregistered. FAILED_PRECONDITION (`DESCRIPTOR_CONFLICT`) if another participant announces a file or type of the same
-        name with other content; `PARTICIPANT_KIND` if a static participant and one that announces itself would have one name;
-        `PARTICIPANT_NOT_DESCRIBED` if a static participant doesn't tell what it serves.
+        """Registers or renews a participant instance, or creates or updates a static participant. Safe to retry. An instance
+        is removed when its lease expires; a static participant stays until it is deregistered. Errors:
+        `DESCRIPTOR_CONFLICT`, `PARTICIPANT_KIND`, `PARTICIPANT_NOT_DESCRIBED`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeregisterParticipant(self, request, context):
-        """Takes one instance, or a static participant, out at once. Sagas that need it wait, as if it were down. Safe to repeat.
-        FAILED_PRECONDITION (`PARTICIPANT_KIND`) if it is to be taken out as a whole and announces itself.
+        """Removes an instance or a static participant immediately. Sagas that need it wait as if it were down. Safe to retry.
+        Fails with `PARTICIPANT_KIND` if `instance_id` is empty and the participant is not static.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -109,7 +107,7 @@ def add_RegistryServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class RegistryService(object):
-    """Where participants announce themselves, and where those that know nothing of sagas are made known.
+    """Tracks which participants serve which gRPC services, and at which addresses.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class SagaServiceStub(object):
-    """Starts sagas, tells how they stand, and lets a client drive one itself.
+    """Registers definitions, and starts, inspects and aborts sagas.
     """
 
     def __init__(self, channel):
@@ -113,19 +113,19 @@ class SagaServiceStub(object):
 
 
 class SagaServiceServicer(object):
-    """Starts sagas, tells how they stand, and lets a client drive one itself.
+    """Registers definitions, and starts, inspects and aborts sagas.
     """
 
     def RegisterSagaDefinition(self, request, context):
-        """Checks a definition and stores it under a version computed from its content. All faults are reported at once
-        (INVALID_ARGUMENT, `BadRequest`). Safe to repeat: known content answers its version and moves nothing.
+        """Validates a definition and stores it under a version computed from its content. All violations are reported
+        together (INVALID_ARGUMENT, `BadRequest`). Safe to retry: known content returns its existing version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetSagaDefinition(self, request, context):
-        """Answers a stored definition.
+        """Returns a stored definition.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -139,93 +139,90 @@ class SagaServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def StartSaga(self, request, context):
-        """Starts a saga; answers once it is durable, and a client that then goes away changes nothing. Safe to repeat: an id
-        that exists with the same definition name and an equal input answers the saga as it is now, even long after it ended;
-        with others it is ALREADY_EXISTS and nothing changes.
+        """Starts a saga and returns once it is durable. The saga continues if the client disconnects. Safe to retry: an
+        existing id with the same definition name and an equal input returns that saga, however old it is. A different name
+        or input fails with ALREADY_EXISTS.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetSaga(self, request, context):
-        """Answers a saga with its ledger rows.
+        """Returns a saga with its intents and dead letters.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListSagas(self, request, context):
-        """Lists sagas that every given filter lets through, newest first, without their ledger rows. A page may be shorter than
-        asked for, even empty, while there are further ones: what is done for one is bounded, in work and in bytes. Sagas that
-        are started meanwhile change nothing about the following pages.
+        """Lists sagas that match all filters, newest first, without their intents. The work and size of a page are bounded,
+        so a page may be short or empty even if more follow. Sagas started during pagination do not affect later pages.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WaitSaga(self, request, context):
-        """Answers the saga once it has ended, or as it is after `wait_timeout`. Safe to repeat.
+        """Returns the saga when it ends or `wait_timeout` expires. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchSaga(self, request, context):
-        """Streams a saga: as it is, then each time it changes, until it has ended and nothing is left to do. Changes that follow
-        each other closely may come as one. Safe to repeat: after a broken stream send `known_write_count`, and nothing is
-        missed or told twice.
+        """Streams a saga's current state and every change until it has ended and has no pending work. Rapid changes may be
+        coalesced. To resume a broken stream without gaps or duplicates, send `known_write_count`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AbortSaga(self, request, context):
-        """Asks a saga to roll back. Accepted while it is `RUNNING` before its point of no return: it then ends `COMPENSATED` or
-        `COMPENSATION_FAILED`. A saga that rolls back or has done so already answers OK, too. Past the point of no return and
-        after `COMMITTED` it is refused (`PAST_POINT_OF_NO_RETURN`), and nothing changes. Safe to repeat: the answer is the
-        same.
+        """Requests a rollback. Accepted while the saga is `RUNNING` before its point of no return; it then ends `COMPENSATED`
+        or `COMPENSATION_FAILED`. Also returns OK if the saga is rolling back or has rolled back. Otherwise fails with
+        `PAST_POINT_OF_NO_RETURN`. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OpenSaga(self, request, context):
-        """Opens a saga that its client drives step by step. Not yet: UNIMPLEMENTED.
+        """Opens a client-driven saga. Returns UNIMPLEMENTED in this release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExecuteStep(self, request, context):
-        """Carries out one step of a client-driven saga. Not yet: UNIMPLEMENTED.
+        """Executes one step of a client-driven saga. Returns UNIMPLEMENTED in this release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AnnounceStep(self, request, context):
-        """Announces an effect that the client is about to perform itself. Not yet: UNIMPLEMENTED.
+        """Records an effect that the client is about to perform itself. Returns UNIMPLEMENTED in this release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportStep(self, request, context):
-        """Reports what became of an announced effect. Not yet: UNIMPLEMENTED.
+        """Reports the outcome of an announced effect. Returns UNIMPLEMENTED in this release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CommitSaga(self, request, context):
-        """Commits a client-driven saga. Not yet: UNIMPLEMENTED.
+        """Commits a client-driven saga. Returns UNIMPLEMENTED in this release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepSagaAlive(self, request, context):
-        """Tells that the client of a client-driven saga is alive. Not yet: UNIMPLEMENTED.
+        """Sends a heartbeat for a client-driven saga. Returns UNIMPLEMENTED in this release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -318,7 +315,7 @@ def add_SagaServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SagaService(object):
-    """Starts sagas, tells how they stand, and lets a client drive one itself.
+    """Registers definitions, and starts, inspects and aborts sagas.
     """
 
     @staticmethod

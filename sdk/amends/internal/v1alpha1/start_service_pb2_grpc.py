@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class StartServiceStub(object):
-    """Carries many starts in one message: on a stream a message costs the same however many starts are in it.
+    """Batches many starts into one stream message, which amortises gRPC's per-message cost.
     """
 
     def __init__(self, channel):
@@ -43,15 +43,14 @@ class StartServiceStub(object):
 
 
 class StartServiceServicer(object):
-    """Carries many starts in one message: on a stream a message costs the same however many starts are in it.
+    """Batches many starts into one stream message, which amortises gRPC's per-message cost.
     """
 
     def OpenStarts(self, request_iterator, context):
-        """A stream of starts one way and of their answers, in any order, the other way. The coordinator speaks first: its first
-        frame has no answers and says which frames it speaks and how many starts it takes at once. Until then the client sends
-        nothing. No frame waits for others to fill it: while one is being written the next fills up, to at most 256 starts or
-        1 MiB. A stream that ends, however it ends, leaves its starts where they are: durable or not begun, as after a lost
-        answer of `StartSaga`; starting again with the same ids is safe.
+        """Streams starts to the coordinator and their results, in any order, back to the client. The client sends nothing
+        until it receives the coordinator's first frame, which holds only the frame version and capacity. Frames are never
+        delayed: the next frame fills while the previous one is written, up to 256 starts or 1 MiB. When the stream ends,
+        each start is either durable or was never applied, so retrying with the same saga ids is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -74,7 +73,7 @@ def add_StartServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class StartService(object):
-    """Carries many starts in one message: on a stream a message costs the same however many starts are in it.
+    """Batches many starts into one stream message, which amortises gRPC's per-message cost.
     """
 
     @staticmethod
