@@ -26,15 +26,14 @@ from amends.barrier import rules
 from amends.testing._matrix.cases import cases_of
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.grpc_api.errors import RULES
+from amends_coordinator.grpc_api.server import PUBLIC_SERVICES
 from amends_coordinator.grpc_api.servicers.operator_service import OperatorService
 from amends_coordinator.grpc_api.servicers.registry_service import RegistryService
 from amends_coordinator.grpc_api.servicers.saga_service import SagaService
-from amends_coordinator.grpc_api.services import PUBLIC_SERVICES
 from amends_coordinator.settings import PREFIX, Settings
 from amends_coordinator.system import SystemClock
 from amends_coordinator.telemetry import names
-from amends_coordinator.telemetry.gauges import Gauges
-from amends_coordinator.telemetry.metrics import Metrics
+from amends_coordinator.telemetry.metrics import Gauges, Metrics
 from bank.saga import transfer
 from shop.saga import order
 

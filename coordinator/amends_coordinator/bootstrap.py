@@ -37,7 +37,8 @@ from amends_coordinator.rehearsal import (
 )
 from amends_coordinator.settings import Settings, SettingsError, misspelt
 from amends_coordinator.system import SystemClock
-from amends_coordinator.telemetry import happenings, names
+from amends_coordinator.telemetry import event_feed as happenings
+from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.logs import configure
 
 if TYPE_CHECKING:

@@ -18,14 +18,13 @@ from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.calls.unary import UnaryParticipants
 from amends_coordinator.core.model.ids import NodeId
-from amends_coordinator.declared_participants import DeclaredParticipants
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.grpc_api.server import Api, ApiSettings
-from amends_coordinator.participants_file import read_participants
+from amends_coordinator.participants_file import DeclaredParticipants, read_participants
 from amends_coordinator.ports.ledger import LedgerError
 from amends_coordinator.system import SystemClock, SystemIds
 from amends_coordinator.telemetry import names
@@ -40,8 +39,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.telemetry import Telemetry
     from amends_coordinator.settings import Settings
+    from amends_coordinator.telemetry.event_feed import Happening
     from amends_coordinator.telemetry.exports import Exports
-    from amends_coordinator.telemetry.happenings import Happening
     from amends_coordinator.telemetry.tracing import SagaTraces
 
     Tell: TypeAlias = Callable[[Happening], None]

@@ -26,8 +26,8 @@ from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.grpc_api.gate import Gate
-from amends_coordinator.grpc_api.services import all_handlers
+from amends_coordinator.grpc_api.handlers import Gate
+from amends_coordinator.grpc_api.server import all_handlers
 from amends_coordinator.ledger.memory.watched import WatchedLedger
 from amends_coordinator.telemetry.logs import LogTelemetry
 

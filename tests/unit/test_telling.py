@@ -13,7 +13,7 @@ from amends_coordinator.core.model.ids import Instant, NodeId, StepName
 from amends_coordinator.core.model.saga import Attempt
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.ports.ledger import InstanceRow
-from amends_coordinator.telemetry import happenings as told
+from amends_coordinator.telemetry import event_feed as told
 from amends_coordinator.telemetry.event_feed import TellingTelemetry
 from tests.support.api.samples import NOW, SERVICE, ManualClock, compiled_errand, failed_saga
 

@@ -2,10 +2,12 @@
 
 Requests are parsed here and not by gRPC, because gRPC would answer bytes that don't parse with an error that names none
 of our reasons, and an exception's text with UNKNOWN.
-"""
+
+Counts the requests that are being answered, so that a stopping process ends once the last one is answered."""
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
@@ -17,6 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 from amends_coordinator.definitions.errors import Fault
 from amends_coordinator.grpc_api.errors import NotYetError, reason_of, status_told, to_status
 from amends_coordinator.grpc_api.validation import InvalidRequestError
+from amends_coordinator.ports.engine import StoppingError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -25,7 +28,6 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
     from google.rpc import status_pb2  # type: ignore[import-untyped]  # ships no types
 
-    from amends_coordinator.grpc_api.gate import Gate
     from amends_coordinator.ports.telemetry import Telemetry
 
 Request = TypeVar("Request", bound=Message)
@@ -143,3 +145,50 @@ def parsed(request_class: type[Request], data: bytes) -> Request:
         raise InvalidRequestError(
             (Fault("", f"the request's bytes don't parse as {wanted}; send that message"),)
         ) from None
+
+
+class Gate:
+    """Every request passes through it. To be used on one event loop.
+
+    Attributes:
+        closed: set once nobody is let in any more.
+    """
+
+    def __init__(self) -> None:
+        self._inside = 0
+        self.closed = asyncio.Event()
+        self._empty = asyncio.Event()
+        self._empty.set()
+
+    def enter(self) -> None:
+        """Count a request until it `leave`s.
+
+        Raises:
+            StoppingError: the gate is closed.
+        """
+        self.require_open()
+        self._inside += 1
+        self._empty.clear()
+
+    def require_open(self) -> None:
+        """Let a request in that isn't counted.
+
+        Raises:
+            StoppingError: the gate is closed.
+        """
+        if self.closed.is_set():
+            raise StoppingError("this coordinator is stopping")
+
+    def leave(self) -> None:
+        """A request is answered: to be said for every `enter`, however it ended."""
+        self._inside -= 1
+        if not self._inside:
+            self._empty.set()
+
+    async def close(self, *, grace_s: float) -> None:
+        """Let nobody in any more, and return once nobody is inside or `grace_s` seconds are over. Safe to repeat."""
+        self.closed.set()
+        try:
+            await asyncio.wait_for(self._empty.wait(), grace_s)
+        except TimeoutError:
+            return

@@ -21,8 +21,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.exporting import ExportingTelemetry
-from amends_coordinator.telemetry.gauges import Gauges
-from amends_coordinator.telemetry.metrics import Metrics
+from amends_coordinator.telemetry.metrics import Gauges, Metrics
 from amends_coordinator.telemetry.tracing import SagaTraces
 
 if TYPE_CHECKING:

@@ -17,9 +17,9 @@ from structlog.testing import capture_logs
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1 import saga_service_pb2_grpc
 from amends_coordinator.bootstrap import Coordinator, serve
-from amends_coordinator.declared_participants import DeclaredParticipants
 from amends_coordinator.grpc_api.server import CannotListenError
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.participants_file import DeclaredParticipants
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NewSaga, NodeFencedError, Started
 from amends_coordinator.settings import Settings
 from amends_coordinator.telemetry import names

@@ -11,7 +11,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
-from amends_coordinator.grpc_api.servicers import saga_list
+from amends_coordinator.grpc_api.servicers import listing as saga_list
 from scenario.v1 import scenario_pb2
 from tests.integration.api.conftest import start_request
 from tests.support.api.refusals import refused

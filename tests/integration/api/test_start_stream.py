@@ -15,8 +15,7 @@ from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse
 from amends_coordinator.definitions.catalog import Catalog
-from amends_coordinator.grpc_api.gate import Gate
-from amends_coordinator.grpc_api.handlers import Edge
+from amends_coordinator.grpc_api.handlers import Edge, Gate
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.grpc_api.servicers import start_stream
 from amends_coordinator.grpc_api.servicers.start_stream import StartStreams

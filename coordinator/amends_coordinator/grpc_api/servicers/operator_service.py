@@ -1,4 +1,6 @@
-"""`amends.v1.OperatorService`: dead letters, what people do about them, and who did what."""
+"""`amends.v1.OperatorService`: dead letters, what people do about them, and who did what.
+
+Who asks for something to be done to a saga: what is known of them, and what they say."""
 
 from __future__ import annotations
 
@@ -19,8 +21,14 @@ from amends_coordinator.grpc_api.mapping import (
     saga_with_dead_letters,
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
-from amends_coordinator.grpc_api.servicers.actors import claimed_actor, person
-from amends_coordinator.grpc_api.validation import REASON_LIMIT_BYTES, Checks, text_page_token, type_name
+from amends_coordinator.grpc_api.validation import (
+    CLAIM_LIMIT_BYTES,
+    REASON_LIMIT_BYTES,
+    Checks,
+    text_page_token,
+    type_name,
+)
+from amends_coordinator.ports.engine import Person
 from amends_coordinator.ports.ledger import LetterFilter
 
 if TYPE_CHECKING:
@@ -33,6 +41,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.states import DeadLetterReason
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
+    from amends_coordinator.grpc_api.validation import Checks
     from amends_coordinator.ports.engine import Operating
     from amends_coordinator.ports.ledger import FoundLetter, Ledger, StoredSaga
 
@@ -208,3 +217,21 @@ def _reasons(checks: Checks, numbers: Iterable[int]) -> frozenset[DeadLetterReas
         else:
             checks.fault(f"reasons[{index}]", f"{number} is no reason that a dead letter of this release can have")
     return frozenset(found)
+
+
+CLAIM_KEY = "amends-actor"
+"""The metadata in which a request may say who makes it."""
+
+
+def claimed_actor(checks: Checks, field: str, context: Context) -> str:
+    """Who the request says it is from: its own field, else its metadata; "" where it says nothing."""
+    if field:
+        return checks.words("claimed_actor", field, limit_bytes=CLAIM_LIMIT_BYTES)
+    values = (value for key, value in context.invocation_metadata() or () if key == CLAIM_KEY)
+    value = next(values, "")
+    return checks.words(CLAIM_KEY, value, limit_bytes=CLAIM_LIMIT_BYTES) if isinstance(value, str) else ""
+
+
+def person(context: Context, claim: str, reason: str) -> Person:
+    """Who asks. Access isn't controlled, so all that is known of them is where the request came from."""
+    return Person(actor=f"unauthenticated:{context.peer()}", claimed_actor=claim, reason=reason)

@@ -1,8 +1,11 @@
-"""`amends.v1.SagaService`: registers definitions, starts sagas, tells how they stand."""
+"""`amends.v1.SagaService`: registers definitions, starts sagas, tells how they stand.
+
+`WatchSaga`: the stream of one saga's changes."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from amends.v1 import saga_service_pb2 as pb
@@ -16,11 +19,8 @@ from amends_coordinator.grpc_api.mapping import (
     saga_with_rows,
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
-from amends_coordinator.grpc_api.servicers.actors import claimed_actor, person
-from amends_coordinator.grpc_api.servicers.definition_list import definition_page
-from amends_coordinator.grpc_api.servicers.saga_list import saga_page, wanted
-from amends_coordinator.grpc_api.servicers.served_sagas import ServedSagas
-from amends_coordinator.grpc_api.servicers.watching import watch_saga
+from amends_coordinator.grpc_api.servicers.listing import ServedSagas, definition_page, saga_page, wanted
+from amends_coordinator.grpc_api.servicers.operator_service import claimed_actor, person
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import (
     NAME,
@@ -28,6 +28,7 @@ from amends_coordinator.grpc_api.validation import (
     VERSION,
     Checks,
 )
+from amends_coordinator.ports.engine import UnknownSagaError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
     from amends.v1 import saga_definition_pb2
+    from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
@@ -174,3 +176,26 @@ class SagaService:
 
 def _version(checks: Checks, path: str, version: str) -> str:
     return checks.text(path, version, VERSION, example="0123456789abcdef") if version else ""
+
+
+async def watch_saga(
+    request: pb.WatchSagaRequest, *, driving: Driving, definitions: KnownDefinitions, ledger_name: str
+) -> AsyncGenerator[pb.WatchSagaResponse]:
+    """The saga with its rows, as often as there is something new to tell.
+
+    Raises:
+        InvalidRequestError, SagaNotFoundError: before anything is told; and what `Driving.watch` raises.
+    """
+    checks = Checks()
+    saga_id = checks.saga_id("saga_id", request.saga_id)
+    known_version = checks.count("known_write_count", request.known_write_count)
+    checks.raise_if_any()
+    definition: CompiledDefinition | None = None
+    async with aclosing(driving.watch(saga_id, known_version=known_version)) as changes:
+        try:
+            async for stored in changes:
+                # Asked for once: a saga keeps its definition, and a ledger that is away must not end the stream.
+                definition = definition or await definitions.of(stored)
+                yield pb.WatchSagaResponse(saga=saga_with_rows(stored, definition, ledger_name=ledger_name))
+        except UnknownSagaError:
+            raise SagaNotFoundError(saga_id) from None
