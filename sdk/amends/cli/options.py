@@ -4,7 +4,6 @@ Reads the durations and instants that people write on the command line.
 
 Who uses the command line, and why: what the coordinator keeps in its audit."""
 
-
 import functools
 import getpass
 import inspect

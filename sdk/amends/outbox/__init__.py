@@ -1,6 +1,6 @@
-"""Events that a participant publishes with its work: written in the same transaction, delivered afterwards.
+"""Transactional outbox: events commit with the participant's work and are delivered afterwards.
 
-Needs SQLAlchemy: `pip install "amends[barrier]"`. `amends.outbox.nats` publishes to NATS JetStream.
+Requires the `barrier` extra. `amends.outbox.nats` publishes to NATS JetStream.
 """
 
 from __future__ import annotations
@@ -8,10 +8,10 @@ from __future__ import annotations
 from importlib import import_module
 
 try:
-    import_module("sqlalchemy.ext.asyncio")  # since 2.1 it needs greenlet, which the coordinator's extra does not bring
+    import_module("sqlalchemy.ext.asyncio")  # SQLAlchemy 2.1 needs greenlet, which the coordinator extra lacks
 except ImportError as error:
     raise ModuleNotFoundError(
-        "amends.outbox needs SQLAlchemy with its asyncio part, which an extra brings: pip install 'amends[barrier]'",
+        'amends.outbox requires SQLAlchemy with asyncio support. In an amends checkout, run: pip install ".[barrier]"',
         name="sqlalchemy",
     ) from error
 

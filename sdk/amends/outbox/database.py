@@ -1,4 +1,4 @@
-"""Carries statements out in the participant's database, whatever kind of sessions it has."""
+"""Runs the relay's transactions on sync or async sessions."""
 
 from __future__ import annotations
 
@@ -16,43 +16,36 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-Sessions: TypeAlias = "sessionmaker[Any] | async_sessionmaker[Any]"  # Any: whatever class of session they make
+Sessions: TypeAlias = "sessionmaker[Any] | async_sessionmaker[Any]"  # Any: the session class
 
 
 class Database:
-    """Transactions of one relay; plain sessions are used in a thread of its own.
-
-    Args:
-        sessions: of the participant's database.
-
-    Raises:
-        OutboxUseError: it is none that an outbox can be in.
-    """
+    """Runs transactions for one relay. Sync sessions run in a dedicated thread."""
 
     def __init__(self, sessions: Sessions) -> None:
-        session = sessions()  # connects when it is first used, and it is not
+        session = sessions()  # never used, so it opens no connection
         check_database(session.sync_session if isinstance(session, AsyncSession) else session)
         self._sessions = sessions
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="amends-outbox")
 
     @property
     def threaded(self) -> bool:
-        """Whether its sessions are plain ones, which belong to no event loop."""
+        """Whether the sessions are sync and therefore not tied to an event loop."""
         return isinstance(self._sessions, sessionmaker)
 
     async def run(self, work: Callable[[Session], T]) -> T:
-        """One transaction; what the database raises is passed on."""
+        """Run `work` in one transaction. Database errors propagate."""
         if isinstance(self._sessions, async_sessionmaker):
             async with self._sessions.begin() as session:
                 result: T = await session.run_sync(work)
                 return result
-        return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_here, self._sessions, work)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_sync, self._sessions, work)
 
     def close(self) -> None:
-        """End the thread, if there is one; what it is doing is done first."""
+        """Wait for the running transaction and stop the thread."""
         self._thread.shutdown()
 
     @staticmethod
-    def _run_here(sessions: sessionmaker[Any], work: Callable[[Session], T]) -> T:  # Any: as above
+    def _run_sync(sessions: sessionmaker[Any], work: Callable[[Session], T]) -> T:  # Any: as above
         with sessions.begin() as session:
             return work(session)

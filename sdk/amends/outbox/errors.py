@@ -1,4 +1,4 @@
-"""What can go wrong with an outbox: used where it can't be, and events that a broker doesn't take."""
+"""Outbox exceptions."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from amends.errors import AmendsError
 
 
 class OutboxUseError(AmendsError):
-    """The outbox was used where or how it can't be. What to do: change the line that is named; nothing was written."""
+    """The outbox was used incorrectly and wrote nothing. Fix the call that the message names."""
 
 
 class PublishError(AmendsError):
-    """The broker did not take an event. Raised by publishers; the relay tries that key again, later and later.
+    """The broker did not accept an event. Publishers raise this error.
 
-    What to do: read the text, and repair what it names; the event stays in the outbox until it is delivered.
+    The event stays in the outbox, and the relay retries it with backoff. Fix the cause that the message names.
     """
 
 
 class PublisherUnavailableError(PublishError):
-    """The broker can't be reached at all, whichever event it is. Raised by publishers.
+    """The broker is unreachable. Publishers raise this error.
 
-    The relay holds everything back and tries again soon; no event is counted as refused. What to do: see to the broker.
+    The relay pauses all delivery and retries soon. No event's attempt count increases.
     """

@@ -1,4 +1,4 @@
-"""What is published: one event, as it is written with the work and as a publisher gets it."""
+"""The event that the relay passes to a publisher."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """Something that happened in a participant.
+    """An event that a participant published.
 
     Attributes:
-        event_id: a UUID, the same with every delivery of this event: whoever has seen it skips it.
-        topic: where it is published; what that is, is the publisher's business (for NATS the subject).
-        key: what it is about. Events of one key arrive in the order in which their transactions were committed.
-        payload: the message's bytes.
-        content_type: of the payload: `application/protobuf` for a protobuf message.
-        type_name: the full name of the protobuf message; "" for bytes.
-        headers: names in lower case and values, `traceparent` among them where there is a trace.
-        saga_id: the saga whose step published it. None: it was no step.
-        step: that step's name, or None.
-        create_time: when it was published, by the participant's clock, in UTC.
+        event_id: A UUID that stays the same on redelivery. Consumers use it to drop duplicates.
+        topic: The destination. For NATS, this is the subject.
+        key: The ordering key. Events with the same key arrive in commit order.
+        payload: The serialized message.
+        content_type: The payload's media type, `application/protobuf` for a protobuf message.
+        type_name: The full protobuf message name, or "" for bytes.
+        headers: Headers with lowercase names, including `traceparent` inside a trace.
+        saga_id: The saga whose step published the event, or None outside a step.
+        step: The name of that step, or None.
+        create_time: The publication time in UTC, by the participant's clock.
     """
 
     event_id: str

@@ -1,4 +1,4 @@
-"""A publisher for tests: it keeps what it gets, and refuses what it is told to."""
+"""An in-memory publisher for tests."""
 
 from __future__ import annotations
 
@@ -10,18 +10,17 @@ if TYPE_CHECKING:
 
 
 class MemoryPublisher:
-    """A broker in memory, for the tests of a participant that publishes.
+    """Records published events and fails on request.
 
         publisher = MemoryPublisher()
         async with Relay(sessions, publisher):
-            ...                                                     # what is tested
+            ...  # the code under test
             placed, shipped = await publisher.received(2)
 
     Attributes:
-        events: what arrived, in the order in which it arrived first; what came again is not in it twice.
-        deliveries: everything that arrived, repeated ones too.
-        faults: raised instead of taking the next event of a key; what is taken out of it heals that key. The key "*"
-            stands for all.
+        events: Distinct events, in order of first arrival.
+        deliveries: All deliveries, including duplicates.
+        faults: The exception to raise for each key, until the entry is removed. "*" matches every key.
     """
 
     def __init__(self) -> None:
@@ -35,7 +34,7 @@ class MemoryPublisher:
         """See `Publisher`."""
         fault = self.faults.get(event.key) or self.faults.get("*")
         if fault is not None:
-            raise fault.with_traceback(None)  # it is raised often, and would remember each time
+            raise fault.with_traceback(None)  # a reused exception would accumulate tracebacks
         self.deliveries.append(event)
         if event.event_id not in self._known:
             self._known.add(event.event_id)
@@ -45,10 +44,10 @@ class MemoryPublisher:
             each.get_loop().call_soon_threadsafe(_wake, each)
 
     async def received(self, count: int, *, timeout_s: float = 10.0) -> list[Event]:
-        """The events, once there are so many.
+        """Wait for `count` events and return all events so far.
 
         Raises:
-            AssertionError: `timeout_s` seconds later there still are fewer.
+            AssertionError: Too few events arrived within `timeout_s` seconds.
         """
         try:
             async with asyncio.timeout(timeout_s):
@@ -57,8 +56,8 @@ class MemoryPublisher:
                     self._waiting.append(arrival)
                     await arrival
         except TimeoutError:
-            told = ", ".join(f"{event.topic}/{event.key}" for event in self.events) or "none"
-            raise AssertionError(f"{len(self.events)} of {count} events arrived in {timeout_s} s: {told}") from None
+            arrived = ", ".join(f"{event.topic}/{event.key}" for event in self.events) or "none"
+            raise AssertionError(f"{len(self.events)} of {count} events arrived in {timeout_s} s: {arrived}") from None
         return list(self.events)
 
 

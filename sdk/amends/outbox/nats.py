@@ -1,13 +1,11 @@
-"""Publishes to NATS JetStream. Needs the extra: `pip install "amends[nats]"`.
+"""Publishes outbox events to NATS JetStream. Requires the `nats` extra.
 
     async with NatsPublisher("nats://localhost:4222") as publisher, Relay(sessions, publisher):
         await server.serve()
 
-An event is a message on the subject that its topic names; a stream that takes this subject must be there. It counts as
-published once the stream has acknowledged it, so it is as durable as the stream is: its storage, its replicas.
-
-`Nats-Msg-Id` is the event's id, by which the stream throws repeated ones away within its `duplicate_window` (two
-minutes, unless it was made with another). A consumer that must not see one twice, ever, looks at the id itself.
+The topic is the subject, and a stream must exist for it. An event counts as published when the stream acknowledges it,
+so the stream's storage and replicas decide its durability. `Nats-Msg-Id` carries the event id. The stream drops
+duplicates within its `duplicate_window` (two minutes by default). After that, consumers must check the id.
 """
 
 # nats-py gives its **options no types, which makes every function that takes them partly unknown.
@@ -22,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 if find_spec("nats") is None:
     raise ModuleNotFoundError(
-        "amends.outbox.nats needs nats-py, which plain amends does not bring: pip install 'amends[nats]'", name="nats"
+        'amends.outbox.nats requires nats-py. In an amends checkout, run: pip install ".[nats]"', name="nats"
     )
 
 import nats
@@ -43,31 +41,30 @@ if TYPE_CHECKING:
     from amends.outbox.event import Event
 
     Connect: TypeAlias = Callable[[], Awaitable[Client]]
-    Publishing: TypeAlias = Coroutine[Any, Any, PubAck]  # Any: what a coroutine and its loop say to each other
+    Publishing: TypeAlias = Coroutine[Any, Any, PubAck]
 
 log = logging.getLogger("amends.outbox")
 
 CONNECT_TIMEOUT_S = 2
 ACKNOWLEDGE_TIMEOUT_S = 30.0
-"""A message that isn't acknowledged by then isn't any more; the relay's `publish_timeout` is there long before."""
+"""Upper bound for an acknowledgement. The relay's `publish_timeout` normally expires first."""
 
-LOOK_S = 0.25
-"""How often it is looked whether the connection is still there while an acknowledgement is awaited."""
+CONNECTION_POLL_S = 0.25
 
-LOST = "NATS: the connection was lost, and is not back yet"
+CONNECTION_LOST = "The NATS connection is down"
 
 
 class NatsPublisher:
-    """A publisher for `Relay`. It connects when it is first used, and again whenever it has lost its server for good.
+    """A JetStream publisher for `Relay`. It connects on first use and reconnects when the connection closes.
 
     Args:
-        connect: the server's URL or several; or what connects, for everything else that a connection can be told, such
-            as credentials or TLS: `lambda: nats.connect(url, user_credentials=path)`.
-        stream: the stream that must take every event; another one that takes its subject is refused then. None: any.
+        connect: One or more server URLs. To set credentials or TLS, pass a function that connects: `lambda:
+            nats.connect(url, user_credentials=path)`.
+        stream: The stream that must store every event. None accepts any stream.
     """
 
     def __init__(self, connect: str | Sequence[str] | Connect, *, stream: str | None = None) -> None:
-        self._connect = connect if callable(connect) else _connecting_to(connect)
+        self._connect = connect if callable(connect) else _connector(connect)
         self._stream = stream
         self._client: Client | None = None
         self._connecting = asyncio.Lock()
@@ -86,16 +83,15 @@ class NatsPublisher:
             await _while_connected(client, publishing)
         except stream_errors.NoStreamResponseError:
             raise PublishError(
-                f"no stream takes the subject {event.topic!r}: make one that does (nats stream add), or publish to a "
-                "topic that one takes"
+                f"No stream matches subject {event.topic!r}. Create one (nats stream add) or use another topic."
             ) from None
         except (errors.ConnectionClosedError, errors.OutboundBufferLimitError, OSError) as problem:
-            raise PublisherUnavailableError(LOST) from problem
+            raise PublisherUnavailableError(CONNECTION_LOST) from problem
         except errors.Error as problem:
             raise PublishError(f"NATS: {problem}") from problem
 
     async def close(self) -> None:
-        """Let go of the connection; what was acknowledged stays."""
+        """Close the connection."""
         client, self._client = self._client, None
         if client is not None and not client.is_closed:
             await client.close()
@@ -109,48 +105,36 @@ class NatsPublisher:
         await self.close()
 
     async def _connected(self) -> Client:
-        """The connection, which is made anew where it is none any more.
-
-        Raises:
-            PublisherUnavailableError: there is no server.
-        """
         async with self._connecting:
             client = self._client
             if client is None or client.is_closed:
                 try:
                     self._client = client = await self._connect()
                 except (errors.Error, OSError) as problem:
-                    raise PublisherUnavailableError(f"no NATS server can be reached: {problem}") from problem
+                    raise PublisherUnavailableError(f"Cannot connect to NATS: {problem}") from problem
         if not client.is_connected:
-            # It connects again by itself. What is sent meanwhile would be kept for later, and sent after its time.
-            raise PublisherUnavailableError(LOST)
+            # A reconnecting client would buffer the event and send it after its timeout.
+            raise PublisherUnavailableError(CONNECTION_LOST)
         return client
 
 
 async def _while_connected(client: Client, publishing: Publishing) -> None:
-    """Wait for an acknowledgement, but not on a connection that is gone: the client itself would not notice.
-
-    It may say that the stream had the message before: it came again, and was thrown away.
-
-    Raises:
-        PublisherUnavailableError: the connection was lost meanwhile.
-        Exception: the client's.
-    """
+    """Wait for the acknowledgement, but fail if the connection drops. nats-py would keep waiting."""
     task = asyncio.create_task(publishing, name="amends-outbox-nats")
     try:
         while not task.done():
-            await asyncio.wait([task], timeout=LOOK_S)
+            await asyncio.wait([task], timeout=CONNECTION_POLL_S)
             if not (task.done() or client.is_connected):
-                raise PublisherUnavailableError(LOST)
+                raise PublisherUnavailableError(CONNECTION_LOST)
     finally:
         task.cancel()
     if task.cancelled():
-        raise PublisherUnavailableError(LOST)
+        raise PublisherUnavailableError(CONNECTION_LOST)
     task.result()
 
 
 def headers_of(event: Event) -> dict[str, str]:
-    """What is sent with an event: its own headers, and what it is."""
+    """Return the event's headers together with its id, type and origin."""
     headers = dict(event.headers) | {
         Header.MSG_ID: event.event_id,
         "content-type": event.content_type,
@@ -164,41 +148,34 @@ def headers_of(event: Event) -> dict[str, str]:
 
 
 def _check_size(event: Event, headers: Mapping[str, str], limit: int) -> None:
-    """See that the server takes as much: it counts the headers, the client does not, and for one event that is too
-    large the server drops the connection, which would look as if it were away for all of them.
+    """Reject an event that exceeds the server's limit.
 
-    Raises:
-        PublishError: it doesn't.
+    The server counts headers and nats-py does not. An oversized message makes the server drop the connection, which
+    would look like an outage and pause every key.
     """
     framing, framing_each = len("NATS/1.0\r\n\r\n"), len(": \r\n")
     size = len(event.payload) + framing
     size += sum(len(name.encode()) + len(text.encode()) + framing_each for name, text in headers.items())
     if size > limit:
-        raise PublishError(
-            f"the event has {size:,} bytes with its headers, more than the server takes (max_payload, {limit:,})"
-        )
+        raise PublishError(f"The event is {size:,} bytes with headers, above the server's max_payload of {limit:,}")
 
 
-def _connecting_to(servers: str | Sequence[str]) -> Connect:
-    """What connects to one of these, or says at once that none answers.
-
-    A connection that is lost stays lost, and the publisher makes another: the client's own way back would keep what is
-    sent meanwhile, and send it after its time.
-    """
+def _connector(servers: str | Sequence[str]) -> Connect:
+    """Return a connect function that fails fast. It disables reconnection, which would send buffered events late."""
     addresses = [servers] if isinstance(servers, str) else list(servers)
 
     async def connect() -> Client:
         return await nats.connect(
             addresses,
-            error_cb=_note,
+            error_cb=_log_error,
             connect_timeout=CONNECT_TIMEOUT_S,
             allow_reconnect=False,
-            max_reconnect_attempts=1,  # of the first connection; 0 would be without end
+            max_reconnect_attempts=1,  # applies to the first connection; 0 means unlimited
             reconnect_time_wait=0,
         )
 
     return connect
 
 
-async def _note(problem: Exception) -> None:
+async def _log_error(problem: Exception) -> None:
     log.debug("NATS: %s", problem)

@@ -1,4 +1,4 @@
-"""The port behind which a message broker stands."""
+"""The interface to a message broker."""
 
 from __future__ import annotations
 
@@ -9,21 +9,20 @@ if TYPE_CHECKING:
 
 
 class Publisher(Protocol):
-    """Hands events to a broker. `tests/conformance/outbox/publishers` says the same in tests, for every adapter.
+    """Sends events to a broker.
 
-    The relay calls it on its own event loop, for many keys at once, for one key only after the event before was taken.
+    The relay calls `publish` on its event loop: concurrently for different keys, sequentially for one key.
     """
 
     async def publish(self, event: Event) -> None:
-        """Return once the broker has the event durably, so that it may be forgotten here.
+        """Return when the broker has stored the event durably.
 
-        May be called again with an event that was published before: after a crash, after a timeout, after an answer
-        that was lost. A broker that can throw away what it knows is to do so by `event.event_id`. May be cancelled at
-        any time, which says nothing about what the broker has.
+        The relay may repeat an event after a crash, a timeout or a lost reply. Deduplicate by `event.event_id` if the
+        broker supports it. The relay may cancel the call at any time and then treats the outcome as unknown.
 
         Raises:
-            PublisherUnavailableError: the broker can't be reached; other events would fare no better.
-            Exception: the event wasn't taken, or it isn't known whether it was. It is published again, and no later
-                event of its key before it. `PublishError` is the one to raise where there is more to say.
+            PublisherUnavailableError: The broker is unreachable for all events.
+            Exception: The event failed or its outcome is unknown. The relay retries it before any later event with the
+                same key. Prefer `PublishError` with a helpful message.
         """
         ...

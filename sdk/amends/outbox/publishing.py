@@ -1,11 +1,11 @@
-"""`publish`: an event that becomes true together with the work that it tells of, or not at all."""
+"""Validates an event and attaches it to the current transaction."""
 
 from __future__ import annotations
 
 import re
 import uuid
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, overload
+from typing import TYPE_CHECKING, cast, overload
 
 from google.protobuf.message import Message
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -25,25 +25,25 @@ if TYPE_CHECKING:
     from amends.participant.context import StepContext
 
 PAYLOAD_LIMIT_BYTES = 1_000_000
-"""An event's largest payload. Common brokers take a mebibyte, headers included, unless they are told otherwise."""
+"""The largest payload. Common brokers accept 1 MiB by default, including headers."""
 
 HEADERS_LIMIT_BYTES = 32_000
-"""The most that names and values of an event's own headers have together: with them, too, a broker takes it."""
+"""The largest total size of header names and values. With the payload, it stays below 1 MiB."""
 
 NAME_LIMIT = 255
-"""The most characters of a topic and of a key."""
+"""The longest topic or key, in characters."""
 
 PROTOBUF = "application/protobuf"
 
 _HEADER_NAME = re.compile(r"[a-z0-9][a-z0-9._-]*")
-_CONTROL = re.compile(r"[\x00-\x1f\x7f]")
+_CONTROL = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")  # lone surrogates cannot be encoded
 _propagator = TraceContextTextMapPropagator()
 
 
 @overload
 def publish(
     topic: str,
-    key: str,
+    key: str | uuid.UUID,
     message: Message,
     *,
     headers: Mapping[str, str] | None = None,
@@ -54,7 +54,7 @@ def publish(
 @overload
 def publish(
     topic: str,
-    key: str,
+    key: str | uuid.UUID,
     message: bytes,
     *,
     content_type: str,
@@ -65,39 +65,35 @@ def publish(
 
 def publish(
     topic: str,
-    key: str,
+    key: str | uuid.UUID,
     message: Message | bytes,
     *,
     content_type: str | None = None,
     headers: Mapping[str, str] | None = None,
     session: Session | AsyncSession | None = None,
 ) -> str:
-    """Publish an event together with the work of the current transaction: both, or neither.
+    """Publish an event atomically with the current transaction.
 
-    Nothing is sent and nothing is written yet: the event is written just before the transaction commits, and a `Relay`
-    delivers it afterwards. What is rolled back, a savepoint too, was never published.
+    The outbox writes the event just before the commit, and a `Relay` delivers it afterwards. Rolling back the
+    transaction or an enclosing savepoint discards the event.
 
     Args:
-        topic: where to; 1 to 255 characters. For NATS the subject.
-        key: what it is about, such as an order's id; 1 to 255 characters. Events of one key are delivered in the order
-            of their commits, whatever their topics; one that the broker doesn't take holds back the later ones of its
-            key, and no others.
-        message: what to say: a protobuf message, or bytes with a `content_type`; at most `PAYLOAD_LIMIT_BYTES`.
-        content_type: of bytes, for example "application/json".
-        headers: more to send with it, at most `HEADERS_LIMIT_BYTES` in all; names of `a-z 0-9 . _ -`, values without
-            control characters. Names that begin with "amends-" or "nats-", and "traceparent", "tracestate" and
-            "content-type", are set by others.
-        session: the session whose transaction it belongs to, for work that is no step of a saga. In a handler it is
-            left out: there it is the session of the `barrier.transaction` block, or the one in which a
-            `barrier.effect` is written down as done.
+        topic: The destination, 1 to 255 characters. For NATS, this is the subject.
+        key: The ordering key, such as an order id, 1 to 255 characters. Events with one key arrive in commit order
+            across topics. A failing event delays only later events with its key.
+        message: A protobuf message, or bytes with a `content_type`. At most `PAYLOAD_LIMIT_BYTES`.
+        content_type: The media type of bytes, such as "application/json".
+        headers: Extra headers, at most 32,000 bytes. Names use `a-z 0-9 . _ -`, and values have no control characters.
+            `amends-*`, `nats-*`, `traceparent`, `tracestate` and `content-type` are reserved.
+        session: The session to commit with. Omit it inside `barrier.transaction` or `barrier.effect`.
 
     Returns:
-        The event's id.
+        The event id.
 
     Raises:
-        OutboxUseError: there is no transaction to publish in, or an argument can't be; the text says which.
+        OutboxUseError: There is no transaction, or an argument is invalid.
     """
-    values = _described(topic, key, message, content_type) | {"headers": _headers(headers)}
+    values = _validated_row(topic, key, message, content_type) | {"headers": _headers(headers)}
     step = _step()
     values |= {
         "event_id": str(uuid.uuid4()),
@@ -109,47 +105,44 @@ def publish(
     return str(values["event_id"])
 
 
-def _described(topic: str, key: str, message: Message | bytes, content_type: str | None) -> writing.Row:
+def _validated_row(topic: object, key: object, message: object, content_type: str | None) -> writing.Row:
+    key = str(key) if isinstance(key, uuid.UUID) else key
     for what, text in (("topic", topic), ("key", key)):
-        if not 0 < len(text) <= NAME_LIMIT or _CONTROL.search(text):
+        if not isinstance(text, str) or not 0 < len(text) <= NAME_LIMIT or _CONTROL.search(text):
             raise OutboxUseError(
-                f"the event's {what} {text[:NAME_LIMIT]!r} can't be: it is 1 to {NAME_LIMIT} characters, "
-                "none of them a control character"
+                f"Invalid event {what} {text!r:.260}: expected a string of 1 to {NAME_LIMIT} characters "
+                "without control characters"
             )
     if isinstance(message, Message):
         payload, type_name = message.SerializeToString(deterministic=True), str(message.DESCRIPTOR.full_name)
         content_type = PROTOBUF
+    elif isinstance(message, bytes | bytearray | memoryview):
+        payload, type_name = bytes(cast("bytes", message)), ""
     else:
-        payload, type_name = bytes(message), ""
-    if content_type is None or not content_type.isprintable() or not content_type:
-        raise OutboxUseError(
-            f"the event for topic {topic!r} is bytes, and nothing says what they mean: "
-            'give a content_type, for example "application/json"'
-        )
+        raise OutboxUseError(f"The event must be a protobuf message or bytes, got {type(message).__name__}")
+    if not content_type or not content_type.isprintable():
+        raise OutboxUseError(f'The bytes for topic {topic!r} need a content_type, such as "application/json"')
     if len(payload) > PAYLOAD_LIMIT_BYTES:
         raise OutboxUseError(
-            f"the event for topic {topic!r} has {len(payload):,} bytes, {PAYLOAD_LIMIT_BYTES:,} is the most: "
-            "store what is large elsewhere and publish where it is"
+            f"The event for topic {topic!r} has {len(payload):,} bytes, above the limit of {PAYLOAD_LIMIT_BYTES:,}. "
+            "Store the data elsewhere and publish a reference."
         )
     return {"topic": topic, "key": key, "payload": payload, "type_name": type_name, "content_type": content_type}
 
 
-def _headers(given: Mapping[str, str] | None) -> dict[str, str]:
+def _headers(given: Mapping[str, object] | None) -> dict[str, str]:
     headers: dict[str, str] = {}
     _propagator.inject(headers)
     for name, value in (given or {}).items():
         reserved = name.startswith(("amends-", "nats-")) or name in {"traceparent", "tracestate", "content-type"}
-        if reserved or not _HEADER_NAME.fullmatch(name) or _CONTROL.search(value):
+        if reserved or not _HEADER_NAME.fullmatch(name) or not isinstance(value, str) or _CONTROL.search(value):
             raise OutboxUseError(
-                f"the event's header {name!r} can't be: a name is of a-z 0-9 . _ - and not one that is set by others "
-                "(amends-…, nats-…, traceparent, tracestate, content-type), a value has no control characters"
+                f"Invalid event header {name!r}: names use a-z 0-9 . _ - and values are strings without control "
+                "characters. amends-*, nats-*, traceparent, tracestate and content-type are reserved."
             )
         headers[name] = value
     if (size := sum(len(name) + len(value.encode()) for name, value in headers.items())) > HEADERS_LIMIT_BYTES:
-        raise OutboxUseError(
-            f"the event's headers have {size:,} bytes, {HEADERS_LIMIT_BYTES:,} is the most: what is large belongs into "
-            "the message"
-        )
+        raise OutboxUseError(f"The event's headers have {size:,} bytes, above the limit of {HEADERS_LIMIT_BYTES:,}")
     return headers
 
 
@@ -161,31 +154,28 @@ def _step() -> StepContext | None:
 
 
 def _add(row: writing.Row, session: Session | AsyncSession | None, step: StepContext | None) -> None:
-    """Have a row written with the transaction that it belongs to."""
     if session is not None:
-        writing.add(_plain(session), row)
+        writing.add(_sync_session(session), row)
         return
     guard = step.state.guard if step is not None else None
     if isinstance(guard, AsyncTransaction | SyncTransaction):
         writing.add(guard.plain_session, row)
         return
     try:
-        # What is done outside of the database has no session before it is done.
+        # `barrier.effect` has no session until it records the result.
         before_commit(lambda done: writing.add(done, row))
     except BarrierUseError:
         raise OutboxUseError(
-            "there is no transaction to publish in: call outbox.publish inside a handler's barrier.transaction or "
-            "barrier.effect block, or, where the work is no step of a saga, give it the session that does the work: "
-            "session=..."
+            "outbox.publish needs a transaction. Call it inside barrier.transaction or barrier.effect, "
+            "or pass session=..."
         ) from None
 
 
-def _plain(session: object) -> Session:
+def _sync_session(session: object) -> Session:
     if isinstance(session, AsyncSession):
         return session.sync_session
     if isinstance(session, Session):
         return session
     raise OutboxUseError(
-        f"outbox.publish was given a {type(session).__name__} as its session: give it the Session or "
-        "AsyncSession itself (of a scoped session: scoped())"
+        f"session must be a Session or AsyncSession, got {type(session).__name__}. For a scoped session, pass scoped()."
     )

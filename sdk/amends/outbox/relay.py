@@ -1,4 +1,4 @@
-"""`Relay`: delivers what was published, beside a participant or in a process of its own."""
+"""The relay that delivers committed outbox events."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import threading
 import uuid
 from typing import TYPE_CHECKING
 
-from amends.outbox import statements, wakes
+from amends.outbox import statements
 from amends.outbox.database import Database
 from amends.outbox.errors import OutboxUseError
-from amends.outbox.options import RelayOptions, away_delay_s, worth_a_warning
-from amends.outbox.turn import Turn, TurnOverError
-from amends.outbox.writing import explained
+from amends.outbox.options import RelayOptions, outage_delay_s, should_warn
+from amends.outbox.turn import LeaseLostError, RelayLease
+from amends.outbox.writing import commit_listeners, translate_error
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -30,25 +30,25 @@ DEFAULTS = RelayOptions()
 
 
 class Relay:
-    """Delivers the events of one outbox: each at least once, those of one key in order.
+    """Delivers outbox events at least once, in order for each key.
 
-        async with Relay(sessions, publisher):          # on the event loop, beside a server
+        async with Relay(sessions, publisher):  # on the event loop
             await server.serve()
 
-        with Relay(sessions, publisher):                # in a thread of its own, beside a sync server
+        with Relay(sessions, publisher):  # in a thread, for a sync server
             server.wait_for_termination()
 
-    Any number of processes may run one for the same outbox: they take turns, and while one of them is at it the others
-    only look from time to time. Leaving the block lets what is on its way end, within `publish_timeout`; what is left
-    stays in the outbox, for the next relay. While the database or the broker is away it waits, and says so in the log.
+    Several processes may run a relay for one outbox. The lease holder delivers while the others poll. Leaving the block
+    waits up to `publish_timeout` for events in flight, and the rest stay in the outbox. During a database or broker
+    outage, the relay logs warnings and retries.
 
     Args:
-        sessions: of the participant's database: an `async_sessionmaker`, or a `sessionmaker`, which is used in threads.
-        publisher: where to. It stays the caller's, to be closed after the relay.
-        options: limits, where the defaults don't suit.
+        sessions: An `async_sessionmaker` or `sessionmaker` for the participant's database.
+        publisher: The destination. Close it after the relay stops.
+        options: Timeouts and limits.
 
     Raises:
-        OutboxUseError: the database is none that an outbox can be in.
+        OutboxUseError: The database is not PostgreSQL or SQLite.
     """
 
     def __init__(self, sessions: Sessions, publisher: Publisher, options: RelayOptions = DEFAULTS) -> None:
@@ -58,35 +58,35 @@ class Relay:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._signal = asyncio.Event()
         self._delivered: set[int] = set()
-        self._turn: Turn | None = None
+        self._lease: RelayLease | None = None
         self._stopping = False
         self._task: asyncio.Task[None] | None = None
         self._thread: threading.Thread | None = None
 
     async def run(self) -> None:
-        """Deliver until `stop` is called; for a process that does nothing else. At most once.
+        """Deliver events until `stop` is called.
 
         Raises:
-            OutboxUseError: this relay runs already, or has run.
+            OutboxUseError: The relay was already started.
         """
         if self._loop is not None:
-            raise OutboxUseError("this relay runs already, or has run: make another")
+            raise OutboxUseError("This relay was already started. Create a new Relay.")
         self._loop = asyncio.get_running_loop()
-        wakes.listen(self, self._wake)
+        commit_listeners.add(self._wake)
         try:
             await self._relay()
         finally:
-            wakes.forget(self)
+            commit_listeners.discard(self._wake)
             self._database.close()
 
     def stop(self) -> None:
-        """Have `run` end once what is on its way has ended. From any thread, as often as one likes."""
+        """Make `run` return after the events in flight. Thread-safe and idempotent."""
         self._stopping = True
         self._wake()
 
     async def __aenter__(self) -> Self:
         self._task = asyncio.create_task(self.run(), name="amends-outbox-relay")
-        self._task.add_done_callback(_ended)
+        self._task.add_done_callback(_log_crash)
         return self
 
     async def __aexit__(
@@ -99,8 +99,8 @@ class Relay:
     def __enter__(self) -> Self:
         if not self._database.threaded:
             raise OutboxUseError(
-                "a relay in a thread of its own needs a sessionmaker, because the connections of an async_sessionmaker "
-                "belong to another event loop: use `async with`, or give it a sessionmaker"
+                "A threaded relay needs a sessionmaker, because async connections belong to one event loop. "
+                "Use `async with`, or pass a sessionmaker."
             )
         self._thread = threading.Thread(target=self._run_in_thread, name="amends-outbox-relay", daemon=True)
         self._thread.start()
@@ -117,50 +117,50 @@ class Relay:
         try:
             asyncio.run(self.run())
         except Exception:
-            log.exception("the relay ended, and delivers nothing any more")
+            log.exception("The outbox relay crashed and stopped delivering")
 
     async def _relay(self) -> None:
         fault_count = 0
         while not self._stopping:
-            self._signal.clear()  # what is published from here on is not waited for
+            self._signal.clear()  # cleared first, so a commit during delivery skips the pause
             try:
-                await self._try_turn()
+                await self._try_deliver()
                 fault_count = 0
                 wait_s = self._options.poll_interval.total_seconds()
-            except Exception as problem:  # noqa: BLE001 - the database is away: it will be back
+            except Exception as problem:  # noqa: BLE001 - the relay must outlive database outages
                 fault_count += 1
-                wait_s = away_delay_s(self._options, fault_count, random.random())
-                level = logging.WARNING if worth_a_warning(fault_count) else logging.DEBUG
-                log.log(level, "the outbox can't be read; the next try is in %.1f s: %s", wait_s, explained(problem))
-            if not self._stopping:  # a turn that was stopped has taken notice of the signal
+                wait_s = outage_delay_s(self._options, fault_count, random.random())
+                level = logging.WARNING if should_warn(fault_count) else logging.DEBUG
+                log.log(level, "Cannot read the outbox, retrying in %.1f s: %s", wait_s, translate_error(problem))
+            if not self._stopping:  # a stopped delivery loop has already consumed the signal
                 await self._pause(wait_s)
 
-    async def _try_turn(self) -> None:
-        """Deliver what there is, if there is anything and no other relay is at it."""
-        if not await self._database.run(lambda session: statements.is_wanted(session, self._holder)):
+    async def _try_deliver(self) -> None:
+        """Take the lease and deliver, if events are waiting and the lease is free."""
+        if not await self._database.run(lambda session: statements.can_deliver(session, self._holder)):
             return
-        asked, lease_s = asyncio.get_running_loop().time(), self._options.lease.total_seconds()
-        if not await self._database.run(lambda session: statements.take_turn(session, self._holder, lease_s)):
+        requested_at, lease_s = asyncio.get_running_loop().time(), self._options.lease.total_seconds()
+        if not await self._database.run(lambda session: statements.acquire_lease(session, self._holder, lease_s)):
             return
-        self._turn = turn = Turn(
+        self._lease = lease = RelayLease(
             holder=self._holder,
-            lease_end=asked + lease_s,
+            lease_end=requested_at + lease_s,
             database=self._database,
             publisher=self._publisher,
             options=self._options,
             signal=self._signal,
             delivered=self._delivered,
         )
-        turn.stopping = self._stopping
+        lease.stopping = self._stopping
         try:
-            await turn.work()
-        except TurnOverError:
-            log.warning("another relay has taken over, because this one's lease was over before it was renewed")
+            await lease.work()
+        except LeaseLostError:
+            log.warning("The outbox lease expired and another relay took over")
         finally:
-            self._turn = None
-            # Also where it was cancelled; where the database is away the lease ends by itself.
+            self._lease = None
+            # If the database is down, the lease expires instead.
             with contextlib.suppress(Exception):
-                await self._database.run(lambda session: statements.end_turn(session, self._holder))
+                await self._database.run(lambda session: statements.release_lease(session, self._holder))
 
     async def _pause(self, wait_s: float) -> None:
         try:
@@ -170,21 +170,21 @@ class Relay:
             return
 
     def _wake(self) -> None:
-        """Look at once whether there is something to do. From any thread."""
+        """Wake the relay from any thread."""
         loop = self._loop
         if loop is None or loop.is_closed():
             return
         try:
-            loop.call_soon_threadsafe(self._look)
+            loop.call_soon_threadsafe(self._on_wake)
         except RuntimeError:
-            return  # the loop was closed in this moment
+            return  # the loop closed after the check
 
-    def _look(self) -> None:
-        if self._turn is not None:
-            self._turn.stopping = self._stopping
+    def _on_wake(self) -> None:
+        if self._lease is not None:
+            self._lease.stopping = self._stopping
         self._signal.set()
 
 
-def _ended(task: asyncio.Task[None]) -> None:
+def _log_crash(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and task.exception() is not None:
-        log.error("the relay ended, and delivers nothing any more: %s", task.exception(), exc_info=task.exception())
+        log.error("The outbox relay crashed and stopped delivering", exc_info=task.exception())

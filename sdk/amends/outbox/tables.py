@@ -1,7 +1,7 @@
-"""The outbox's two tables, in the participant's own database.
+"""The outbox tables in the participant's database.
 
-Rows are only ever inserted by `publish` and deleted once they are delivered, so an idle outbox is empty. Whoever wants
-to know what is held up reads it: `attempt_count` and `last_error` say which events a broker didn't take, and why.
+The relay deletes delivered rows, so an idle outbox is empty. `attempt_count` and `last_error` show failing events.
+Column comments are part of the released schema: changing them would show up in users' Alembic diffs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from sqlalchemy import (
 )
 
 TABLES = MetaData()
-"""`TABLES.create_all(engine)` makes them; for Alembic it is one more `target_metadata`."""
+"""Create the tables with `TABLES.create_all(engine)`, or add this to Alembic's `target_metadata`."""
 
 OUTBOX = Table(
     "amends_outbox",
@@ -48,7 +48,7 @@ OUTBOX = Table(
     Column("last_error", Text, comment="why it did not, the last time"),
     Index("amends_outbox_key", "key", "id"),
     comment="events that are not delivered yet",
-    # A number is never given twice, also after the newest row was deleted.
+    # SQLite must not reuse the id of a deleted row.
     sqlite_autoincrement=True,
 )
 

@@ -1,4 +1,4 @@
-"""Brokers as the tests of publishers use them: what arrived can be read, and they can go away and come back."""
+"""Test brokers that can be inspected, stopped and restarted."""
 
 # nats-py gives its **options no types, which makes every function that takes them partly unknown.
 # pyright: reportUnknownMemberType=false
@@ -25,28 +25,28 @@ class Broker(Protocol):
 
     @property
     def publisher(self) -> Publisher:
-        """What is tested."""
+        """The publisher under test."""
         ...
 
     async def arrived(self) -> list[tuple[str, bytes]]:
         """Topics and payloads of everything that is kept, in order."""
         ...
 
-    async def go_away(self) -> None:
-        """Be out of reach, and forget nothing."""
+    async def stop(self) -> None:
+        """Become unreachable without losing data."""
         ...
 
-    async def come_back(self) -> None:
-        """Be there again."""
+    async def restart(self) -> None:
+        """Become reachable again."""
         ...
 
     async def close(self) -> None:
-        """End it."""
+        """Release the broker."""
         ...
 
 
 class MemoryBroker:
-    """The one in memory."""
+    """An in-memory broker."""
 
     def __init__(self) -> None:
         self.publisher = MemoryPublisher()
@@ -55,11 +55,11 @@ class MemoryBroker:
         """See `Broker`."""
         return [(event.topic, event.payload) for event in self.publisher.events]
 
-    async def go_away(self) -> None:
+    async def stop(self) -> None:
         """See `Broker`."""
         self.publisher.faults["*"] = PublisherUnavailableError("it went away")
 
-    async def come_back(self) -> None:
+    async def restart(self) -> None:
         """See `Broker`."""
         self.publisher.faults.clear()
 
@@ -100,11 +100,11 @@ class NatsBroker:
         """See `Broker`."""
         return [(message.subject, message.data) for message in await self.messages()]
 
-    async def go_away(self) -> None:
+    async def stop(self) -> None:
         """See `Broker`."""
         self.server.kill()
 
-    async def come_back(self) -> None:
+    async def restart(self) -> None:
         """See `Broker`."""
         self.server.start()
 

@@ -17,7 +17,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
 
 from amends.outbox import Event, Relay, RelayOptions
-from tests.conformance.outbox.rigs import heard
+from tests.conformance.outbox.rigs import payload_text
 
 OPTIONS = RelayOptions(lease=timedelta(milliseconds=200), publish_timeout=timedelta(milliseconds=150))
 
@@ -32,7 +32,7 @@ class Journal:
     async def publish(self, event: Event) -> None:
         """See `Publisher`."""
         with self._path.open("a") as journal:
-            journal.write(f"{event.event_id} {event.key} {heard(event.payload)}\n")
+            journal.write(f"{event.event_id} {event.key} {payload_text(event.payload)}\n")
         self._count += 1
         if self._count == self._limit:
             os.kill(os.getpid(), signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""A participant's database as the outbox's tests use it, the same for both databases and both kinds of session."""
+"""An outbox database for tests, on either backend and session type."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Rig:
             event.listen(engine, "before_cursor_execute", self._seen)
 
     async def run(self, work: Callable[[Session | AsyncSession], T]) -> T:
-        """Do something in a transaction, through the kind of session that this is about."""
+        """Run `work` in a transaction."""
         if isinstance(self.sessions, sessionmaker):
             with self.sessions.begin() as session:
                 return work(session)
@@ -58,16 +58,16 @@ class Rig:
 
     async def publish(self, key: str, *texts: str, topic: str = "orders") -> None:
         """Publish texts in one transaction."""
-        await self.run(lambda session: [say(session, key, text, topic=topic) for text in texts])
+        await self.run(lambda session: [publish_text(session, key, text, topic=topic) for text in texts])
 
     def written(self) -> list[tuple[str, str]]:
         """Keys and texts of the events that wait in the outbox, in the order of their numbers."""
         with self.sync_sessions() as session:
             rows = session.execute(select(OUTBOX.c.key, OUTBOX.c.payload).order_by(OUTBOX.c.id))
-            return [(key, heard(payload)) for key, payload in rows]
+            return [(key, payload_text(payload)) for key, payload in rows]
 
     def seen(self, beginning: str) -> int:
-        """How many statements began so until now."""
+        """Count the executed statements with this prefix."""
         return sum(statement.startswith(beginning) for statement in self.statements)
 
     def refusals(self) -> int:
@@ -76,14 +76,14 @@ class Rig:
             return sum(session.scalars(select(OUTBOX.c.attempt_count)))
 
     async def alter(self, *statements: Executable) -> None:
-        """Change the database behind everybody's back, in a thread, because on SQLite it may have to wait."""
+        """Run statements in a thread, because SQLite may block."""
         await asyncio.to_thread(self._alter, statements)
 
     def publish_here(self, key: str, *texts: str) -> None:
         """Publish texts in one transaction of a plain session, in whatever thread this is."""
         with self.sync_sessions.begin() as session:
             for text in texts:
-                say(session, key, text)
+                publish_text(session, key, text)
 
     def _alter(self, statements: Iterable[Executable]) -> None:
         with self.sync_engine.begin() as connection:
@@ -94,24 +94,23 @@ class Rig:
         self.statements.append(str(arguments[2]))
 
     async def close(self) -> None:
-        """Let go of the database."""
         await closed(self.sync_engine)
         await closed(self.async_engine)
 
 
-def say(session: Session | AsyncSession, key: str, text: str, *, topic: str = "orders") -> str:
+def publish_text(session: Session | AsyncSession, key: str, text: str, *, topic: str = "orders") -> str:
     """Publish a text."""
     return outbox.publish(topic, key, StringValue(value=text), session=session)
 
 
-def heard(payload: bytes) -> str:
+def payload_text(payload: bytes) -> str:
     """The text of a payload."""
     return StringValue.FromString(payload).value
 
 
 def texts(events: Iterable[outbox.Event], key: str | None = None) -> list[str]:
     """The texts of events, or of those of one key."""
-    return [heard(each.payload) for each in events if key in {None, each.key}]
+    return [payload_text(each.payload) for each in events if key in {None, each.key}]
 
 
 QUICK = outbox.RelayOptions(
@@ -119,4 +118,4 @@ QUICK = outbox.RelayOptions(
     initial_delay=timedelta(milliseconds=10),
     maximum_delay=timedelta(milliseconds=40),
 )
-"""Waits for little, so that tests do, too."""
+"""Short intervals that keep tests fast."""

@@ -1,4 +1,4 @@
-"""Everything at once: writers, relays that lose their turn, and a broker that refuses, hangs, lies and goes away."""
+"""Concurrent writers, lost leases and an unreliable broker."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ OPTIONS = replace(
 )
 
 
-class Fickle(MemoryPublisher):
-    """A broker that takes what it is sent only now and then, and doesn't always say so."""
+class UnreliablePublisher(MemoryPublisher):
+    """A broker that randomly fails, hangs or loses its reply."""
 
-    def __init__(self, chance: random.Random) -> None:
+    def __init__(self, rng: random.Random) -> None:
         super().__init__()
-        self.chance = chance
+        self.rng = rng
 
     async def publish(self, event: Event) -> None:
         """See `Publisher`."""
-        fate = self.chance.random()
+        fate = self.rng.random()
         if fate < 0.10:
             raise PublishError("refused")
         if fate < 0.15:
@@ -49,11 +49,11 @@ class Fickle(MemoryPublisher):
 
 
 @pytest.mark.parametrize("rig", ["sqlite-async", "postgresql-sync"], indirect=True)
-async def test_whatever_happens(rig: Rig) -> None:
+async def test_order_and_delivery_survive_random_faults(rig: Rig) -> None:
     """O2, O3: everything arrives, and what arrives for the first time does so in the order of its key."""
     seed = random.randrange(2**32)
-    chance = random.Random(seed)
-    publisher = Fickle(chance)
+    rng = random.Random(seed)
+    publisher = UnreliablePublisher(rng)
 
     async def write(key: str) -> None:
         for number in range(EVENTS_PER_KEY):
@@ -61,7 +61,7 @@ async def test_whatever_happens(rig: Rig) -> None:
 
     async def disturb() -> None:
         while True:
-            for _ in range(chance.randrange(30)):
+            for _ in range(rng.randrange(30)):
                 await pause()
             await rig.alter(update(RELAY).values(expire_s=1.0, holder="nobody"))
 

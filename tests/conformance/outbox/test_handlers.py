@@ -1,4 +1,4 @@
-"""What a step's handler publishes: with its work, once, and never without it; through a real server."""
+"""Events published by step handlers on a real server."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ async def stage(rig: Rig) -> AsyncIterator[barred.Stage]:
 
 
 def placed(session: Session) -> Message:
-    """An action that does its work and tells of it."""
+    """An action that writes a row and publishes an event."""
     response = barred.write_effect(session)
     publish("orders", current_step().saga_id, StringValue(value="placed"))
     return response
 
 
 async def test_a_handler_publishes_with_its_work(rig: Rig, stage: barred.Stage) -> None:
-    """O1: work, response and event are there together, and the event says of which saga and step it is."""
+    """O1: the work, response and event commit together."""
     stage.handlers.do = placed
     publisher = MemoryPublisher()
     async with Relay(rig.sessions, publisher, QUICK):
@@ -54,7 +54,7 @@ async def test_a_handler_publishes_with_its_work(rig: Rig, stage: barred.Stage) 
 
 
 async def test_a_repeated_call_publishes_nothing_more(rig: Rig, stage: barred.Stage) -> None:
-    """O1: a call that is answered from the barrier's row tells of nothing that happened anew."""
+    """O1: a replayed response publishes no second event."""
     stage.handlers.do = placed
     for _ in range(3):
         await stage.do(barred.Step(saga_id="order-1"))
@@ -77,8 +77,8 @@ async def test_a_handler_that_fails_published_nothing(
     assert rig.written() == []
 
 
-async def test_a_savepoint_of_a_handler(rig: Rig, stage: barred.Stage) -> None:
-    """O1: what a handler tried and took back it did not publish, although the call succeeds."""
+async def test_handler_savepoint_rollback_discards_events(rig: Rig, stage: barred.Stage) -> None:
+    """O1: the call succeeds without the rolled-back event."""
 
     def try_twice(session: Session) -> Message:
         attempt = session.begin_nested()
@@ -108,10 +108,8 @@ async def test_a_compensation_publishes_too(rig: Rig, stage: barred.Stage) -> No
     assert rig.written() == [("order-1", "placed"), ("order-1", "cancelled")]
 
 
-class Telling(barred.AsyncBarred):
-    """Its action is an effect outside of the database, of which it tells; the first time it breaks off after that. So
-    does its lookup, which may be the one that hears of it.
-    """
+class PublishingEffect(barred.AsyncBarred):
+    """Publishes from an external effect and from its lookup. The first attempt fails after publishing."""
 
     def __init__(self, sessions: async_sessionmaker[AsyncSession]) -> None:
         super().__init__(barred.Handlers(), sessions)
@@ -134,12 +132,10 @@ class Telling(barred.AsyncBarred):
 @pytest.mark.parametrize("rig", ["sqlite-async", "postgresql-async"], indirect=True)
 @pytest.mark.parametrize("heard_of_by", ["action", "lookup"])
 async def test_an_effect_publishes_once_it_is_done(rig: Rig, heard_of_by: str) -> None:
-    """O1: what a handler below `barrier.effect` publishes is written with its response: not before, and once, whichever
-    call writes that down.
-    """
+    """O1: an effect's event commits once, with its response."""
     barred.make_tables(rig.sync_engine)
     server = ParticipantServer("barred", coordinator=barred.NO_COORDINATOR, stop_grace_s=0)
-    server.add(Telling(rig.async_sessions))
+    server.add(PublishingEffect(rig.async_sessions))
     step = barred.Step(saga_id="order-1")
     async with (
         barred.rig_at(rig.url, plain=True) as behind,
@@ -173,9 +169,6 @@ async def test_an_event_carries_the_trace(rig: Rig) -> None:
     assert headers == {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}
 
 
-def test_outside_of_a_transaction() -> None:
-    """O1: where there is nothing to publish with, a sentence says what to do."""
-    with pytest.raises(
-        OutboxUseError, match=re.escape("inside a handler's barrier.transaction or barrier.effect block")
-    ):
+def test_publish_without_a_transaction_fails() -> None:
+    with pytest.raises(OutboxUseError, match=re.escape("needs a transaction")):
         publish("orders", "a", StringValue())

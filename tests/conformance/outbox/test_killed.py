@@ -1,4 +1,4 @@
-"""A relay's process that is killed between the broker's yes and the outbox's knowledge of it."""
+"""A relay killed between the broker's acknowledgement and the delete."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ async def killed(url: str, journal: Path, limit: int) -> None:
 
 @pytest.mark.crash
 @pytest.mark.parametrize("rig", ["sqlite-async", "postgresql-sync"], indirect=True)
-async def test_killed_between_publishing_and_forgetting(rig: Rig, tmp_path: Path) -> None:
-    """O2, O3: what it may have delivered is delivered again, with the same id; for the first time all come in order."""
+async def test_kill_before_delete_causes_redelivery(rig: Rig, tmp_path: Path) -> None:
+    """O2, O3: redeliveries keep their ids, and first deliveries stay in order."""
     journal = tmp_path / "journal"
     for turn in range(4):
         for key in KEYS:

@@ -1,4 +1,4 @@
-"""What is published becomes true together with the work of its transaction, or not at all."""
+"""Events commit atomically with their transaction (O1) and in key order (O3)."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from sqlalchemy.orm import Session
 
 from amends.outbox import MemoryPublisher, OutboxUseError, Relay, writing
 from amends.outbox.tables import OUTBOX
-from tests.conformance.outbox.rigs import QUICK, Rig, say
+from tests.conformance.outbox.rigs import QUICK, Rig, publish_text
 from tests.support.waiting import eventually, eventually_blocking
 
 
 async def test_an_event_is_written_with_its_transaction(rig: Rig) -> None:
     """O1: once the transaction is committed its events are in the outbox, complete and in order."""
-    event_id = await rig.run(lambda session: [say(session, "a", "first"), say(session, "a", "second")][0])
+    event_id = await rig.run(
+        lambda session: [publish_text(session, "a", "first"), publish_text(session, "a", "second")][0]
+    )
     with rig.sync_sessions() as session:
         row = session.execute(select(OUTBOX).order_by(OUTBOX.c.id)).first()
     assert row is not None
@@ -32,11 +34,10 @@ async def test_an_event_is_written_with_its_transaction(rig: Rig) -> None:
     assert rig.written() == [("a", "first"), ("a", "second")]
 
 
-async def test_what_is_rolled_back_was_never_published(rig: Rig) -> None:
-    """O1: an exception that ends the transaction takes its events along; the next transaction is another one."""
+async def test_rollback_discards_events(rig: Rig) -> None:
 
     def fail(session: Session | AsyncSession) -> None:
-        say(session, "a", "never")
+        publish_text(session, "a", "never")
         raise LookupError
 
     with pytest.raises(LookupError):
@@ -45,71 +46,68 @@ async def test_what_is_rolled_back_was_never_published(rig: Rig) -> None:
     assert rig.written() == [("a", "later")]
 
 
-async def test_a_savepoint_takes_its_events_along(rig: Rig) -> None:
-    """O1: what was published within a savepoint that is rolled back was never published; the rest was."""
+async def test_savepoint_rollback_discards_only_its_events(rig: Rig) -> None:
 
     def work(session: Session) -> None:
-        say(session, "a", "before")
+        publish_text(session, "a", "before")
         with session.begin_nested():
-            say(session, "a", "kept")
+            publish_text(session, "a", "kept")
         undone = session.begin_nested()
         with session.begin_nested():
-            say(session, "a", "released, but inside of one that isn't")
-        say(session, "a", "undone")
+            publish_text(session, "a", "released, but inside of one that isn't")
+        publish_text(session, "a", "undone")
         undone.rollback()
-        say(session, "a", "after")
+        publish_text(session, "a", "after")
 
     async with rig.async_sessions.begin() as session:
         await session.run_sync(work)
     assert rig.written() == [("a", "before"), ("a", "kept"), ("a", "after")]
 
 
-async def test_a_savepoint_that_was_left_open(rig: Rig) -> None:
-    """O1: a commit that takes an open savepoint along either writes the events or fails; it never leaves them out."""
+async def test_commit_with_an_open_savepoint_never_drops_events(rig: Rig) -> None:
 
     def leave_open(session: Session | AsyncSession) -> None:
-        say(session, "a", "never")
+        publish_text(session, "a", "never")
         plain = session.sync_session if isinstance(session, AsyncSession) else session
         plain.begin_nested()
 
-    with pytest.raises(OutboxUseError, match="a savepoint in it is still open"):
+    with pytest.raises(OutboxUseError, match="a savepoint is still open"):
         await rig.run(leave_open)
     assert rig.written() == []
     with rig.sync_sessions() as session:
         session.begin_nested()
-        say(session, "a", "from the innermost outwards")
+        publish_text(session, "a", "from the innermost outwards")
         session.commit()
     with rig.sync_sessions.begin() as session:
         for number in range(3):
             with session.begin_nested():
-                say(session, "a", f"savepoint {number}")
+                publish_text(session, "a", f"savepoint {number}")
     assert [said for _, said in rig.written()] == [
         "from the innermost outwards",
         *(f"savepoint {number}" for number in range(3)),
     ]
 
 
-async def test_a_session_that_is_used_again(rig: Rig) -> None:
-    """O1: neither a commit nor a session closed in the middle leaves events to its next transaction."""
+async def test_reused_session_carries_no_events_over(rig: Rig) -> None:
     async with rig.async_sessions() as session:
-        say(session, "a", "first")
+        publish_text(session, "a", "first")
         await session.commit()
-        say(session, "a", "dropped with its transaction")
+        publish_text(session, "a", "dropped with its transaction")
         await session.close()
-        say(session, "a", "second")
+        publish_text(session, "a", "second")
         await session.execute(text("SELECT 1"))
         await session.commit()
         await session.commit()
-        say(session, "a", "undone")
+        publish_text(session, "a", "undone")
         await session.rollback()
         await session.commit()
     assert rig.written() == [("a", "first"), ("a", "second")]
 
 
-async def test_a_commit_that_somebody_stops(rig: Rig) -> None:
+async def test_retried_commit_writes_events_once(rig: Rig) -> None:
     """O1: events are written once, also where a first commit was refused by another listener."""
     with rig.sync_sessions() as session:
-        say(session, "a", "once")
+        publish_text(session, "a", "once")
         refusals = [ValueError("not yet")]
 
         def refuse(_: Session) -> None:
@@ -123,14 +121,13 @@ async def test_a_commit_that_somebody_stops(rig: Rig) -> None:
     assert rig.written() == [("a", "once")]
 
 
-async def test_without_its_tables_it_says_how_to_make_them(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
-    """O1: where the outbox's tables were forgotten, publisher and relay say what is missing; the work is undone."""
+async def test_missing_tables_give_a_clear_error(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     await rig.alter(text("ALTER TABLE amends_outbox RENAME TO elsewhere"))
     try:
         with pytest.raises(OutboxUseError, match=re.escape("outbox.TABLES.create_all(engine)")):
             await rig.publish("a", "never")
         async with Relay(rig.sessions, MemoryPublisher(), QUICK):
-            await eventually(lambda: "no table amends_outbox" in caplog.text, what="the relay says so")
+            await eventually(lambda: "Table amends_outbox" in caplog.text, what="the relay says so")
     finally:
         await rig.alter(text("ALTER TABLE elsewhere RENAME TO amends_outbox"))
     assert rig.written() == []
@@ -139,22 +136,21 @@ async def test_without_its_tables_it_says_how_to_make_them(rig: Rig, caplog: pyt
 async def test_numbers_of_one_key_grow_in_the_order_of_commits(rig: Rig) -> None:
     """O3: a number is given to an event only when all earlier ones of its key are committed, whoever began first."""
     with rig.sync_sessions() as slow, rig.sync_sessions() as quick:
-        say(slow, "a", "published first, committed second")
-        say(quick, "a", "published second, committed first")
+        publish_text(slow, "a", "published first, committed second")
+        publish_text(quick, "a", "published second, committed first")
         quick.commit()
         slow.commit()
     assert rig.written() == [("a", "published second, committed first"), ("a", "published first, committed second")]
 
 
-async def test_many_writers_of_a_few_keys(rig: Rig) -> None:
-    """O3: transactions with the same keys in any order wait for each other, never in a circle, and none is lost."""
+async def test_concurrent_writers_do_not_deadlock(rig: Rig) -> None:
 
     def write(number: int) -> None:
         keys = ["a", "b", "c"] if number % 2 else ["c", "b", "a"]
         for turn in range(5):
             with rig.sync_sessions.begin() as session:
                 for key in keys:
-                    say(session, key, f"{number}.{turn}")
+                    publish_text(session, key, f"{number}.{turn}")
 
     await asyncio.gather(*(asyncio.to_thread(write, number) for number in range(4)))
     written = rig.written()
@@ -173,11 +169,11 @@ def test_a_key_that_is_being_committed_holds_back_its_next_writer(postgres_datab
 
         def follow() -> None:
             with rig.sync_sessions.begin() as second:
-                say(second, "a", "second")
+                publish_text(second, "a", "second")
             committed.append("second")
 
         with rig.sync_sessions.begin() as other:
-            say(other, "b", "another key")
+            publish_text(other, "b", "another key")
         thread = threading.Thread(target=follow)
         thread.start()
         eventually_blocking(lambda: _waiting(rig) == 1, what="the second writer waits for the first")

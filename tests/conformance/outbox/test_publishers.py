@@ -16,7 +16,7 @@ import pytest_asyncio
 from amends.outbox import Event, PublishError, PublisherUnavailableError, Relay
 from amends.outbox.nats import NatsPublisher
 from tests.conformance.outbox.brokers import Broker, MemoryBroker, NatsBroker
-from tests.conformance.outbox.rigs import QUICK, Rig, heard
+from tests.conformance.outbox.rigs import QUICK, Rig, payload_text
 from tests.support.nats import NOT_TESTED, NatsServer, find_server
 from tests.support.waiting import eventually
 
@@ -58,14 +58,14 @@ def broker(request: pytest.FixtureRequest) -> Broker:
     return found
 
 
-async def test_what_is_published_is_kept_in_order(broker: Broker) -> None:
+async def test_broker_keeps_events_in_order(broker: Broker) -> None:
     """O2, O3: once `publish` has returned the broker has the event, behind those that were published before it."""
     for number in range(5):
         await broker.publisher.publish(event(number))
     assert await broker.arrived() == [("orders.placed", b"%d" % number) for number in range(5)]
 
 
-async def test_an_event_that_comes_again_is_thrown_away(broker: Broker) -> None:
+async def test_duplicate_event_is_dropped(broker: Broker) -> None:
     """O2: publishing an event again, also after another, succeeds and leaves one."""
     first, second = event(1), event(2)
     for each in (first, second, first, second):
@@ -73,14 +73,14 @@ async def test_an_event_that_comes_again_is_thrown_away(broker: Broker) -> None:
     assert await broker.arrived() == [("orders.placed", b"1"), ("orders.placed", b"2")]
 
 
-async def test_a_broker_that_goes_away_and_comes_back(broker: Broker) -> None:
-    """O2: out of reach it says so, soon; back again the same publisher goes on, and nothing is lost."""
+async def test_publisher_recovers_after_an_outage(broker: Broker) -> None:
+    """O2: the publisher fails fast during an outage and loses nothing."""
     await broker.publisher.publish(event(1))
-    await broker.go_away()
+    await broker.stop()
     with pytest.raises(PublisherUnavailableError):
         async with asyncio.timeout(10):
             await broker.publisher.publish(event(2))
-    await broker.come_back()
+    await broker.restart()
     await broker.publisher.publish(event(3))
     assert await broker.arrived() == [("orders.placed", b"1"), ("orders.placed", b"3")]
 
@@ -91,7 +91,7 @@ async def test_many_keys_at_once(broker: Broker) -> None:
     assert sorted(payload for _, payload in await broker.arrived()) == sorted(b"%d" % number for number in range(50))
 
 
-async def test_nats_gets_everything_that_an_event_says(nats_broker: NatsBroker) -> None:
+async def test_nats_headers_describe_the_event(nats_broker: NatsBroker) -> None:
     """O2: a consumer finds the id, the types, the saga and the trace in the message's headers."""
     sent = event(1)
     await nats_broker.publisher.publish(sent)
@@ -107,9 +107,9 @@ async def test_nats_gets_everything_that_an_event_says(nats_broker: NatsBroker) 
     }
 
 
-async def test_nats_refuses_what_no_stream_takes(nats_broker: NatsBroker) -> None:
+async def test_nats_stream_errors_fail_only_one_event(nats_broker: NatsBroker) -> None:
     """O4: a subject without a stream, a full stream and another one than the expected are refusals of one event."""
-    with pytest.raises(PublishError, match="no stream takes the subject 'elsewhere'") as refusal:
+    with pytest.raises(PublishError, match="No stream matches subject 'elsewhere'") as refusal:
         await nats_broker.publisher.publish(event(1, topic="elsewhere"))
     assert not isinstance(refusal.value, PublisherUnavailableError)
     with pytest.raises(PublishError, match="maximum bytes exceeded") as refusal:
@@ -118,9 +118,9 @@ async def test_nats_refuses_what_no_stream_takes(nats_broker: NatsBroker) -> Non
     async with NatsPublisher([nats_broker.server.url], stream="other") as strict:
         with pytest.raises(PublishError, match="expected stream does not match"):
             await strict.publish(event(1))
-    with pytest.raises(PublishError, match="more than the server takes"):
+    with pytest.raises(PublishError, match="max_payload"):
         await nats_broker.publisher.publish(replace(event(1), payload=bytes(2_000_000)))
-    with pytest.raises(PublishError, match="with its headers, more than the server takes") as refusal:
+    with pytest.raises(PublishError, match="max_payload") as refusal:
         await nats_broker.publisher.publish(replace(event(1), payload=bytes(1_048_576 - 100)))
     assert not isinstance(refusal.value, PublisherUnavailableError)
     await nats_broker.publisher.publish(event(2))
@@ -128,9 +128,9 @@ async def test_nats_refuses_what_no_stream_takes(nats_broker: NatsBroker) -> Non
 
 
 async def test_nats_takes_an_event_that_just_fits(nats_broker: NatsBroker) -> None:
-    """O4: what is counted before an event is sent is what the server counts, headers too: the largest arrives."""
+    """O4: our size check matches the server's."""
     limit = 1_048_576
-    with pytest.raises(PublishError, match="more than the server takes") as told:
+    with pytest.raises(PublishError, match="max_payload") as told:
         await nats_broker.publisher.publish(replace(event(1), payload=bytes(limit)))
     counted = re.search(r"has ([\d,]+) bytes", str(told.value))
     assert counted is not None
@@ -139,14 +139,13 @@ async def test_nats_takes_an_event_that_just_fits(nats_broker: NatsBroker) -> No
     assert len(await nats_broker.arrived()) == 1
 
 
-async def test_nats_that_never_was_there() -> None:
-    """O4: a server that can't be reached from the start is out of reach, not the fault of an event."""
+async def test_unreachable_nats_raises_unavailable() -> None:
     async with NatsPublisher("nats://127.0.0.1:1") as publisher:
-        with pytest.raises(PublisherUnavailableError, match="no NATS server can be reached"):
+        with pytest.raises(PublisherUnavailableError, match="Cannot connect to NATS"):
             await publisher.publish(event(1))
 
 
-async def test_from_the_outbox_to_nats_through_its_crash(nats_broker: NatsBroker, tmp_path: Path) -> None:
+async def test_delivery_survives_a_nats_crash(nats_broker: NatsBroker, tmp_path: Path) -> None:
     """O2, O3: the server is killed while events are on their way; each key arrives whole, in order, each event once."""
     rig = Rig(f"sqlite:///{tmp_path / 'participant.db'}", threaded=False)
     for turn in range(20):
@@ -154,12 +153,12 @@ async def test_from_the_outbox_to_nats_through_its_crash(nats_broker: NatsBroker
             await rig.publish(key, f"{key}{turn}", topic=f"orders.{key}")
     async with Relay(rig.sessions, nats_broker.publisher, replace(QUICK, batch_size=10)):
         await eventually(lambda: 0 < len(rig.written()) < 60, what="some are delivered")
-        await nats_broker.go_away()
+        await nats_broker.stop()
         for key in ("a", "b", "c"):
             await rig.publish(key, f"{key}20", topic=f"orders.{key}")
-        await nats_broker.come_back()
+        await nats_broker.restart()
         await eventually(lambda: rig.written() == [], what="all are delivered", bound_s=20)
-    arrived = [(topic, heard(payload)) for topic, payload in await nats_broker.arrived()]
+    arrived = [(topic, payload_text(payload)) for topic, payload in await nats_broker.arrived()]
     for key in ("a", "b", "c"):
         assert [said for topic, said in arrived if topic == f"orders.{key}"] == [f"{key}{turn}" for turn in range(21)]
     await rig.close()

@@ -1,10 +1,10 @@
-"""What a relay promises: everything is delivered, in order per key, and nothing stops what it has no part in."""
+"""Relay guarantees: delivery (O2), order per key (O3) and isolation of failures (O4)."""
 
 from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from sqlalchemy import insert, select, text, update
@@ -17,7 +17,7 @@ from tests.support.waiting import eventually
 ONE_HOUR = timedelta(hours=1)
 
 
-async def test_everything_is_delivered_in_order_and_then_forgotten(rig: Rig) -> None:
+async def test_events_are_delivered_in_order_and_deleted(rig: Rig) -> None:
     """O2, O3: the events of each key arrive in the order in which they were published; the outbox is empty then."""
     publisher = MemoryPublisher()
     for turn in range(3):
@@ -52,8 +52,7 @@ async def test_an_event_arrives_as_it_was_published(rig: Rig) -> None:
     assert event.create_time.utcoffset() == timedelta(0)
 
 
-async def test_a_relay_hears_at_once_of_what_its_process_published(rig: Rig) -> None:
-    """O2: what this process commits is delivered without waiting for the next look; so is what a thread commits."""
+async def test_local_commit_wakes_the_relay(rig: Rig) -> None:
     publisher = MemoryPublisher()
     async with Relay(rig.sessions, publisher, replace(QUICK, poll_interval=ONE_HOUR)):
         await rig.publish("a", "first")
@@ -64,7 +63,7 @@ async def test_a_relay_hears_at_once_of_what_its_process_published(rig: Rig) -> 
         assert texts(await publisher.received(3)) == ["first", "second", "third"]
 
 
-async def test_a_key_that_is_refused_holds_up_no_other(rig: Rig) -> None:
+async def test_failing_key_blocks_no_other(rig: Rig) -> None:
     """O4: a refused event waits with what follows it; other keys go on; healed, everything arrives in order."""
     publisher = MemoryPublisher()
     publisher.faults["a"] = PublishError("no such topic")
@@ -82,8 +81,7 @@ async def test_a_key_that_is_refused_holds_up_no_other(rig: Rig) -> None:
     assert texts(publisher.events, "a") == ["a1", "a2"]
 
 
-async def test_a_refusal_is_written_beside_its_event(rig: Rig) -> None:
-    """O4: whoever looks into the outbox sees what is held up, since how many tries, and why."""
+async def test_failure_is_recorded_on_the_event(rig: Rig) -> None:
     publisher = MemoryPublisher()
     publisher.faults["a"] = PublishError("no such topic")
     await rig.publish("a", "a1", "a2")
@@ -162,8 +160,7 @@ async def test_an_event_that_hangs_is_tried_again(rig: Rig) -> None:
     assert texts(publisher.events) == ["a1", "a2"]
 
 
-async def test_a_publisher_that_cancels_itself(rig: Rig) -> None:
-    """O2: a client closed under its publisher cancels what waits: that is a refusal, and not the end of the relay."""
+async def test_cancellation_inside_the_publisher_is_retried(rig: Rig) -> None:
     publisher = Cancelling()
     await rig.publish("a", "a1", "a2")
     async with Relay(rig.sessions, publisher, QUICK):
@@ -188,21 +185,21 @@ class Cancelling(MemoryPublisher):
         await super().publish(event)
 
 
-async def test_a_broker_that_is_away_costs_no_event_an_attempt(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_broker_outage_counts_no_attempts(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     """O2, O4: while the broker can't be reached everything waits, uncounted; back again, it gets all of it in order."""
     publisher = MemoryPublisher()
     publisher.faults["*"] = PublisherUnavailableError("connection refused")
     for key in ("a", "b"):
         await rig.publish(key, f"{key}1", f"{key}2")
     async with Relay(rig.sessions, publisher, QUICK):
-        await eventually(lambda: caplog.text.count("can't be reached") >= 2, what="it is tried again")
+        await eventually(lambda: caplog.text.count("unreachable") >= 2, what="it is tried again")
         assert rig.refusals() == 0
         publisher.faults.clear()
         await publisher.received(4)
     assert (texts(publisher.events, "a"), texts(publisher.events, "b")) == (["a1", "a2"], ["b1", "b2"])
 
 
-async def test_relays_take_turns(rig: Rig) -> None:
+async def test_only_one_relay_delivers(rig: Rig) -> None:
     """O3: of several relays one delivers, so nothing is delivered twice and no order is broken."""
     publisher = MemoryPublisher()
     async with (
@@ -220,8 +217,7 @@ async def test_relays_take_turns(rig: Rig) -> None:
         assert texts(publisher.events, key) == [f"{key}{turn}" for turn in range(10)]
 
 
-async def test_a_relay_that_died_is_followed(rig: Rig) -> None:
-    """O2: another relay takes over once the time of one that says nothing more is over, not before."""
+async def test_dead_relay_is_replaced_after_its_lease(rig: Rig) -> None:
     publisher = MemoryPublisher()
     await rig.publish("a", "a1")
     await rig.alter(insert(RELAY).values(name="relay", holder="dead", expire_s=4e9))
@@ -232,8 +228,7 @@ async def test_a_relay_that_died_is_followed(rig: Rig) -> None:
         await publisher.received(1)
 
 
-async def test_a_relay_that_lost_its_turn_begins_nothing_more(rig: Rig) -> None:
-    """O3: where another holds the lease a relay stops by itself, and cancels what is on its way."""
+async def test_relay_stops_when_it_loses_the_lease(rig: Rig) -> None:
     publisher = Hanging("a")
     await rig.publish("a", "a1", "a2")
     options = replace(QUICK, lease=timedelta(milliseconds=300), publish_timeout=timedelta(milliseconds=250))
@@ -247,8 +242,7 @@ async def test_a_relay_that_lost_its_turn_begins_nothing_more(rig: Rig) -> None:
     assert len(rig.written()) == 3
 
 
-async def test_stopping_lets_what_is_on_its_way_end(rig: Rig) -> None:
-    """O2: leaving the block waits for the event that is on its way, begins no other, and lets the next relay start."""
+async def test_stop_waits_for_events_in_flight(rig: Rig) -> None:
     publisher = Hanging("a")
     await rig.publish("a", "a1", "a2")
     relay = Relay(rig.sessions, publisher, QUICK)
@@ -262,15 +256,14 @@ async def test_stopping_lets_what_is_on_its_way_end(rig: Rig) -> None:
         await publisher.received(2)
 
 
-async def test_a_database_that_fails_for_a_while(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
-    """O2: a relay survives errors of the database, in the middle of a turn too, and goes on when it is back."""
+async def test_relay_survives_database_errors(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     publisher = Hanging("a")
     await rig.publish("a", "a1", "a2")
     async with Relay(rig.sessions, publisher, QUICK):
         await publisher.hangs.wait()
         await rig.alter(text("ALTER TABLE amends_outbox RENAME TO elsewhere"))
         publisher.released.set()
-        await eventually(lambda: "can't be read" in caplog.text, what="its turn ended")
+        await eventually(lambda: "Cannot read" in caplog.text, what="its turn ended")
         await rig.alter(text("ALTER TABLE elsewhere RENAME TO amends_outbox"))
         await eventually(lambda: rig.written() == [], what="what is delivered is deleted")
     assert texts(publisher.events) == ["a1", "a2"]
@@ -289,8 +282,7 @@ async def test_a_relay_in_a_thread(rig: Rig) -> None:
     assert rig.written() == []
 
 
-async def test_keys_that_wait_are_counted(rig: Rig) -> None:
-    """O4: the number of keys that are held has a limit; with so many nothing new is begun, and nothing is lost."""
+async def test_keys_in_backoff_are_limited(rig: Rig) -> None:
     publisher = MemoryPublisher()
     for key in ("a", "b", "c"):
         publisher.faults[key] = PublishError("no")
@@ -310,3 +302,22 @@ async def test_keys_that_wait_are_counted(rig: Rig) -> None:
         await eventually(lambda: rig.seen("UPDATE amends_outbox_relay") >= renewed + 2, what="its turn goes on")
     assert publisher.deliveries == []
     assert len(rig.written()) == 4
+
+
+async def test_error_text_with_nul_is_recorded(rig: Rig) -> None:
+    publisher = MemoryPublisher()
+    publisher.faults["a"] = ValueError("NUL \0")
+    await rig.publish("a", "first")
+    async with Relay(rig.sessions, publisher):
+        await eventually(lambda: rig.refusals() > 0, what="the failure is recorded")
+
+
+async def test_relay_ignores_date_style_and_time_zone(postgres_database: str) -> None:
+    url = postgres_database.replace("postgresql:", "postgresql+psycopg:")
+    rig = Rig(f"{url}?options=-cDateStyle%3DSQL,DMY+-cTimeZone%3DAsia/Tokyo", threaded=True)
+    publisher, before = MemoryPublisher(), datetime.now(UTC)
+    await rig.publish("a", "first")
+    async with Relay(rig.sessions, publisher):
+        [event] = await publisher.received(1)
+    await rig.close()
+    assert before <= event.create_time <= datetime.now(UTC)

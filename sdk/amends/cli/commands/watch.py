@@ -2,7 +2,6 @@
 
 Follows sagas over restarts of the coordinator: one by its stream, many by asking again and again."""
 
-
 import asyncio
 import signal
 import threading
