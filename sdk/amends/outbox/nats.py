@@ -157,7 +157,7 @@ def _check_size(event: Event, headers: Mapping[str, str], limit: int) -> None:
     size = len(event.payload) + framing
     size += sum(len(name.encode()) + len(text.encode()) + framing_each for name, text in headers.items())
     if size > limit:
-        raise PublishError(f"The event is {size:,} bytes with headers, above the server's max_payload of {limit:,}")
+        raise PublishError(f"The event has {size:,} bytes with headers, above the server's max_payload of {limit:,}")
 
 
 def _connector(servers: str | Sequence[str]) -> Connect:

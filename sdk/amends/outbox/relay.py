@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from amends.outbox import statements
 from amends.outbox.database import Database
 from amends.outbox.errors import OutboxUseError
+from amends.outbox.lease import LeaseLostError, RelayLease
 from amends.outbox.options import RelayOptions, outage_delay_s, should_warn
-from amends.outbox.turn import LeaseLostError, RelayLease
 from amends.outbox.writing import commit_listeners, translate_error
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""Programs and data of the first release keep working."""

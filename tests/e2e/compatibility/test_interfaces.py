@@ -1,0 +1,33 @@
+"""The SDK, CLI, settings, participant tables and protos of the first release are still there."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.release import CHECKOUT, python_path
+
+pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
+
+
+def surface(tree):
+    command = [sys.executable, Path(__file__).with_name("surface.py")]
+    return set(
+        subprocess.check_output(command, env=os.environ | {"PYTHONPATH": python_path(tree)}, text=True).split("\n")
+    )
+
+
+def test_released_names_and_arguments_remain(release):
+    old, new = surface(release), surface(CHECKOUT)
+    assert {"amends.SagaClient.run takes saga_id", "amends saga start --wait", "setting lease_ttl_s"} <= old
+    removed = [line for line in old - new if " required " not in line]
+    newly_required = [line for line in new - old if " required " in line and line.split()[0] in old]
+    assert not removed + newly_required, "\n".join(sorted(removed + newly_required))
+
+
+def test_protos_have_no_breaking_change(release):
+    command = [Path(sys.executable).with_name("buf"), "breaking", "proto", "--against", release / "proto"]
+    result = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr

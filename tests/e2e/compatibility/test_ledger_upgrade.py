@@ -1,0 +1,120 @@
+"""The current coordinator finishes the sagas that the first release stored, calling a first-release participant."""
+
+import asyncio
+import subprocess
+import sys
+from collections import Counter
+from datetime import timedelta
+
+import grpc
+import pytest
+from google.protobuf.json_format import MessageToDict
+
+from amends import Committed, Compensated, CompensationFailed, Retry, SagaClient
+from amends.v1 import operator_service_pb2 as operator_pb2
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.release import python_path
+from tests.support.scenarios.processes import participant
+from tests.support.scenarios.sagas import Scene, steps
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
+
+INPUT = ScenarioInput(amount=7, note="größe")
+MINUTE = timedelta(minutes=1)
+SAGAS = {
+    "committed": steps("first", "second"),
+    "compensated": steps("first", "refused"),
+    "parked": steps("stuck", "refused", undo_retry=Retry(maximum_refusal_count=1)),
+    "running": steps("first", "slow", attempt_timeout=MINUTE),
+    "compensating": steps("lingering", "refused", attempt_timeout=MINUTE),
+}
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def ledger_url(request, tmp_path):
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path / 'ledger.db'}"
+    return request.getfixturevalue("postgres_database")
+
+
+async def migrate(url, path):
+    environment = {"AMENDS_LEDGER_URL": url, "PYTHONPATH": path}
+    await asyncio.to_thread(subprocess.check_call, [sys.executable, "-m", "amends.cli", "migrate"], env=environment)
+
+
+def assert_contains(new, old):
+    """A later release may add fields, but must keep every old value."""
+    if isinstance(old, dict):
+        for key, value in old.items():
+            assert_contains(new[key], value)
+    elif isinstance(old, list):
+        for pair in zip(new, old, strict=True):
+            assert_contains(*pair)
+    else:
+        assert new == old
+
+
+async def fill_ledger(scene):
+    """Leave one saga in each state, and return the three that have stopped."""
+    scene.script(refused=["reject"], undo_stuck=["reject"], slow=["hold"], undo_lingering=["hold"])
+    stopped = {"committed": Committed, "compensated": Compensated, "parked": CompensationFailed}
+    in_flight = {"running/slow/action", "compensating/lingering/compensation"}
+    async with SagaClient(scene.coordinator.address) as client:
+        for name, saga in SAGAS.items():
+            handle = await client.start(saga, INPUT, saga_id=name, labels={"team": "a"})
+            if name in stopped:
+                assert isinstance(await handle.wait(), stopped[name])
+        await eventually(lambda: in_flight <= {entry.key for entry in scene.journal.read()}, what="calls in flight")
+        return {name: await client.get(name) for name in stopped}
+
+
+async def retry_dead_letter(address):
+    async with grpc.aio.insecure_channel(address) as channel:
+        operator = OperatorServiceStub(channel)
+        [letter] = (await operator.ListDeadLetters(operator_pb2.ListDeadLettersRequest())).dead_letters
+        await operator.RetryDeadLetter(
+            operator_pb2.RetryDeadLetterRequest(dead_letter_id=letter.dead_letter_id, reason="fixed")
+        )
+
+
+async def test_released_ledger_opens_and_its_sagas_finish(release, ledger_url, tmp_path):
+    """S2, S8, S9, L1: an upgrade changes no ended saga, finishes the others and repeats no effect."""
+    old = python_path(release)
+    scene = Scene(
+        tmp_path,
+        AMENDS_LEDGER_URL=ledger_url,
+        PYTHONPATH=old,
+        AMENDS_LEASE_TTL_S="3",
+        AMENDS_HEARTBEAT_INTERVAL_S="0.5",
+    )
+    try:
+        await migrate(ledger_url, old)
+        await scene.coordinator.start()
+        scene.participant = participant(tmp_path, scene.coordinator.address)
+        scene.participant.set(PYTHONPATH=old)
+        await scene.start_participant()
+        before = await fill_ledger(scene)
+        await scene.coordinator.kill()
+
+        scene.script()
+        await migrate(ledger_url, "")
+        scene.coordinator.set(PYTHONPATH="")
+        await scene.coordinator.start()
+        async with SagaClient(scene.coordinator.address) as client:
+            for name, saga in before.items():
+                if name == "parked":  # the new node adopts it
+                    for field in ("node", "version", "update_time"):
+                        saga.ClearField(field)
+                assert_contains(MessageToDict(await client.get(name)), MessageToDict(saga))
+            await retry_dead_letter(scene.coordinator.address)
+            for name, saga in SAGAS.items():
+                result = await client.run(saga, INPUT, saga_id=name)
+                assert isinstance(result, Committed if name in {"committed", "running"} else Compensated)
+            await client.run(SAGAS["committed"], INPUT, saga_id="new")
+            assert (await client.get("new")).definition_version == before["committed"].definition_version
+    finally:
+        await scene.close()
+    effects = Counter(entry.saga_id for entry in scene.journal.read() if entry.event == "effect")
+    assert effects == dict.fromkeys([*SAGAS, "new"], 2)

@@ -1,0 +1,27 @@
+"""Extracts the first release from git history, so that tests can run its code."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+RELEASE = "3eac61c"
+CHECKOUT = Path(__file__).resolve().parents[2]
+
+
+def extract_release(folder: Path) -> Path:
+    """Write the release's files to `folder`. Skip the test in a checkout without history."""
+    if shutil.which("git") is None:
+        pytest.skip("git is not installed")
+    archive = folder / "release.zip"
+    if subprocess.run(["git", "archive", "-o", archive, RELEASE], cwd=CHECKOUT, check=False).returncode:
+        pytest.skip(f"commit {RELEASE} is not in this checkout's history")
+    shutil.unpack_archive(archive, folder)
+    return folder
+
+
+def python_path(tree: Path) -> str:
+    """Return a PYTHONPATH that imports the SDK and the coordinator from `tree`."""
+    return os.pathsep.join(str(tree / part) for part in ("sdk", "coordinator", "participants"))
