@@ -1,350 +1,171 @@
-"""Sends one attempt over a channel, and reads whatever it ends with as an answer. It never raises but for being
-cancelled: what it can't know is an outcome, too.
-
-One unary call over a channel, bytes in and bytes out, made by the task that waits for its answer.
-
-`grpc.aio` makes a task for every call, and whoever awaits the call waits for that task: two more turns of the loop and
-a fifth of what a call costs its client. Beneath it is a coroutine that any task can await by itself. That is no public
-interface, so it is used with the releases only that it was tried with; with any other one a call is made as everybody
-makes it. Both ways mean the same, and the tests go both.
-
-The metadata that goes with every attempt: what a participant needs to do its work once, and to undo it.
-
-Turns what gRPC hands back into an `Answer`. Nothing that a participant sends can make it raise."""
+"""Sends one attempt over a channel and converts whatever comes back into an `Answer`."""
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from datetime import UTC, datetime
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TypeAlias
+import re
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING
 
 import grpc.aio
 from google.protobuf.message import DecodeError
-from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # it ships no stubs
+from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
-from amends_coordinator.core.model.answer import ABORT_TRAILER, SEALED_TRAILER, Answer, classify
+from amends_coordinator.core.model.answer import ABORT_TRAILER, SEALED_TRAILER, WIRING_CODES, Answer, classify
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text
-from amends_coordinator.core.values import maker
 from amends_coordinator.definitions.bindings.keys import key_uuid
 
 if TYPE_CHECKING:
-    from amends_coordinator.calls.attempt import Caller
+    from collections.abc import Iterable, Sequence
+
     from amends_coordinator.ports.participants import CallRequest
 
-NOT_ENOUGH_TIME_US = 500
-"""A call with less time than this left is not sent: some handlers would begin although nobody waits any more. Half of
-the shortest timeout that a definition may have, or such a call would never be sent."""
-NEARLY = 0.9
-"""Of its timeout a call has waited this share when its deadline ends it; gRPC has a clock of its own."""
+STATUS_DETAILS = "grpc-status-details-bin"
+ABORT_REASON_LIMIT_BYTES = 512
+MAX_RETRY_DELAY_US = 3_600_000_000
+EPOCH = datetime.fromtimestamp(0, UTC)
+
+MIN_TIMEOUT_US = 500
+"""A call with less time left is not sent, because its handler could start after the caller gave up. The value is half
+the shortest timeout a definition allows, so that a step with that timeout can still be sent."""
+
+DEADLINE_TOLERANCE = 0.9
+"""The fraction of its timeout after which a call counts as timed out. gRPC measures deadlines on its own clock."""
+
+TRANSPORT_ERROR = re.compile(r"http2 header with status|unexpected HTTP status code|RST_STREAM|Stream removed")
+"""Matches a status that gRPC derived from an HTTP status or a stream reset. Only the message tells it from a real
+`grpc-status`. The second phrase is grpc-go's, which a proxy written in Go relays."""
 
 
 async def send(
-    caller: Caller,
+    channel: grpc.aio.Channel,
     request: CallRequest,
     *,
     timeout_s: float,
     ledger_name: str,
     limit_bytes: int,
-    secret: tuple[tuple[str, str], ...] = (),
+    secret: Sequence[tuple[str, str]] = (),
 ) -> Answer:
-    """Make one attempt.
+    """Make one attempt. Raises nothing except the cancellation of the calling task.
 
     Args:
-        caller: what calls the request's method.
+        channel: the channel to the participant.
         request: the attempt.
-        timeout_s: its deadline, in seconds from now.
-        ledger_name: the ledger's name; keys are scoped by it.
-        limit_bytes: the largest response.
-        secret: headers that only this participant gets; no error repeats them.
+        timeout_s: seconds until the deadline.
+        ledger_name: the scope of idempotency keys.
+        limit_bytes: the maximum response size.
+        secret: extra headers for this participant. Their values are redacted from errors.
     """
-    metadata = call_metadata(request, ledger_name=ledger_name, action_target=_action_target(request))
-    if secret:
-        metadata.extend(secret)
-    began_s = asyncio.get_running_loop().time()
+    metadata = grpc.aio.Metadata(*_metadata(request, ledger_name), *secret)
+    started_s = asyncio.get_running_loop().time()
     try:
-        response, trailers = await caller(request.request, timeout_s, metadata)
+        # No serializers: the stored bytes are sent unchanged, and the coordinator parses the response itself.
+        method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/{request.method}")
+        call = method(request.request, timeout=timeout_s, metadata=metadata)
+        response = await call
+        trailers = await call.trailing_metadata()
     except grpc.aio.AioRpcError as error:
-        waited_s = asyncio.get_running_loop().time() - began_s
-        if _is_our_deadline(error) and waited_s > timeout_s * NEARLY:
-            return no_answer(timeout_s)
-        return error_answer(error, sent=secret)
+        # A participant may relay the same status from a downstream call, so the elapsed time is checked too.
+        expired = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and "Deadline Exceeded" in (error.details() or "")
+        if expired and asyncio.get_running_loop().time() - started_s > timeout_s * DEADLINE_TOLERANCE:
+            return timed_out(timeout_s)
+        return _error_answer(error, secret)
+    except KeyError as error:  # grpcio fails to look up a status code outside the standard range
+        return _unknown("UNKNOWN", f"the participant returned the invalid gRPC status code {error.args[0]}")
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise
-        return Answer(outcome=Outcome.UNKNOWN, status_code="CANCELLED", message="the channel was closed")
-    except Exception as error:  # noqa: BLE001 - the port never raises; nothing is known about such a call.
-        # What went with the call may be a secret, and gRPC's errors repeat it.
-        what = type(error).__name__ if secret else repr(error)
-        return Answer(outcome=Outcome.UNKNOWN, message=clean_text(f"the call failed locally: {what}"))
-    return ok_answer(response, trailers, parses=request.parses, limit_bytes=limit_bytes)
+        return _unknown("CANCELLED", "the channel was closed")
+    except Exception as error:  # noqa: BLE001 - the port never raises
+        # gRPC's errors quote the metadata, which may be secret.
+        return _unknown("", f"the call failed locally: {type(error).__name__ if secret else repr(error)}")
+    return _ok_answer(request, response, trailers, limit_bytes)
 
 
-def _is_our_deadline(error: grpc.aio.AioRpcError) -> bool:
-    """Whether these are gRPC's own words at a deadline. A participant may pass on those of a call of its own."""
-    return error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and "Deadline Exceeded" in (error.details() or "")
+def timed_out(timeout_s: float) -> Answer:
+    """Return the answer for an expired deadline. gRPC's own messages, such as "Stream removed", name no cause."""
+    return _unknown("DEADLINE_EXCEEDED", f"no answer within {timeout_s:.3g} s")
 
 
-def _action_target(request: CallRequest) -> str | None:
-    """Whether the participant of a compensation is the one that has the action; None on other calls. What isn't known
-    counts as another: that one finds its own work, and takes nothing for undone.
-    """
-    if request.action_participant is None:
-        return None
-    return "same" if request.participant == request.action_participant else "other"
-
-
-if TYPE_CHECKING:
-    Method: TypeAlias = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
-
-Ended: TypeAlias = tuple[bytes | None, Iterable[tuple[str, str | bytes]]]
-"""The response (None, whatever the stubs say, if a broken server said OK and sent no message) and the trailers."""
-
-Caller: TypeAlias = Callable[[bytes, float, Sequence[tuple[str, str]]], Awaitable[Ended]]
-"""Makes a call with a request, a timeout in seconds and metadata. Raises `AioRpcError`, and `CancelledError` where its
-task is cancelled or the channel is closed."""
-
-TRIED = ("1.71.", "1.74.", "1.75.", "1.76.", "1.78.", "1.80.", "1.82.", "1.85.")
-"""How the releases of gRPC begin whose inner calls are used: tests/unit/calls was run with each of them."""
-
-CANCELLED = "Locally cancelled by application!"  # gRPC's own words for it
-CODES = {code.value[0]: code for code in grpc.StatusCode}
-
-
-class Calls:
-    """Calls over one channel."""
-
-    def __init__(self, channel: grpc.aio.Channel) -> None:
-        self._channel = channel
-        # Any: neither has a type. A release with another inside is taken for one that wasn't tried.
-        self._inner: Any = getattr(channel, "_channel", None) if grpc.__version__.startswith(TRIED) else None
-        self._under_way: set[Any] = set()
-
-    def caller(self, method: str) -> Caller:
-        """What calls "/package.Service/Method"."""
-        if self._inner is None:
-            return outer(self._channel.unary_unary(method))
-        begin, name = self._inner.call, method.encode()
-
-        async def call_by_itself(request: bytes, timeout_s: float, metadata: Sequence[tuple[str, str]]) -> Ended:
-            call = begin(name, time.time() + timeout_s, None, None)
-            self._under_way.add(call)
-            try:
-                response: bytes | None = await call.unary_unary(request, tuple(metadata), None)
-                status = await call.status()
-            finally:
-                self._under_way.discard(call)
-                if not call.done():
-                    call.cancel(CANCELLED)
-            if not call.is_ok():
-                raise _error(call, status)
-            trailers: tuple[tuple[str, str | bytes], ...] = status.trailing_metadata()
-            return response, trailers
-
-        return call_by_itself
-
-    def cancel(self) -> None:
-        """Cancel all calls that are under way."""
-        for call in tuple(self._under_way):
-            call.cancel(CANCELLED)
-
-
-def outer(method: Method) -> Caller:
-    """What calls a method as everybody calls it."""
-
-    async def call_by_task(request: bytes, timeout_s: float, metadata: Sequence[tuple[str, str]]) -> Ended:
-        call = method(request, timeout=timeout_s, metadata=Pairs(metadata))
-        try:
-            response: bytes | None = await call
-        except KeyError as error:  # gRPC looks the code up in a table of its own
-            raise _odd_code(error.args[0]) from error
-        return response, await call.trailing_metadata()
-
-    return call_by_task
-
-
-def _error(call: Any, status: Any) -> BaseException:  # Any: gRPC's inner call and its status have no type
-    if call.is_locally_cancelled():
-        return asyncio.CancelledError()
-    code = CODES.get(status.code())
-    if code is None:
-        return _odd_code(status.code())
-    trailers = grpc.aio.Metadata(*status.trailing_metadata() or ())
-    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailers, details=status.details(), debug_error_string="")
-
-
-def _odd_code(code: object) -> grpc.aio.AioRpcError:
-    """What gRPC wants such a code to be taken for. Trailers beside it prove nothing either."""
-    nothing, said = grpc.aio.Metadata(), f"the participant answered with code {code}, which gRPC does not know"
-    return grpc.aio.AioRpcError(grpc.StatusCode.UNKNOWN, nothing, nothing, details=said, debug_error_string="")
-
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from amends_coordinator.core.model.ids import Instant, StepName
-    from amends_coordinator.core.model.states import Direction, StepKind
-    from amends_coordinator.ports.participants import CallRequest
-
-
-class Pairs(grpc.aio.Metadata):
-    """Metadata as the pairs that it is made of, to be sent and nothing else. gRPC's own class sorts them into a
-    dictionary of lists first and takes that apart again, which costs more than all the rest of building them.
-    """
-
-    def __init__(self, pairs: Sequence[tuple[str, str]]) -> None:
-        self._pairs = pairs  # and no `super().__init__()`: it makes the dictionary
-
-    def __iter__(self) -> Iterator[tuple[str, str]]:
-        return iter(self._pairs)
-
-    def __len__(self) -> int:
-        return len(self._pairs)
-
-
-def call_metadata(request: CallRequest, *, ledger_name: str, action_target: str | None) -> list[tuple[str, str]]:
-    """The metadata of one attempt. Every value is ASCII: ids, names and keys are by their patterns.
-
-    Args:
-        request: the attempt.
-        ledger_name: the ledger's name.
-        action_target: on a compensation "same" if this participant was called with the action, "other" if another was.
-    """
-    pairs: list[tuple[str, str]] = [
-        ("idempotency-key", request.key),
-        ("amends-key-uuid", key_uuid(ledger_name, request.key)),
-        ("amends-saga-id", request.saga_id),
-        *_of_every_call(ledger_name, request.step, request.kind, request.direction),
-        ("amends-attempt", str(request.attempt)),
-        ("amends-step-time", rfc3339(request.step_time)),
-    ]
-    if request.action_key is not None:
-        pairs.append(("amends-action-key", request.action_key))
-        pairs.append(("amends-action-key-uuid", key_uuid(ledger_name, request.action_key)))
-    if action_target is not None:
-        pairs.append(("amends-action-target", action_target))
-    if request.traceparent:
-        pairs.append(("traceparent", request.traceparent))
-    if request.tracestate:
-        pairs.append(("tracestate", request.tracestate))
-    return pairs
-
-
-@lru_cache(maxsize=4_096)
-def _of_every_call(
-    ledger_name: str, step: StepName, kind: StepKind, direction: Direction
-) -> tuple[tuple[str, str], ...]:
-    """What all calls of a step share in every saga."""
-    return (
-        ("amends-ledger", ledger_name),
-        ("amends-step", step),
-        ("amends-kind", kind.value.lower()),
-        ("amends-direction", direction.value.lower()),
-    )
-
-
-def rfc3339(instant: Instant) -> str:
-    """An instant as RFC 3339 in UTC with microseconds: "2026-11-30T09:58:23.000000Z"."""
-    seconds, microseconds = divmod(instant, 1_000_000)
-    return f"{_whole_seconds(seconds)}.{microseconds:06d}Z"
-
-
-@lru_cache(maxsize=64)
-def _whole_seconds(seconds: int) -> str:
-    """Most calls of a busy second share its text."""
-    return datetime.fromtimestamp(seconds, UTC).isoformat()[:19]
-
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    import grpc.aio
-
-_answer = maker(Answer)
-
-STATUS_DETAILS = "grpc-status-details-bin"
-ABORT_REASON_LIMIT_BYTES = 512
-LONGEST_RETRY_DELAY_US = 3_600_000_000
-
-
-def ok_answer(
-    response: bytes | None,
-    trailers: Iterable[tuple[str, str | bytes]],
-    *,
-    parses: Callable[[bytes], bool],
-    limit_bytes: int,
-) -> Answer:
-    """The answer that status OK gives: success, if the bytes are a response and not too large. `response` is None where
-    a broken server said OK and sent no whole message.
-    """
-    if response is None:
-        return Answer(outcome=Outcome.UNKNOWN, status_code="OK", message="the status was OK, but no response came")
-    if len(response) > limit_bytes:
-        return Answer(
-            outcome=Outcome.UNKNOWN,
-            status_code="OK",
-            message=f"the response has {len(response)} bytes, the limit is {limit_bytes}",
-        )
-    outcome = classify("OK", {}, parses=parses(response))
-    if outcome is not Outcome.SUCCEEDED:
-        return Answer(
-            outcome=outcome, status_code="OK", message="the response's bytes don't parse as the method's response type"
-        )
-    abort_reason = _abort_reason(_by_key(trailers)) if trailers else None
-    return _answer(outcome=outcome, status_code="OK", response=response, abort_reason=abort_reason)
-
-
-def error_answer(error: grpc.aio.AioRpcError, *, sent: Iterable[tuple[str, str]] = ()) -> Answer:
-    """The answer that any other status gives. `sent` are the headers that only this participant gets."""
-    trailers = _by_key(error.trailing_metadata() or ())
-    code = error.code().name
-    reason, retry_delay_us = _details(trailers.get(STATUS_DETAILS))
-    return Answer(
-        outcome=classify(code, trailers, parses=False),
-        status_code=code,
-        message=clean_text(without_sent(error.details() or f"{code}, without a message", sent)),
-        reason=without_sent(reason, sent),
-        sealed=trailers.get(SEALED_TRAILER) == "1",
-        retry_delay_us=retry_delay_us,
-    )
-
-
-def no_answer(timeout_s: float) -> Answer:
-    """The answer where none came in time. gRPC's words for it, such as "Stream removed", name no cause."""
-    return Answer(
-        outcome=Outcome.UNKNOWN, status_code="DEADLINE_EXCEEDED", message=f"no answer within {timeout_s:.3g} s"
-    )
-
-
-def without_sent(text: str, sent: Iterable[tuple[str, str]]) -> str:
-    """What a static participant says, without the token and the headers that it was sent: it may repeat them, and what
-    it says is stored, logged and shown.
-    """
-    for _, value in sent:
+def redact(text: str, secret: Iterable[tuple[str, str]]) -> str:
+    """Remove secret header values that a participant echoed, because its messages are stored, logged and shown."""
+    for _, value in secret:
         if len(value) > len("Bearer "):
             text = text.replace(value.removeprefix("Bearer "), "…")
     return text
 
 
-def _by_key(trailers: Iterable[tuple[str, str | bytes]]) -> dict[str, str | bytes]:
-    """Of repeated keys the last. (`dict` would take gRPC's metadata for a mapping, which it only resembles.)"""
-    return {key: value for key, value in trailers}  # noqa: C416 - see above
+def _metadata(request: CallRequest, ledger_name: str) -> list[tuple[str, str]]:
+    """Build the request metadata. The patterns for ids, names and keys guarantee ASCII values."""
+    step_time = EPOCH + timedelta(microseconds=request.step_time)
+    pairs: list[tuple[str, str]] = [
+        ("idempotency-key", request.key),
+        ("amends-key-uuid", key_uuid(ledger_name, request.key)),
+        ("amends-saga-id", request.saga_id),
+        ("amends-ledger", ledger_name),
+        ("amends-step", request.step),
+        ("amends-kind", request.kind.value.lower()),
+        ("amends-direction", request.direction.value.lower()),
+        ("amends-attempt", str(request.attempt)),
+        ("amends-step-time", step_time.isoformat(timespec="microseconds").replace("+00:00", "Z")),
+    ]
+    if request.action_key is not None:
+        pairs.append(("amends-action-key", request.action_key))
+        pairs.append(("amends-action-key-uuid", key_uuid(ledger_name, request.action_key)))
+    if request.action_participant is not None:
+        # An unknown participant ("") counts as "other", so the compensation runs instead of being skipped.
+        pairs.append(("amends-action-target", "same" if request.participant == request.action_participant else "other"))
+    trace_context = (("traceparent", request.traceparent), ("tracestate", request.tracestate))
+    return pairs + [pair for pair in trace_context if pair[1]]
 
 
-def _abort_reason(trailers: Mapping[str, str | bytes]) -> str | None:
-    raw = trailers.get(ABORT_TRAILER)
-    if raw is None:
-        return None
-    data = raw if isinstance(raw, bytes) else raw.encode()
-    return clean_text(data[:ABORT_REASON_LIMIT_BYTES].decode("utf-8", "replace"))
+def _ok_answer(
+    request: CallRequest, response: bytes | None, trailers: Iterable[tuple[str, str | bytes]], limit_bytes: int
+) -> Answer:
+    if response is None:  # a broken server sent OK without a complete message
+        return _unknown("OK", "the status was OK, but the response is missing")
+    if len(response) > limit_bytes:
+        return _unknown("OK", f"the response has {len(response)} bytes, the limit is {limit_bytes}")
+    if classify("OK", {}, parses=request.parses(response)) is not Outcome.SUCCEEDED:
+        return _unknown("OK", "the response's bytes don't parse as the method's response type")
+    abort_reason = None
+    if (raw := _by_key(trailers).get(ABORT_TRAILER)) is not None:
+        data = raw if isinstance(raw, bytes) else raw.encode()
+        abort_reason = clean_text(data[:ABORT_REASON_LIMIT_BYTES].decode("utf-8", "replace"))
+    return Answer(outcome=Outcome.SUCCEEDED, status_code="OK", response=response, abort_reason=abort_reason)
+
+
+def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]) -> Answer:
+    code = error.code().name
+    message = redact(error.details() or f"{code}, without a message", secret)
+    if code in WIRING_CODES and TRANSPORT_ERROR.search(message):
+        # gRPC maps HTTP 401, 403, 404 and the reset INADEQUATE_SECURITY to codes that mean "the handler did not run".
+        # A proxy can send these after forwarding the call. All other transport errors map to unknown outcomes already.
+        return _unknown("UNKNOWN", f"the reply has no gRPC status, so the call may have run: {message}")
+    trailers = _by_key(error.trailing_metadata())
+    reason, retry_delay_us = _details(trailers.get(STATUS_DETAILS))
+    return Answer(
+        outcome=classify(code, trailers, parses=False),
+        status_code=code,
+        message=clean_text(message),
+        reason=redact(reason, secret),
+        sealed=trailers.get(SEALED_TRAILER) == "1",
+        retry_delay_us=retry_delay_us,
+    )
+
+
+def _unknown(status_code: str, message: str) -> Answer:
+    return Answer(outcome=Outcome.UNKNOWN, status_code=status_code, message=clean_text(message))
+
+
+def _by_key(trailers: Iterable[tuple[str, str | bytes]] | None) -> dict[str, str | bytes]:
+    return dict(iter(trailers or ()))  # without `iter`, `dict` mistakes gRPC's Metadata for a mapping
 
 
 def _details(raw: str | bytes | None) -> tuple[str, int | None]:
-    """The participant's own short reason and the delay it asks for, if it sent them."""
+    """Return `ErrorInfo.reason` and the `RetryInfo` delay in microseconds, if present."""
     reason, delay_us = "", None
     if not isinstance(raw, bytes):
         return reason, delay_us
@@ -354,7 +175,7 @@ def _details(raw: str | bytes | None) -> tuple[str, int | None]:
                 reason = clean_text(error_details_pb2.ErrorInfo.FromString(detail.value).reason)
             elif detail.type_url.endswith("/google.rpc.RetryInfo"):
                 delay = error_details_pb2.RetryInfo.FromString(detail.value).retry_delay
-                delay_us = min(max(0, delay.seconds * 1_000_000 + delay.nanos // 1_000), LONGEST_RETRY_DELAY_US)
+                delay_us = min(max(0, delay.seconds * 1_000_000 + delay.nanos // 1_000), MAX_RETRY_DELAY_US)
     except DecodeError:
         return reason, delay_us
     return reason, delay_us

@@ -1,9 +1,8 @@
-"""How many calls each instance has under way, and the queues of those that wait because every instance is full.
+"""Enforces the concurrency limit that each participant instance declares.
 
-An instance that states how many calls it takes at once is never given more. While there is room that costs a call one
-counter. When all ready instances of a participant are full, calls wait in order, those that end what was begun
-(compensations, lookups) before actions; a call that has ended hands its slot to the first of them. What else may give
-room (another process announces itself, one connects again) is looked at now and then while anybody waits.
+When all ready instances of a participant are full, calls queue in order, compensations and lookups before actions. A
+finished call passes its slot to the head of the queue. A non-empty queue is also polled, because a new or reconnected
+instance adds capacity.
 """
 
 from __future__ import annotations
@@ -18,24 +17,23 @@ if TYPE_CHECKING:
     from amends_coordinator.calls.channels import Connection
     from amends_coordinator.ports.ledger import InstanceRow
 
-LOOK_INTERVAL_S = 0.25
-"""How often a queue is looked at although no call has ended."""
+POLL_INTERVAL_S = 0.25
 
 
 class Slot(NamedTuple):
-    """Leave to make one call: the instance that has room for it, and the connection to it."""
+    """A reservation for one call at one instance."""
 
     instance: InstanceRow
     connection: Connection
 
 
 class WithdrawnError(Exception):
-    """A call isn't wanted any more, and had no slot yet."""
+    """The call was withdrawn while it waited for a slot."""
 
 
 @dataclass(eq=False, slots=True)
-class Waiting:
-    """A call that waits; `find` takes a slot if there is one. It is its own key, so that it leaves from anywhere."""
+class Waiter:
+    """A queued call. `find` tries to take a slot. Hashed by identity, so it can leave any position in the queue."""
 
     find: Callable[[], Slot | None]
     slot: asyncio.Future[Slot]
@@ -45,133 +43,131 @@ class Waiting:
 class Queue:
     """The calls that wait for one participant, in order."""
 
-    urgent: dict[Waiting, None] = field(default_factory=dict[Waiting, None])
-    others: dict[Waiting, None] = field(default_factory=dict[Waiting, None])
-    look: asyncio.TimerHandle | None = None
+    urgent: dict[Waiter, None] = field(default_factory=dict[Waiter, None])
+    others: dict[Waiter, None] = field(default_factory=dict[Waiter, None])
+    poll: asyncio.TimerHandle | None = None
 
 
 class Capacity:
-    """Counts calls by instance, and keeps a queue by participant. To be used on one event loop."""
+    """Counts calls per instance and queues them per participant. Use it on one event loop."""
 
     def __init__(self) -> None:
-        self._under_way: dict[tuple[str, str], int] = {}
+        self._in_flight: dict[tuple[str, str], int] = {}
         self._queues: dict[str, Queue] = {}
-        self._waiting: dict[str, Waiting] = {}
+        self._waiting: dict[str, Waiter] = {}
         self._called: set[str] = set()
 
     def has_room(self, instance: InstanceRow) -> bool:
-        """Whether an instance takes one more call; one that states nothing always does."""
-        return not instance.capacity or self._under_way.get(_key(instance), 0) < instance.capacity
+        """Return whether the instance accepts another call. Capacity 0 means unlimited."""
+        return not instance.capacity or self._in_flight.get(_key(instance), 0) < instance.capacity
 
-    def take(self, instance: InstanceRow) -> None:
-        """Count a call, until `give_back`. Every call is counted: the instance may say later how many it takes."""
+    def acquire(self, instance: InstanceRow) -> None:
+        """Count a call until `release`. Unlimited instances are counted too, since they may declare a limit later."""
         key = _key(instance)
-        self._under_way[key] = self._under_way.get(key, 0) + 1
+        self._in_flight[key] = self._in_flight.get(key, 0) + 1
         self._called.add(instance.participant)
 
-    def give_back(self, instance: InstanceRow) -> None:
-        """A call has ended: whoever waits for it first gets its slot at once, so that nobody comes in between."""
+    def release(self, instance: InstanceRow) -> None:
+        """Free a slot and pass it straight to the first queued call, so that no new call overtakes it."""
         key = _key(instance)
-        left = self._under_way[key] - 1
+        left = self._in_flight[key] - 1
         if left:
-            self._under_way[key] = left
+            self._in_flight[key] = left
         else:
-            del self._under_way[key]
+            del self._in_flight[key]
         if instance.participant in self._queues:
             self._serve(instance.participant)
 
     def loads(self) -> list[tuple[str, int, int]]:
-        """Participants that were called with how many calls are under way and how many wait. May be asked from any
-        thread.
-        """
-        under_way = dict.fromkeys(list(self._called), 0)
-        for (name, _), count in list(self._under_way.items()):
-            under_way[name] = under_way.get(name, 0) + count
+        """Return (participant, calls in flight, calls queued) for every participant called so far. Thread-safe."""
+        in_flight = dict.fromkeys(list(self._called), 0)
+        for (name, _), count in list(self._in_flight.items()):
+            in_flight[name] = in_flight.get(name, 0) + count
         waiting = {name: len(queue.urgent) + len(queue.others) for name, queue in list(self._queues.items())}
-        return [(name, count, waiting.get(name, 0)) for name, count in sorted(under_way.items())]
+        return [(name, count, waiting.get(name, 0)) for name, count in sorted(in_flight.items())]
 
-    def is_waited_for(self, participant: str) -> bool:
-        """Whether calls wait for this participant: a new one has to go behind them."""
+    def has_queue(self, participant: str) -> bool:
+        """Return whether calls are queued for the participant. A new call must queue behind them."""
         return participant in self._queues
 
     async def wait(
         self, participant: str, find: Callable[[], Slot | None], *, key: str, urgent: bool, timeout_s: float
     ) -> Slot | None:
-        """A slot as soon as it is this call's turn and there is one; None if that takes longer than `timeout_s`.
+        """Queue for a slot. Return None on timeout.
 
         Args:
-            participant: whose instances are full.
-            find: takes a slot at one of them, if there is one. What it raises ends this call's waiting, and no other's.
-            key: by which it can be withdrawn; of all calls that wait, its own.
-            urgent: whether it goes before those that aren't.
-            timeout_s: how long it may wait, in seconds.
+            participant: the participant whose instances are full.
+            find: tries to take a slot. An exception from it fails only this call.
+            key: identifies this call for `withdraw`.
+            urgent: whether the call goes ahead of non-urgent calls.
+            timeout_s: the longest wait.
 
         Raises:
-            WithdrawnError: it was withdrawn.
+            WithdrawnError: the call was withdrawn.
         """
-        waiting = self._waiting[key] = Waiting(find, asyncio.get_running_loop().create_future())
+        waiting = self._waiting[key] = Waiter(find, asyncio.get_running_loop().create_future())
         queue = self._queues.setdefault(participant, Queue())
-        line = queue.urgent if urgent else queue.others
-        line[waiting] = None
+        waiters = queue.urgent if urgent else queue.others
+        waiters[waiting] = None
         self._serve(participant)
         try:
             await asyncio.wait((waiting.slot,), timeout=timeout_s)
         except asyncio.CancelledError:
             if waiting.slot.done() and waiting.slot.exception() is None:
-                self.give_back(waiting.slot.result().instance)
+                self.release(waiting.slot.result().instance)
             raise
         else:
             return waiting.slot.result() if waiting.slot.done() else None
         finally:
-            line.pop(waiting, None)
+            waiters.pop(waiting, None)
             if self._waiting.get(key) is waiting:
                 del self._waiting[key]
-            self._end_if_empty(participant, queue)
+            self._drop_if_empty(participant, queue)
 
     def withdraw(self, key: str) -> None:
-        """A call isn't wanted any more: it waits no longer, unless it has got a slot already."""
+        """Remove a call from its queue, unless it already has a slot."""
         waiting = self._waiting.get(key)
         if waiting is not None and not waiting.slot.done():
             waiting.slot.set_exception(WithdrawnError())
 
     def _serve(self, participant: str) -> None:
-        """Hand out slots, to each in its turn, as long as there are any; look again later if calls are left."""
+        """Assign free slots in queue order, and schedule a poll if calls remain."""
         queue = self._queues[participant]
-        for line in (queue.urgent, queue.others):
-            while line:
-                first = next(iter(line))
+        for waiters in (queue.urgent, queue.others):
+            while waiters:
+                first = next(iter(waiters))
                 if first.slot.done():  # withdrawn
-                    del line[first]
+                    del waiters[first]
                     continue
                 try:
                     slot = first.find()
-                except Exception as error:  # noqa: BLE001 - whoever gives back a slot has its answer in hand
-                    del line[first]
+                except Exception as error:  # noqa: BLE001 - must not fail the finished call that released the slot
+                    del waiters[first]
                     first.slot.set_exception(error)
                     continue
                 if slot is None:
-                    self._look_later(participant, queue)
+                    self._schedule_poll(participant, queue)
                     return
-                del line[first]
+                del waiters[first]
                 first.slot.set_result(slot)
-        self._end_if_empty(participant, queue)
+        self._drop_if_empty(participant, queue)
 
-    def _look_later(self, participant: str, queue: Queue) -> None:
-        if queue.look is None:
-            queue.look = asyncio.get_running_loop().call_later(LOOK_INTERVAL_S, self._look, participant, queue)
+    def _schedule_poll(self, participant: str, queue: Queue) -> None:
+        if queue.poll is None:
+            queue.poll = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._poll, participant, queue)
 
-    def _look(self, participant: str, queue: Queue) -> None:
-        queue.look = None
+    def _poll(self, participant: str, queue: Queue) -> None:
+        queue.poll = None
         self._serve(participant)
 
-    def _end_if_empty(self, participant: str, queue: Queue) -> None:
+    def _drop_if_empty(self, participant: str, queue: Queue) -> None:
         if queue.urgent or queue.others or self._queues.get(participant) is not queue:
             return
         del self._queues[participant]
-        if queue.look is not None:
-            queue.look.cancel()
+        if queue.poll is not None:
+            queue.poll.cancel()
 
 
 def _key(instance: InstanceRow) -> tuple[str, str]:
-    # Not its id: a process that was killed and is back at its address has a new one, while the old one's lease holds.
+    # Not the instance id: a restarted process has a new id at the same address while the old lease is still valid.
     return instance.participant, instance.address

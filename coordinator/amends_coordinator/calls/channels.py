@@ -1,76 +1,67 @@
-"""The channels to participants: one for each address, kept as long as it is used, with gRPC's own retries off.
+"""An LRU cache of channels to participants, one per address.
 
-A static participant has one for each way in which it is reached, and a new one when its certificates change; calls
-under way end on the old one.
+A static participant has one channel per connection configuration. It gets a new channel when its certificates change,
+and calls in flight finish on the old one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 from collections import OrderedDict
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import grpc.aio
 
-from amends_coordinator.calls.attempt import Calls
-from amends_coordinator.calls.tls import Material, SecretError, Secrets, material, open_channel
+from amends_coordinator.calls.tls import Credentials, SecretError, Secrets, open_channel, read_credentials
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from amends_coordinator.calls.attempt import Caller
     from amends_coordinator.ports.connections import StaticConnection
     from amends_coordinator.ports.ledger import InstanceRow
 
-MOST_CHANNELS = 1_000
+MAX_CHANNELS = 1_000
 
 TRAILERS_LIMIT_BYTES = 1 << 20
-"""How much a participant may say in an answer's metadata. Above gRPC's own limit of 8 KiB it would drop the answer, by
-chance, and a clear no with a long text would be unknown."""
+"""Above its default of 8 KiB gRPC drops replies at random, which would turn a long rejection into an unknown outcome.
+"""
 
 
+@dataclass(slots=True)
 class Connection:
-    """The channel to one address, and the methods that were called over it.
+    """A channel and the extra headers for its calls. The headers may contain a token."""
 
-    Attributes:
-        channel: the channel.
-        metadata: what a static participant wants with every call; it may hold a token, so it is never shown.
-    """
-
-    def __init__(self, channel: grpc.aio.Channel) -> None:
-        self.channel = channel
-        self.metadata: tuple[tuple[str, str], ...] = ()
-        self._calls = Calls(channel)
-        self._callers: dict[str, Caller] = {}
-
-    def caller(self, method: str) -> Caller:
-        """What calls "package.Service/Method". Without serializers, so that bytes go out and come in as they are: what
-        was stored is what is sent, and parsing is ours.
-        """
-        caller = self._callers.get(method)
-        if caller is None:
-            caller = self._callers[method] = self._calls.caller(f"/{method}")
-        return caller
-
-    async def close(self) -> None:
-        """Close the channel; calls that are still going on are cancelled."""
-        self._calls.cancel()
-        await self.channel.close()
+    channel: grpc.aio.Channel
+    metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
 
 
-def channel_options(payload_limit_bytes: int) -> list[tuple[str, str | int]]:
-    """The coordinator owns the attempts: gRPC makes none of its own, whatever a name server's configuration says."""
+def _is_loopback(target: str) -> bool:
+    host = target.rpartition("/")[2].removeprefix("dns:").rpartition(":")[0].strip("[]").rstrip(".").lower()
+    try:
+        address = ipaddress.ip_address(host.removeprefix("::ffff:"))
+    except ValueError:
+        return host.rpartition(".")[2] == "localhost"
+    return address.is_loopback or address.is_unspecified
+
+
+def channel_options(target: str, payload_limit_bytes: int) -> list[tuple[str, str | int]]:
+    """Return the gRPC options for a channel to the participant at `target`."""
     room_for_framing = 64 * 1024
     return [
-        ("grpc.enable_retries", 0),
+        # The coordinator owns retries, so a retry policy from DNS is ignored. Transparent retries stay on: they resend
+        # only calls that the server never processed, as after a GOAWAY, and only if the request fits the buffer.
         ("grpc.service_config_disable_resolution", 1),
+        ("grpc.per_rpc_retry_buffer_size", payload_limit_bytes + room_for_framing),
+        # gRPC applies http_proxy even to loopback, which a proxy on another host cannot reach.
+        ("grpc.enable_http_proxy", int(not _is_loopback(target))),
         ("grpc.initial_reconnect_backoff_ms", 100),
-        # Not what its name says: so long may an attempt to connect take, with TLS and a server that is far away.
+        # Despite its name, this is the connect timeout. It must cover a TLS handshake with a distant server.
         ("grpc.min_reconnect_backoff_ms", 5_000),
         ("grpc.max_reconnect_backoff_ms", 2_000),
-        # A connection that a machine or a NAT took with it in silence is given up once nothing was acknowledged for
-        # ten seconds. The kernel sees to that (TCP_USER_TIMEOUT); gRPC's pings, which not every server permits so
-        # often, are as good as off.
+        # These two set TCP_USER_TIMEOUT, which drops a connection after 10 s without an acknowledgement (a dead host,
+        # an expired NAT entry). Pings are effectively off, because some servers reject frequent ones.
         ("grpc.keepalive_time_ms", 3_600_000),
         ("grpc.keepalive_timeout_ms", 10_000),
         ("grpc.max_send_message_length", -1),  # The engine limits requests; a compensation may combine payloads.
@@ -81,29 +72,27 @@ def channel_options(payload_limit_bytes: int) -> list[tuple[str, str | int]]:
 
 
 class Channels:
-    """Channels to instances.
+    """Opens and caches channels to participant instances.
 
     Args:
-        payload_limit_bytes: the largest message that is sent or received.
-        connect_gate_s: how long a call waits for a ready channel before it counts as not sent, in seconds.
-        secrets: what static participants may need.
+        payload_limit_bytes: the maximum message size.
+        connect_gate_s: how long a call waits for a ready channel before it counts as not sent.
+        secrets: certificates and tokens for static participants.
     """
 
     def __init__(self, *, payload_limit_bytes: int, connect_gate_s: float, secrets: Secrets) -> None:
-        self._options = channel_options(payload_limit_bytes)
+        self._limit_bytes = payload_limit_bytes
         self._gate_s = connect_gate_s
         self._secrets = secrets
         self._connections: OrderedDict[str | tuple[StaticConnection, tuple[bytes, ...]], Connection] = OrderedDict()
         self._closing: set[asyncio.Task[None]] = set()
 
     def ready_now(self, instances: Sequence[InstanceRow]) -> Connection | None:
-        """The first connection to one of these instances, in their order, that is ready; until then all are made to
-        connect.
-        """
+        """Return the first ready connection to these instances. Idle ones before it start connecting."""
         return next((ready for instance in instances if (ready := self.ready_to(instance)) is not None), None)
 
     def ready_to(self, instance: InstanceRow) -> Connection | None:
-        """The connection to an instance if it is ready; until then it is made to connect."""
+        """Return the connection to an instance if it is ready. An idle one starts connecting."""
         connection = self._connection(instance)
         if connection is None:
             return None
@@ -111,12 +100,12 @@ class Channels:
         return connection if is_ready else None
 
     async def ready(self, instances: Sequence[InstanceRow]) -> Connection | None:
-        """The first connection to one of these instances that gets ready within the gate; None if none does."""
+        """Return the first connection that becomes ready within `connect_gate_s`, or None."""
         connections = [found for instance in instances if (found := self._connection(instance)) is not None]
         return await self._first_ready(connections) if connections else None
 
-    def secret_fault(self, instances: Sequence[InstanceRow]) -> str:
-        """Why the first of these instances that lacks a secret can't be reached; "" if none does."""
+    def secret_error(self, instances: Sequence[InstanceRow]) -> str:
+        """Describe the first missing or invalid secret of these instances, or return an empty string."""
         for instance in instances:
             if instance.connection is not None:
                 try:
@@ -126,13 +115,13 @@ class Channels:
         return ""
 
     async def close(self) -> None:
-        """Close all channels; calls that are still going on are cancelled."""
+        """Close all channels and cancel their calls."""
         connections = tuple(self._connections.values())
         self._connections.clear()
-        await asyncio.gather(*(connection.close() for connection in connections), *self._closing)
+        await asyncio.gather(*(connection.channel.close() for connection in connections), *self._closing)
 
     def _connection(self, instance: InstanceRow) -> Connection | None:
-        """The connection to an instance; None if it can't be had without a secret that isn't there."""
+        """Return the connection to an instance, or None if it needs an unavailable secret."""
         if instance.connection is not None:
             try:
                 return self._to_static(instance.connection)
@@ -140,20 +129,21 @@ class Channels:
                 return None
         connection = self._connections.get(instance.address)
         if connection is None:
-            connection = Connection(grpc.aio.insecure_channel(instance.address, options=self._options))
+            options = channel_options(instance.address, self._limit_bytes)
+            connection = Connection(grpc.aio.insecure_channel(instance.address, options=options))
             self._connections[instance.address] = connection
             self._close_oldest()
         else:
             self._connections.move_to_end(instance.address)
         return connection
 
-    def _to_static(self, how: StaticConnection) -> Connection:
-        """Raises `SecretError`."""
-        found: Material = material(how, self._secrets)
-        key = (how, found.files)
+    def _to_static(self, config: StaticConnection) -> Connection:
+        found: Credentials = read_credentials(config, self._secrets)
+        key = (config, found.files)
         connection = self._connections.get(key)
         if connection is None:
-            connection = Connection(open_channel(how, found, self._secrets, self._options))
+            options = channel_options(config.target, self._limit_bytes)
+            connection = Connection(open_channel(config, found, self._secrets, options))
             self._connections[key] = connection
             self._close_oldest()
         else:
@@ -162,10 +152,10 @@ class Channels:
         return connection
 
     def _close_oldest(self) -> None:
-        """Participants move; channels to where they were must not pile up."""
-        if len(self._connections) > MOST_CHANNELS:
+        """Bound the cache, so that channels to former addresses do not accumulate."""
+        if len(self._connections) > MAX_CHANNELS:
             _, oldest = self._connections.popitem(last=False)
-            task = asyncio.create_task(oldest.close(), name="close the channel that was used least recently")
+            task = asyncio.create_task(oldest.channel.close(), name="close the least recently used channel")
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 
@@ -177,5 +167,5 @@ class Channels:
         finally:
             for wait in waits:
                 wait.cancel()
-            # Not suppressed: a cancellation that comes here is the call's own, and must end it.
+            # A cancellation here belongs to the call and must propagate.
             await asyncio.gather(*waits, return_exceptions=True)

@@ -1,13 +1,11 @@
-"""The participants port over channels that somebody else has made, one for each participant: a rehearsal's, which need
-no network. Every participant takes any number of calls, and is always there.
-"""
+"""The participants port for rehearsals: one given channel per participant, always ready and without a limit."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING
 
-from amends_coordinator.calls.attempt import NOT_ENOUGH_TIME_US, no_answer, outer, send
+from amends_coordinator.calls.attempt import MIN_TIMEOUT_US, send, timed_out
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.states import Outcome
 
@@ -22,14 +20,14 @@ if TYPE_CHECKING:
 
 
 class FixedChannels:
-    """Calls participants over the channels that it was given.
+    """Calls participants over a fixed set of channels.
 
     Args:
-        channels: by the participants' names.
-        clock: the time, to keep deadlines.
-        ledger_name: the ledger's name; keys are scoped by it.
-        limit_bytes: the largest response.
-        around: stands around every call: is given the attempt and what makes it, and answers for it.
+        channels: channels by participant name.
+        clock: the source of time for deadlines.
+        ledger_name: the scope of idempotency keys.
+        limit_bytes: the maximum response size.
+        around: wraps every call. It receives the request and a function that sends it, and returns the answer.
     """
 
     def __init__(
@@ -50,8 +48,8 @@ class FixedChannels:
     async def call(self, request: CallRequest) -> Answer:
         """See `ports.participants.Participants.call`."""
         timeout_us = min(request.timeout_us, request.deadline_time - self._clock.now())
-        if timeout_us < NOT_ENOUGH_TIME_US:
-            return Answer(outcome=Outcome.NOT_SENT, message="the deadline came before the call could be sent")
+        if timeout_us < MIN_TIMEOUT_US:
+            return Answer(outcome=Outcome.NOT_SENT, message="the deadline passed before the call could be sent")
         deadline = asyncio.timeout(timeout_us / 1e6)
         try:
             async with deadline:
@@ -59,25 +57,25 @@ class FixedChannels:
         except TimeoutError:
             if not deadline.expired():
                 raise
-            return no_answer(timeout_us / 1e6)
+            return timed_out(timeout_us / 1e6)
 
     def withdraw(self, key: IdempotencyKey) -> None:
         """See `ports.participants.Participants.withdraw`; nothing ever waits for a slot here."""
 
     async def _send(self, request: CallRequest) -> Answer:
-        """A request carries how long it may take, counted from its arrival: one that is late has all of its time."""
+        """Send with the full timeout: gRPC counts it from arrival, so a delayed request loses none of it."""
         channel = self._channels.get(request.participant)
         if channel is None:
-            return Answer(outcome=Outcome.NOT_SENT, message=self._nobody(request))
+            return Answer(outcome=Outcome.NOT_SENT, message=self._no_participant(request))
         return await send(
-            outer(channel.unary_unary(f"/{request.method}")),
+            channel,
             request,
             timeout_s=request.timeout_us / 1e6,
             ledger_name=self._ledger_name,
             limit_bytes=self._limit_bytes,
         )
 
-    def _nobody(self, request: CallRequest) -> str:
+    def _no_participant(self, request: CallRequest) -> str:
         service = request.method.partition("/")[0]
         known = f"this rehearsal has {', '.join(self._channels) or 'none'}"
         if request.participant:

@@ -1,12 +1,11 @@
-"""Opens channels to static participants, and says what goes with every call over them.
+"""Reads the certificates, keys and tokens of static participants and opens channels with them.
 
-Reads secrets (certificates, keys, tokens) from their directory, by plain name, anew when they change.
-
-What is in a file stands in no error and no log line: only the file's name and what is the matter with it.
+Secrets are files in one directory and are reloaded when they change. Errors and logs never quote their content.
 """
 
 from __future__ import annotations
 
+import codecs
 import re
 import ssl
 import stat
@@ -27,44 +26,33 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 
 
-AUTHORITIES_REMEMBERED = 32
-"""Of so many files with authorities it is known whether they are any."""
+MAX_SECRET_BYTES = 1 << 20
+CACHE_TTL_S = 1.0
+TOKEN = re.compile(rb"[\x21-\x7e]{1,8192}")
 
 
 @dataclass(frozen=True, slots=True)
-class Material:
-    """What the directory of secrets has for a connection just now.
-
-    `files` are the contents of the TLS options' files: a channel is good for as long as they are the same. `metadata`
-    goes with every call.
-    """
+class Credentials:
+    """The current TLS file contents and call headers of a connection. A channel is valid until `files` change."""
 
     files: tuple[bytes, ...] = field(repr=False)
     metadata: tuple[tuple[str, str], ...] = field(repr=False)
 
 
-def material(connection: StaticConnection, secrets: Secrets) -> Material:
-    """Read what a connection needs.
-
-    Raises:
-        SecretError: a file can't be had.
-    """
+def read_credentials(connection: StaticConnection, secrets: Secrets) -> Credentials:
+    """Read a connection's secrets, or raise `SecretError`."""
     names = connection.tls.files() if connection.tls is not None else ()
     files = tuple(secrets.content(name) if name else b"" for name in names)
     metadata = connection.headers
     if connection.token_file and connection.tls is not None:  # never in plain text
         metadata = (*metadata, ("authorization", f"Bearer {secrets.token(connection.token_file)}"))
-    return Material(files, metadata)
+    return Credentials(files, metadata)
 
 
 def open_channel(
-    connection: StaticConnection, found: Material, secrets: Secrets, options: Sequence[tuple[str, str | int]]
+    connection: StaticConnection, found: Credentials, secrets: Secrets, options: Sequence[tuple[str, str | int]]
 ) -> grpc.aio.Channel:
-    """A new channel.
-
-    Raises:
-        SecretError: a file doesn't hold what it should.
-    """
+    """Open a channel. Raises `SecretError` if a TLS file is invalid."""
     if connection.tls is None:
         return grpc.aio.insecure_channel(connection.target, options=options)
     check_files(connection.tls, secrets)
@@ -76,38 +64,34 @@ def open_channel(
 
 
 def connection_faults(connection: StaticConnection, secrets: Secrets) -> dict[str, str]:
-    """What keeps a connection from being used: sentences by the path of its field."""
+    """Validate a connection's secrets and return error messages by field path."""
     tls = connection.tls
     if tls is None:
         return {}
-    needed: dict[str, Callable[[], object]] = {}
+    checks: dict[str, Callable[[], object]] = {}
     for path, name in zip(("ca_file", "client_certificate_file", "client_key_file"), tls.files(), strict=True):
         if name:
-            needed[f"tls.{path}"] = partial(secrets.content, name)
+            checks[f"tls.{path}"] = partial(secrets.content, name)
     if connection.token_file:
-        needed["token_file"] = partial(secrets.token, connection.token_file)
-    # Whether the files fit is worth asking once they are all there.
-    return _refusals(needed) or _refusals({"tls": partial(check_files, tls, secrets)})
+        checks["token_file"] = partial(secrets.token, connection.token_file)
+    # Parse the files only if all of them are readable.
+    return _errors(checks) or _errors({"tls": partial(check_files, tls, secrets)})
 
 
-def _refusals(needed: Mapping[str, Callable[[], object]]) -> dict[str, str]:
-    refusals: dict[str, str] = {}
-    for path, look in needed.items():
+def _errors(checks: Mapping[str, Callable[[], object]]) -> dict[str, str]:
+    errors: dict[str, str] = {}
+    for path, check in checks.items():
         try:
-            look()
+            check()
         except SecretError as error:
-            refusals[path] = str(error)
-    return refusals
+            errors[path] = str(error)
+    return errors
 
 
 def check_files(tls: TlsOptions, secrets: Secrets) -> None:
-    """Whether the files hold certificates and a key that fit: gRPC itself would say no more than that it can't connect.
-
-    Raises:
-        SecretError: one doesn't.
-    """
-    if tls.ca_file and not _holds_authorities(secrets.content(tls.ca_file)):
-        raise SecretError(f"{tls.ca_file} in the directory of secrets holds no certificates of authorities in PEM")
+    """Raise `SecretError` for invalid certificates or keys. gRPC would report only a failed connection."""
+    if tls.ca_file and not _has_ca_certificates(secrets.content(tls.ca_file)):
+        raise SecretError(f"{tls.ca_file} in the secrets directory contains no PEM CA certificates")
     if tls.client_certificate_file:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         chain, key = secrets.path(tls.client_certificate_file), secrets.path(tls.client_key_file)
@@ -115,17 +99,17 @@ def check_files(tls: TlsOptions, secrets: Secrets) -> None:
             context.load_cert_chain(chain, key, password=_no_password)
         except (ssl.SSLError, OSError, ValueError) as error:
             raise SecretError(
-                f"{tls.client_certificate_file} and {tls.client_key_file} in the directory of secrets are no "
-                "certificate chain and its key in PEM, without a password"
+                f"{tls.client_certificate_file} and {tls.client_key_file} in the secrets directory must be a PEM "
+                "certificate chain and its key, without a password"
             ) from error
 
 
-@lru_cache(maxsize=AUTHORITIES_REMEMBERED)
-def _holds_authorities(content: bytes) -> bool:
-    """Whether these are certificates in PEM; what stands between them may be in any language.
+@lru_cache(maxsize=32)
+def _has_ca_certificates(content: bytes) -> bool:
+    """Return whether `content` has PEM certificates. Text between them may be non-ASCII.
 
-    Remembered, because a system's whole list takes 0.2 s to read: on the event loop, with every call that a participant
-    is owed whose other files are at fault, that would stop everybody.
+    Cached because parsing a system CA bundle blocks the event loop for 0.2 s. A participant with another invalid file
+    would trigger that on every call.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
@@ -136,98 +120,79 @@ def _holds_authorities(content: bytes) -> bool:
 
 
 def _no_password() -> str:
-    """Nobody is there to type one."""
+    """Stop OpenSSL from prompting on the terminal."""
     raise ValueError("the key has a password")
 
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-LARGEST_BYTES = 1 << 20
-TRUSTED_FOR_S = 1.0
-"""How long a file isn't looked at again, so that a call costs no look at the disk."""
-
-TOKEN = re.compile(rb"[\x21-\x7e]{1,8192}")
-
-
 class SecretError(Exception):
-    """A secret can't be had. The message names the file and says what to do; it never has anything of its content."""
+    """A secret is missing or invalid. The message names the file and the fix."""
 
 
 @dataclass(slots=True)
-class _Known:
-    """A file as it was read, and when it was last looked at."""
-
+class _CachedFile:
     stamp: tuple[int, int, int]
     content: bytes = field(repr=False)
-    looked_s: float
+    checked_s: float
 
 
 class Secrets:
-    """The files of one directory ("": there is none). Blocks on the disk, for one look at a file a second at most.
+    """Reads files from the secrets directory. Blocks on the disk at most once per file and second.
 
     Args:
-        directory: where the files are.
-        monotonic_s: a clock that never goes back, in seconds.
+        directory: the directory, or "" if none is configured.
+        monotonic_s: a monotonic clock in seconds.
     """
 
     def __init__(self, directory: str, *, monotonic_s: Callable[[], float] = time.monotonic) -> None:
         self._directory = directory
         self._monotonic_s = monotonic_s
-        self._known: dict[str, _Known] = {}
+        self._cache: dict[str, _CachedFile] = {}
 
     def content(self, name: str) -> bytes:
-        """What is in a file now; the same object for as long as it doesn't change.
-
-        Raises:
-            SecretError: there is no such file, or it can't be read.
-        """
+        """Return a file's content, as the same object until the file changes. Raises `SecretError`."""
         now_s = self._monotonic_s()
-        known = self._known.get(name)
-        if known is not None and now_s - known.looked_s < TRUSTED_FOR_S:
-            return known.content
+        cached = self._cache.get(name)
+        if cached is not None and now_s - cached.checked_s < CACHE_TTL_S:
+            return cached.content
         path = self.path(name)
         try:
             found = path.stat()
             stamp = (found.st_mtime_ns, found.st_size, found.st_ino)
-            if known is None or known.stamp != stamp:
-                known = _Known(stamp, _content(path, name, found.st_mode, found.st_size), now_s)
+            if cached is None or cached.stamp != stamp:
+                cached = _CachedFile(stamp, _content(path, name, found.st_mode, found.st_size), now_s)
         except OSError as error:
-            self._known.pop(name, None)
+            self._cache.pop(name, None)
             raise SecretError(
-                f"the coordinator can't read {name} in its directory of secrets ({error.strerror}); put it there, "
-                "readable for the coordinator's user"
+                f"cannot read {name} in the coordinator's secrets directory ({error.strerror}); the file must exist "
+                "and be readable by the coordinator's user"
             ) from error
-        known.looked_s = now_s
-        self._known[name] = known
-        return known.content
+        cached.checked_s = now_s
+        self._cache[name] = cached
+        return cached.content
 
     def token(self, name: str) -> str:
-        """The token in a file, without the white space around it. Raises as `content` does, and if it is none."""
+        """Return the token in a file without surrounding whitespace. Raises `SecretError`."""
         token = self.content(name).strip()
         if not TOKEN.fullmatch(token):
-            raise SecretError(f"{name} in the directory of secrets holds no token: one line of printable ASCII")
+            raise SecretError(f"{name} in the secrets directory must hold one token of printable ASCII, without spaces")
         return token.decode("ascii")
 
     def path(self, name: str) -> Path:
-        """Where a file is.
-
-        Raises:
-            SecretError: there is no directory, or the name is a path.
-        """
+        """Return a file's path. Raises `SecretError` if no directory is configured or `name` is itself a path."""
         if not self._directory:
-            raise SecretError(
-                f"the coordinator has no directory of secrets to read {name} from; start it with AMENDS_SECRETS_DIR"
-            )
+            raise SecretError(f"the coordinator has no secrets directory to read {name} from; set AMENDS_SECRETS_DIR")
         if not SECRET_NAME.fullmatch(name):
-            raise SecretError("a secret is named by its plain file name, without any folder")
+            raise SecretError("a secret's name must be a plain file name, without a directory")
         return Path(self._directory) / name
 
 
 def _content(path: Path, name: str, mode: int, size: int) -> bytes:
     if not stat.S_ISREG(mode):
-        raise SecretError(f"{name} in the directory of secrets is no file; name a file")
-    if size > LARGEST_BYTES:
-        raise SecretError(f"{name} in the directory of secrets has {size} bytes; at most {LARGEST_BYTES} are read")
+        raise SecretError(f"{name} in the secrets directory is not a regular file")
+    if size > MAX_SECRET_BYTES:
+        raise SecretError(f"{name} in the secrets directory has {size} bytes; the limit is {MAX_SECRET_BYTES}")
     with path.open("rb") as file:
-        return file.read(LARGEST_BYTES)
+        content = file.read(MAX_SECRET_BYTES)
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # `>` in Windows PowerShell writes UTF-16
+        content = content.decode("utf-16", "replace").encode()
+    return content.replace(codecs.BOM_UTF8, b"")  # a bundle of concatenated files can contain several
