@@ -1,4 +1,4 @@
-"""How many calls an instance gets at once, and what becomes of those that wait, over real gRPC."""
+"""Per-instance concurrency limits and the call queue."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SHORT_US = 300_000
 
 @dataclass(slots=True)
 class Directory:
-    """Whoever is in the list serves everything."""
+    """A list of instances that serve every method."""
 
     rows: list[InstanceRow] = field(default_factory=list[InstanceRow])
     left: set[str] = field(default_factory=set[str])
@@ -61,8 +61,8 @@ class Directory:
 
 
 @dataclass(slots=True)
-class Desk:
-    """A server whose every call stays until the door opens."""
+class BlockingServer:
+    """A server that holds each call until `door` opens."""
 
     address: str = ""
     door: asyncio.Event = field(default_factory=asyncio.Event)
@@ -85,13 +85,11 @@ class Desk:
         return b""
 
     def has_begun(self, count: int) -> bool:
-        """Whether so many calls came in."""
         return len(self.begun) >= count
 
 
 @asynccontextmanager
-async def listening(desk: Desk) -> AsyncGenerator[Desk]:
-    """Let a desk listen."""
+async def listening(desk: BlockingServer) -> AsyncGenerator[BlockingServer]:
 
     class Everything(grpc.GenericRpcHandler):
         def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[bytes, bytes]:
@@ -109,7 +107,6 @@ async def listening(desk: Desk) -> AsyncGenerator[Desk]:
 
 @asynccontextmanager
 async def calling(directory: Directory) -> AsyncGenerator[UnaryParticipants]:
-    """What is under test."""
     participants = UnaryParticipants(
         directory=directory, clock=SystemClock(), ledger_name="test", payload_limit_bytes=1 << 20, connect_gate_s=10
     )
@@ -119,8 +116,7 @@ async def calling(directory: Directory) -> AsyncGenerator[UnaryParticipants]:
         await participants.close()
 
 
-def _whatever(_: bytes) -> bool:
-    """Every response parses."""
+def _always_parses(_: bytes) -> bool:
     return True
 
 
@@ -133,7 +129,6 @@ def request(
     timeout_us: int = LONG_US,
     saga_deadline_time: Instant | None = None,
 ) -> CallRequest:
-    """A call of the saga of this name."""
     now = SystemClock().now()
     return CallRequest(
         saga_id=SagaId(name),
@@ -152,7 +147,7 @@ def request(
         action_participant=None,
         traceparent="",
         tracestate="",
-        parses=_whatever,
+        parses=_always_parses,
         saga_deadline_time=saga_deadline_time,
     )
 
@@ -162,8 +157,8 @@ def calls(participants: UnaryParticipants, *requests: CallRequest) -> list[async
     return [asyncio.create_task(participants.call(each)) for each in requests]
 
 
-async def waiting(participants: UnaryParticipants, desk: Desk, *requests: CallRequest) -> list[asyncio.Task[Answer]]:
-    """Make calls that find the desk full, and let them reach its queue in this order."""
+async def waiting(participants: UnaryParticipants, desk: BlockingServer, *requests: CallRequest) -> list[asyncio.Task[Answer]]:
+    """Start calls at a full server and let them queue in this order."""
     made: list[asyncio.Task[Answer]] = []
     for each in requests:
         made += calls(participants, each)
@@ -172,12 +167,10 @@ async def waiting(participants: UnaryParticipants, desk: Desk, *requests: CallRe
     return made
 
 
-async def test_an_instance_is_never_given_more_than_it_states() -> None:
-    """L2: thirty calls at an instance that takes three: three at once, all of them served, in the order of their
-    coming.
-    """
+async def test_capacity_is_never_exceeded() -> None:
+    """L2: thirty calls run three at a time, in order."""
     directory = Directory()
-    async with listening(Desk()) as desk, calling(directory) as participants:
+    async with listening(BlockingServer()) as desk, calling(directory) as participants:
         directory.add("1", desk.address, capacity=3)
         made = calls(participants, *(request(f"s-{n:02}") for n in range(3)))
         await eventually(lambda: desk.has_begun(3), what="three are under way")
@@ -191,10 +184,10 @@ async def test_an_instance_is_never_given_more_than_it_states() -> None:
     assert max(places) < 3, "those side by side may overtake each other on their way, nobody else"
 
 
-async def test_a_process_that_is_back_at_its_address_is_given_no_more() -> None:
-    """L2: it was killed, so what it announced before is still there beside what it announces now."""
+async def test_restarted_instance_does_not_double_capacity() -> None:
+    """L2: the killed process's registration is still listed next to the new one."""
     directory = Directory()
-    async with listening(Desk()) as desk, calling(directory) as participants:
+    async with listening(BlockingServer()) as desk, calling(directory) as participants:
         directory.add("killed", desk.address, capacity=2)
         directory.add("back", desk.address, capacity=2)
         made = calls(participants, *(request(f"s-{n}") for n in range(2)))
@@ -205,10 +198,9 @@ async def test_a_process_that_is_back_at_its_address_is_given_no_more() -> None:
     assert desk.most_at_once == 2
 
 
-async def test_who_states_nothing_gets_any_number() -> None:
-    """Without a stated capacity nothing waits."""
+async def test_zero_capacity_means_unlimited_calls() -> None:
     directory = Directory()
-    async with listening(Desk()) as desk, calling(directory) as participants:
+    async with listening(BlockingServer()) as desk, calling(directory) as participants:
         directory.add("1", desk.address, capacity=0)
         made = calls(participants, *(request(f"s-{n}") for n in range(40)))
         await eventually(lambda: desk.at_once == 40, what="all are under way together")
@@ -217,12 +209,12 @@ async def test_who_states_nothing_gets_any_number() -> None:
 
 
 async def test_a_full_instance_does_not_keep_others_waiting() -> None:
-    """L2: calls go to the instance that has room; and to one that comes while they wait."""
+    """L2: calls go to an instance with free capacity, including one that registers while they wait."""
     directory = Directory()
     async with (
-        listening(Desk()) as hung,
-        listening(Desk()) as other,
-        listening(Desk()) as late,
+        listening(BlockingServer()) as hung,
+        listening(BlockingServer()) as other,
+        listening(BlockingServer()) as late,
         calling(directory) as participants,
     ):
         directory.add("1", hung.address, capacity=1)
@@ -242,9 +234,9 @@ async def test_a_full_instance_does_not_keep_others_waiting() -> None:
 
 
 async def test_participants_have_queues_of_their_own() -> None:
-    """L2: who waits for one participant holds up nobody who calls another."""
+    """L2."""
     directory = Directory()
-    async with listening(Desk()) as hung, listening(Desk()) as other, calling(directory) as participants:
+    async with listening(BlockingServer()) as hung, listening(BlockingServer()) as other, calling(directory) as participants:
         directory.add("1", hung.address, capacity=1, participant="hung")
         directory.add("1", other.address, capacity=1, participant="other")
         made = calls(participants, request("s-0", participant="hung"))
@@ -258,10 +250,9 @@ async def test_participants_have_queues_of_their_own() -> None:
         await asyncio.gather(*made, return_exceptions=True)
 
 
-async def test_what_ends_something_goes_before_what_begins() -> None:
-    """Compensations and lookups come before actions, each in their order."""
+async def test_compensations_and_lookups_go_before_actions() -> None:
     directory = Directory()
-    async with listening(Desk()) as desk, calling(directory) as participants:
+    async with listening(BlockingServer()) as desk, calling(directory) as participants:
         directory.add("1", desk.address, capacity=1)
         made = calls(participants, request("first"))
         await eventually(lambda: desk.has_begun(1), what="it is full")
@@ -279,11 +270,9 @@ async def test_what_ends_something_goes_before_what_begins() -> None:
 
 
 async def test_waiting_for_a_slot_is_bounded_and_counts_as_not_sent() -> None:
-    """L1: after its own timeout a call that found no slot is not sent, in a sentence; nothing of it has arrived, and it
-    takes nobody's slot.
-    """
+    """L1."""
     directory = Directory()
-    async with listening(Desk()) as desk, calling(directory) as participants:
+    async with listening(BlockingServer()) as desk, calling(directory) as participants:
         directory.add("1", desk.address, capacity=1)
         made = calls(participants, request("s-0"))
         await eventually(lambda: desk.has_begun(1), what="it is full")
@@ -291,7 +280,7 @@ async def test_waiting_for_a_slot_is_bounded_and_counts_as_not_sent() -> None:
         for late in (request("late-1", timeout_us=SHORT_US), request("late-2", saga_deadline_time=soon)):
             answer = await participants.call(late)
             assert (answer.outcome, answer.status_code, answer.reason) == (Outcome.NOT_SENT, "", FULL)
-            assert "desk is full: it takes 1 calls at once" in answer.message
+            assert "desk is full: no slot became free in time (capacity 1)" in answer.message
         desk.door.set()
         made += calls(participants, request("s-1"))
         await asyncio.gather(*made)
@@ -299,9 +288,9 @@ async def test_waiting_for_a_slot_is_bounded_and_counts_as_not_sent() -> None:
 
 
 async def test_the_deadline_of_a_call_that_waited_begins_when_it_is_sent() -> None:
-    """L2: however long the others take, a call has its whole timeout; only the saga's own deadline stays."""
+    """L2: queueing extends the call's deadline but not the saga's."""
     directory = Directory()
-    async with listening(Desk()) as desk, calling(directory) as participants:
+    async with listening(BlockingServer()) as desk, calling(directory) as participants:
         directory.add("1", desk.address, capacity=1)
         made = calls(participants, request("s-0"))
         await eventually(lambda: desk.has_begun(1), what="it is full")
@@ -321,10 +310,10 @@ async def test_the_deadline_of_a_call_that_waited_begins_when_it_is_sent() -> No
     assert rest < (timeout_us - waited_us / 2) / 1e6
 
 
-async def test_a_call_that_is_cancelled_while_it_waits_takes_no_slot_along() -> None:
-    """L2: also not when its turn comes in that very moment."""
+async def test_cancelled_queued_call_leaks_no_slot() -> None:
+    """L2: even if it is granted a slot at that moment."""
     directory = Directory()
-    async with listening(Desk()) as desk, calling(directory) as participants:
+    async with listening(BlockingServer()) as desk, calling(directory) as participants:
         directory.add("1", desk.address, capacity=1)
         (first,) = calls(participants, request("s-0"))
         await eventually(lambda: desk.has_begun(1), what="it is full")
@@ -339,10 +328,10 @@ async def test_a_call_that_is_cancelled_while_it_waits_takes_no_slot_along() -> 
     assert desk.begun == ["s-0", "s-3", "s-4"]
 
 
-async def test_what_is_not_wanted_any_more_waits_no_longer() -> None:
-    """L2, S4: it ends at once as not sent, its place goes to the next one; one that has its slot already goes on."""
+async def test_withdrawn_call_leaves_the_queue() -> None:
+    """L2, S4: it ends as not sent. A call that already has a slot continues."""
     directory = Directory()
-    async with listening(Desk()) as desk, calling(directory) as participants:
+    async with listening(BlockingServer()) as desk, calling(directory) as participants:
         directory.add("1", desk.address, capacity=1)
         (first,) = calls(participants, request("s-0"))
         await eventually(lambda: desk.has_begun(1), what="it is full")
@@ -357,10 +346,10 @@ async def test_what_is_not_wanted_any_more_waits_no_longer() -> None:
     assert desk.begun == ["s-0", "s-2"]
 
 
-async def test_nobody_waits_behind_a_call_that_nobody_serves_any_more() -> None:
-    """L2: a participant stops serving one of its services: what waits for that one is told so, the others go on."""
+async def test_call_for_a_removed_service_does_not_block_the_queue() -> None:
+    """L2."""
     directory = Directory()
-    async with listening(Desk()) as desk, calling(directory) as participants:
+    async with listening(BlockingServer()) as desk, calling(directory) as participants:
         directory.add("1", desk.address, capacity=1)
         (first,) = calls(participants, request("s-0"))
         await eventually(lambda: desk.has_begun(1), what="it is full")
@@ -371,5 +360,5 @@ async def test_nobody_waits_behind_a_call_that_nobody_serves_any_more() -> None:
         desk.door.set()
         answers = await asyncio.wait_for(asyncio.gather(first, gone, behind), LONG_US / 2e6)
     assert [answer.outcome for answer in answers] == [Outcome.SUCCEEDED, Outcome.NOT_SENT, Outcome.SUCCEEDED]
-    assert answers[1].message.startswith("participant desk doesn't serve desk.Former just now")
+    assert answers[1].message.startswith("participant desk doesn't serve desk.Former;")
     assert desk.begun == ["s-0", "s-2"]

@@ -1,23 +1,23 @@
-"""A server that takes every call, and one attempt to make of it."""
+"""A catch-all gRPC server and a sample call."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 
 import grpc
 
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName
 from amends_coordinator.core.model.states import Direction, StepKind
+from amends_coordinator.ports.ledger import InstanceRow
 from amends_coordinator.ports.participants import CallRequest
 from amends_coordinator.system import SystemClock
 
 
 @asynccontextmanager
 async def listening(heard: list[dict[str, str | bytes]], *, repeats: str = "") -> AsyncGenerator[str]:
-    """A server that takes every call, remembers its metadata and answers with an empty message, or with an error that
-    repeats a header; its address.
-    """
+    """Serve every method and record its metadata. With `repeats`, fail with an error that echoes that header."""
 
     class Everything(grpc.GenericRpcHandler):
         def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[bytes, bytes]:
@@ -37,13 +37,11 @@ async def listening(heard: list[dict[str, str | bytes]], *, repeats: str = "") -
     await server.stop(None)
 
 
-def _whatever(_: bytes) -> bool:
-    """Every response parses."""
+def _always_parses(_: bytes) -> bool:
     return True
 
 
 def compensation(*, participant: str = "bank", action_participant: str = "bank") -> CallRequest:
-    """A compensation by one participant of an action that another has."""
     now = SystemClock().now()
     return CallRequest(
         saga_id=SagaId("s"),
@@ -62,5 +60,32 @@ def compensation(*, participant: str = "bank", action_participant: str = "bank")
         action_participant=action_participant,
         traceparent="",
         tracestate="",
-        parses=_whatever,
+        parses=_always_parses,
     )
+
+
+LEASE_END = Instant(2**60)
+
+
+@dataclass(frozen=True, slots=True)
+class Directory:
+    """Participants that serve every method at one address."""
+
+    names: tuple[str, ...]
+    address: str
+
+    def serving(self, service: str) -> Sequence[str]:
+        """See the port."""
+        return self.names
+
+    def may_serve(self, participant: str, service: str) -> bool:
+        """See the port."""
+        return participant in self.serving(service)
+
+    def instances(self, *, service: str, participant: str) -> Sequence[InstanceRow]:
+        """See the port."""
+        return [
+            InstanceRow(participant=name, instance_id="1", address=self.address, capacity=0, lease_end_time=LEASE_END)
+            for name in self.serving(service)
+            if participant == name
+        ]

@@ -1,4 +1,4 @@
-"""Files of TLS that are not what they should be: a sentence that names them, and nothing of what is in them."""
+"""Errors about secret files name the file and never quote its content."""
 
 from __future__ import annotations
 
@@ -15,9 +15,8 @@ from tests.support.scenarios.certificates import Authority
 
 
 def faults_of(folder: Path, tls: TlsOptions, *, token_file: str = "") -> dict[str, str]:
-    """What keeps a connection from being used."""
-    asking = Reflection(secrets=Secrets(str(folder)), payload_limit_bytes=1_024)
-    return dict(asking.faults(StaticConnection(target="a:1", tls=tls, token_file=token_file)))
+    client = Reflection(secrets=Secrets(str(folder)), payload_limit_bytes=1_024)
+    return dict(client.faults(StaticConnection(target="a:1", tls=tls, token_file=token_file)))
 
 
 @pytest.fixture(scope="module")
@@ -34,8 +33,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return secrets
 
 
-def test_what_fits_has_no_faults(folder: Path) -> None:
-    """Good files, and none at all."""
+def test_valid_files_have_no_errors(folder: Path) -> None:
     whole = TlsOptions(ca_file="ca.pem", client_certificate_file="shop.pem", client_key_file="shop.key")
     assert faults_of(folder, whole, token_file="token") == {}
     assert faults_of(folder, TlsOptions()) == {}
@@ -44,45 +42,54 @@ def test_what_fits_has_no_faults(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("tls", "said"),
     [
-        (TlsOptions(ca_file="shop.key"), "shop.key in the directory of secrets holds no certificates"),
+        (TlsOptions(ca_file="shop.key"), "shop.key in the secrets directory contains no PEM CA certificates"),
         (TlsOptions(client_certificate_file="shop.pem", client_key_file="stranger.key"), "shop.pem and stranger.key"),
         (TlsOptions(client_certificate_file="shop.pem", client_key_file="locked.key"), "without a password"),
         (TlsOptions(client_certificate_file="token", client_key_file="token"), "token and token"),
     ],
 )
-def test_what_does_not_fit_is_told(folder: Path, tls: TlsOptions, said: str) -> None:
-    """gRPC itself would say no more than that it can't connect."""
+def test_invalid_tls_files_are_named(folder: Path, tls: TlsOptions, expected: str) -> None:
     faults = faults_of(folder, tls)
     assert list(faults) == ["tls"]
-    assert said in faults["tls"]
+    assert expected in faults["tls"]
     assert "s3cret" not in faults["tls"]
 
 
-def test_words_in_any_language_may_stand_between_certificates(folder: Path) -> None:
-    """Lists of authorities name them as they name themselves; what is no list is told, whatever its letters."""
+def test_non_ascii_text_between_certificates_is_accepted(folder: Path) -> None:
     (folder / "named.pem").write_bytes("Főtanúsítvány\n=====\n".encode() + (folder / "ca.pem").read_bytes())
     (folder / "words.pem").write_bytes("Főtanúsítvány\n".encode())
     assert faults_of(folder, TlsOptions(ca_file="named.pem")) == {}
     assert list(faults_of(folder, TlsOptions(ca_file="words.pem"))) == ["tls"]
 
 
-def test_a_long_list_of_authorities_is_not_read_with_every_call(folder: Path) -> None:
-    """L2: it takes a tenth of a second on the event loop, and every attempt asks several times what is at fault."""
+def test_ca_bundle_validation_is_cached(folder: Path) -> None:
+    """L2: parsing a bundle blocks the event loop, and every attempt validates the files several times."""
     secrets = Secrets(str(folder))
     (folder / "long.pem").write_bytes((folder / "ca.pem").read_bytes() * 1_000)
     unfit = TlsOptions(ca_file="long.pem", client_certificate_file="shop.pem", client_key_file="stranger.key")
     times_s: list[float] = []
     for _ in range(10):
         began_s = time.perf_counter()
-        with pytest.raises(SecretError, match="are no certificate chain"):
+        with pytest.raises(SecretError, match="must be a PEM certificate chain"):
             check_files(unfit, secrets)
         times_s.append(time.perf_counter() - began_s)
     first_s, *others_s = times_s
     assert sorted(others_s)[len(others_s) // 2] < first_s / 2
 
 
-def test_no_file(folder: Path) -> None:
-    """A folder is none."""
+def test_directory_is_rejected(folder: Path) -> None:
     assert faults_of(folder, TlsOptions(ca_file="folder")) == {
-        "tls.ca_file": "folder in the directory of secrets is no file; name a file"
+        "tls.ca_file": "folder in the secrets directory is not a regular file"
     }
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_files_saved_on_windows(folder, tmp_path, encoding):
+    for name in ("token", "ca.pem", "shop.pem", "shop.key"):
+        own = "utf-8-sig" if name.startswith("shop") else encoding
+        (tmp_path / name).write_text((folder / name).read_text() + "\n", encoding=own, newline="\r\n")
+    tls = TlsOptions(ca_file="ca.pem", client_certificate_file="shop.pem", client_key_file="shop.key")
+    assert faults_of(tmp_path, tls, token_file="token") == {}
+    secrets = Secrets(str(tmp_path))
+    assert secrets.token("token") == "s3cret"
+    assert secrets.content("shop.key").startswith(b"-----BEGIN")

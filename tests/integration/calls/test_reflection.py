@@ -1,4 +1,4 @@
-"""What a target may answer when it is asked what it serves: descriptors or a sentence, never anything else."""
+"""The reflection client returns descriptors or a clear error, whatever the server sends."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ async def reflecting(version: str, answer: Answering) -> AsyncGenerator[StaticCo
         await server.stop(None)
 
 
-async def honest(request: Any) -> Any:
-    """Answers as a server in another language may: one file for each question, and none that everybody has."""
+async def standard_reply(request: Any) -> Any:
+    """Reply with one file per query and omit well-known files, as some other languages do."""
     if request.HasField("list_services"):
         names = (SERVICE, "grpc.health.v1.Health", f"{V1}.ServerReflection")
         return _pb.ServerReflectionResponse(list_services_response={"service": [{"name": name} for name in names]})
@@ -70,38 +70,34 @@ async def honest(request: Any) -> Any:
 
 
 def files(*serialized: bytes) -> Any:
-    """An answer with files."""
     return _pb.ServerReflectionResponse(file_descriptor_response={"file_descriptor_proto": serialized})
 
 
-def asking(*, limit_bytes: int = 1 << 20, timeout_s: float = 10) -> Reflection:
-    """What asks."""
+def client(*, limit_bytes: int = 1 << 20, timeout_s: float = 10) -> Reflection:
     return Reflection(secrets=Secrets(""), payload_limit_bytes=limit_bytes, timeout_s=timeout_s)
 
 
 @pytest.mark.parametrize("version", [V1, V1ALPHA])
-async def test_the_whole_closure_by_either_version(version: str) -> None:
-    """All that a service's methods need, wherever it is imported from; health and reflection are left out."""
-    async with reflecting(version, honest) as connection:
-        found = await asking().describe(connection, ())
-        named = await asking().describe(connection, (SERVICE,))
-    assert found == named
+async def test_fetches_listed_services_with_all_imports(version: str) -> None:
+    async with reflecting(version, standard_reply) as connection:
+        services, found = await client().describe(connection, ())
+        assert services == (SERVICE,)
+        assert await client().describe(connection, (SERVICE,)) == (services, found)
     assert {file.name for file in found.file} == set(FILES)
     assert Schema(found).method(f"{SERVICE}/CreateCharge").input_type.full_name == "acme.v1.CreateChargeRequest"
 
 
-async def said_of(answer: Answering, *services: str, limit_bytes: int = 1 << 20, timeout_s: float = 10) -> str:
-    """The sentence that an answer ends in, without the target."""
+async def error_for(answer: Answering, *services: str, limit_bytes: int = 1 << 20, timeout_s: float = 10) -> str:
+    """Return the resulting error message without its target prefix."""
     async with reflecting(V1, answer) as connection:
         with pytest.raises(NotDescribedError) as caught:
-            await asking(limit_bytes=limit_bytes, timeout_s=timeout_s).describe(connection, services)
+            await client(limit_bytes=limit_bytes, timeout_s=timeout_s).describe(connection, services)
         return str(caught.value).removeprefix(f"{connection.target} ")
 
 
-async def test_a_service_that_it_does_not_know() -> None:
-    """What the target says of it, made safe to show."""
-    said = await said_of(honest, "acme.v1.Other")
-    assert said.startswith("has no description of service 'acme.v1.Other' (no\\x1b such thing); ")
+async def test_unknown_service_error_is_escaped() -> None:
+    error = await error_for(standard_reply, "acme.v1.Other")
+    assert error.startswith("has no description of service 'acme.v1.Other' (no\\x1b such thing); ")
 
 
 async def test_nothing_but_health() -> None:
@@ -110,11 +106,10 @@ async def test_nothing_but_health() -> None:
     async def idle(_: Any) -> Any:
         return _pb.ServerReflectionResponse(list_services_response={"service": [{"name": "grpc.health.v1.Health"}]})
 
-    assert (await said_of(idle)).startswith("serves nothing, beside health and reflection")
+    assert (await error_for(idle)).startswith("lists no services except health and reflection")
 
 
-async def test_names_that_are_meant_for_a_terminal() -> None:
-    """Whatever a target calls its services and files, a sentence stays a sentence, and short enough to be sent."""
+async def test_server_supplied_names_are_escaped_and_truncated() -> None:
     name = "\x1b[2J" + "x" * 100_000
 
     async def listed(request: Any) -> Any:
@@ -128,13 +123,12 @@ async def test_names_that_are_meant_for_a_terminal() -> None:
         return files(FileDescriptorProto(name="a.proto", dependency=[name]).SerializeToString())
 
     for answer, services in ((listed, ()), (imported, (SERVICE,))):
-        said = await said_of(answer, *services)
-        assert "\x1b" not in said
-        assert len(said) < 1_000
+        error = await error_for(answer, *services)
+        assert "\x1b" not in error
+        assert len(error) < 1_000
 
 
-async def test_a_target_that_repeats_what_it_was_sent() -> None:
-    """A token or a header's value shows in no sentence."""
+async def test_echoed_secret_is_redacted() -> None:
 
     async def repeating(_: Any) -> Any:
         return _pb.ServerReflectionResponse(error_response={"error_code": 5, "error_message": "who is s3cret-value?"})
@@ -142,77 +136,82 @@ async def test_a_target_that_repeats_what_it_was_sent() -> None:
     async with reflecting(V1, repeating) as connection:
         asked = replace(connection, headers=(("x-api-key", "s3cret-value"),))
         with pytest.raises(NotDescribedError, match=r"\(who is …\?\)"):
-            await asking().describe(asked, ())
+            await client().describe(asked, ())
 
 
 async def test_files_that_are_empty_count_too() -> None:
-    """L2: a million of them fit into one answer, and looking at each would stop everybody."""
+    """L2: a million fit in one response, and parsing them would block the event loop."""
 
     async def empty(_: Any) -> Any:
         return files(*[b""] * 1_001)
 
-    assert (await said_of(empty, SERVICE)).startswith("describes more than 1000 files")
+    assert (await error_for(empty, SERVICE)).startswith("describes more than 1000 files")
 
 
-async def test_bytes_that_are_no_file() -> None:
-    """Garbage is a sentence."""
+async def test_invalid_descriptor_bytes() -> None:
 
     async def garbage(_: Any) -> Any:
         return files(b"\xff\xff\xff")
 
-    assert await said_of(garbage, SERVICE) == "answers with bytes that are no descriptor of a file"
+    assert await error_for(garbage, SERVICE) == "returned an invalid file descriptor"
 
 
-async def test_another_file_than_was_asked_for() -> None:
-    """A target that never sends what it is asked for isn't asked for ever."""
+async def test_wrong_file_is_not_requested_forever() -> None:
 
     async def stubborn(_: Any) -> Any:
         return files(CHARGES)
 
-    assert await said_of(stubborn, SERVICE) == "answers with other files when it is asked for 'acme/v1/price.proto'"
+    assert await error_for(stubborn, SERVICE) == "did not return the requested file 'acme/v1/price.proto'"
 
 
 async def test_an_endless_chain_of_files_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So many files, and no more."""
-    monkeypatch.setattr(reflection, "MOST_FILES", 50)
+    monkeypatch.setattr(reflection, "MAX_FILES", 50)
 
     async def endless(request: Any) -> Any:
         name = request.file_by_filename or "0"
         return files(FileDescriptorProto(name=name, dependency=[str(int(name) + 1)]).SerializeToString())
 
-    assert (await said_of(endless, SERVICE)).startswith("describes more than 50 files")
+    assert (await error_for(endless, SERVICE)).startswith("describes more than 50 files")
 
 
 async def test_too_many_bytes_are_refused() -> None:
-    """Together, or in one message."""
-    assert "bytes; name the services" in await said_of(honest, SERVICE, limit_bytes=len(CHARGES))
+    assert "bytes; name the services" in await error_for(standard_reply, SERVICE, limit_bytes=len(CHARGES))
 
     async def huge(_: Any) -> Any:
         return files(FileDescriptorProto(name="x" * 200_000).SerializeToString())
 
-    assert (await said_of(huge, SERVICE, limit_bytes=1_024)).startswith("did not tell what it serves (RESOURCE_EXHAUST")
+    assert (await error_for(huge, SERVICE, limit_bytes=1_024)).startswith("failed the reflection request (RESOURCE_EXHAUST")
 
 
 async def test_a_target_that_never_answers() -> None:
-    """Bounded in time, for all of its answers together."""
 
     async def never(_: Any) -> Any:
         await asyncio.Event().wait()
 
-    assert (await said_of(never, timeout_s=0.2)).startswith("did not tell what it serves within 0.2 s")
+    assert (await error_for(never, timeout_s=0.2)).startswith("did not answer reflection within 0.2 s")
 
 
-async def test_a_target_that_breaks() -> None:
-    """What gRPC says of it, and what to do."""
+async def test_server_error_is_reported() -> None:
 
     async def broken(_: Any) -> Any:
         raise grpc.RpcError
 
-    assert (await said_of(broken)).startswith("did not tell what it serves (UNKNOWN: ")
+    assert (await error_for(broken)).startswith("failed the reflection request (UNKNOWN: ")
 
 
-async def test_no_reflection_at_all() -> None:
-    """How to do without it: the options, and how protoc makes the file."""
-    async with reflecting("other", honest) as connection:
+async def test_missing_reflection_error_lists_alternatives() -> None:
+    async with reflecting("other", standard_reply) as connection:
         with pytest.raises(NotDescribedError, match=r"--proto FILE.*--descriptors FILE.*protoc --include_imports"):
-            await asking().describe(connection, ())
+            await client().describe(connection, ())
+
+
+async def test_unlisted_service_in_the_same_file_is_left_out():
+    file = FileDescriptorProto.FromString(CHARGES)
+    file.service.add(name="HostedElsewhere")
+
+    async def reply(request):
+        return files(file.SerializeToString()) if request.file_containing_symbol else await standard_reply(request)
+
+    async with reflecting(V1, reply) as connection:
+        services, _ = await client().describe(connection, ())
+    assert services == (SERVICE,)

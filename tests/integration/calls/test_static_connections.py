@@ -1,4 +1,4 @@
-"""Calls of static participants: what goes with them, and what becomes of a call whose secret isn't there."""
+"""Headers and secrets on calls to static participants."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 from amends_coordinator.ports.ledger import InstanceRow
 from amends_coordinator.system import SystemClock
-from tests.unit.calls.servers import compensation, listening
+from tests.support.participant.attempts import compensation, listening
 
 
 @dataclass(slots=True)
@@ -47,7 +47,6 @@ class OneStatic:
 
 @asynccontextmanager
 async def calling(directory: OneStatic, secrets: Path | None = None) -> AsyncGenerator[UnaryParticipants]:
-    """What calls the participants of a directory."""
     participants = UnaryParticipants(
         directory=directory,
         clock=SystemClock(),
@@ -62,30 +61,29 @@ async def calling(directory: OneStatic, secrets: Path | None = None) -> AsyncGen
         await participants.close()
 
 
-async def test_headers_go_with_every_call_beside_our_own() -> None:
-    """A static participant hears the headers that it wants, and the key as everybody does (S2)."""
-    heard: list[dict[str, str | bytes]] = []
-    async with listening(heard) as address:
+async def test_configured_headers_are_sent() -> None:
+    """S2: the idempotency key is sent with them."""
+    received: list[dict[str, str | bytes]] = []
+    async with listening(received) as address:
         directory = OneStatic(StaticConnection(target=address, headers=(("x-tenant", "shop"),)))
         async with calling(directory) as participants:
             answer = await participants.call(compensation())
     assert answer.outcome is Outcome.SUCCEEDED
-    assert (heard[0]["x-tenant"], heard[0]["idempotency-key"]) == ("shop", "s/pay/compensation")
+    assert (received[0]["x-tenant"], received[0]["idempotency-key"]) == ("shop", "s/pay/compensation")
 
 
-async def test_a_participant_that_repeats_what_it_was_sent() -> None:
-    """What it says is stored, logged and shown, so what only it was to hear is taken out."""
-    heard: list[dict[str, str | bytes]] = []
-    async with listening(heard, repeats="x-api-key") as address:
+async def test_echoed_header_is_redacted() -> None:
+    received: list[dict[str, str | bytes]] = []
+    async with listening(received, repeats="x-api-key") as address:
         directory = OneStatic(StaticConnection(target=address, headers=(("x-api-key", "s3cret-value"),)))
         async with calling(directory) as participants:
             answer = await participants.call(compensation())
     assert (answer.status_code, answer.message) == ("PERMISSION_DENIED", "not for '…'")
-    assert heard[0]["x-api-key"] == "s3cret-value"
+    assert received[0]["x-api-key"] == "s3cret-value"
 
 
 async def test_a_static_participant_that_moved_is_found() -> None:
-    """The next call goes to the new target, also a compensation of work done at the old one."""
+    """Compensations of work done at the old target go to the new one too."""
     first: list[dict[str, str | bytes]] = []
     second: list[dict[str, str | bytes]] = []
     async with listening(first) as before, listening(second) as after:
@@ -98,37 +96,35 @@ async def test_a_static_participant_that_moved_is_found() -> None:
 
 
 async def test_without_its_secret_nothing_is_sent(tmp_path: Path) -> None:
-    """A missing or useless file is a call that was not sent, with a sentence that names it; and never in plain text."""
+    """The error names the file, and the call never falls back to plaintext."""
     (tmp_path / "ca.pem").write_text("this is no certificate, but a s3cret")
     (tmp_path / "empty").write_text("\n")
-    heard: list[dict[str, str | bytes]] = []
-    async with listening(heard) as address:
-        for tls, token_file, said in (
-            (TlsOptions(ca_file="gone.pem"), "", "gone.pem in its directory of secrets (No such file"),
-            (TlsOptions(ca_file="ca.pem"), "", "ca.pem in the directory of secrets holds no certificates"),
+    received: list[dict[str, str | bytes]] = []
+    async with listening(received) as address:
+        for tls, token_file, expected in (
+            (TlsOptions(ca_file="gone.pem"), "", "gone.pem in the coordinator's secrets directory (No such file"),
+            (TlsOptions(ca_file="ca.pem"), "", "ca.pem in the secrets directory contains no PEM CA certificates"),
             (TlsOptions(ca_file="../ca.pem"), "", "without any folder"),
-            (TlsOptions(), "empty", "empty in the directory of secrets holds no token"),
+            (TlsOptions(), "empty", "empty in the secrets directory must hold one token"),
         ):
             directory = OneStatic(StaticConnection(target=address, tls=tls, token_file=token_file))
             async with calling(directory, tmp_path) as participants:
                 answer = await participants.call(compensation())
             assert answer.outcome is Outcome.NOT_SENT
             assert answer.message.startswith("participant bank can't be reached: ")
-            assert said in answer.message
+            assert expected in answer.message
             assert "s3cret" not in answer.message
-    assert heard == []
+    assert received == []
 
 
-async def test_without_a_directory_of_secrets() -> None:
-    """The sentence names the setting."""
+async def test_missing_secrets_directory_names_the_setting() -> None:
     directory = OneStatic(StaticConnection(target="127.0.0.1:1", tls=TlsOptions(), token_file="token"))
     async with calling(directory) as participants:
         answer = await participants.call(compensation())
     assert (answer.outcome, "AMENDS_SECRETS_DIR" in answer.message) == (Outcome.NOT_SENT, True)
 
 
-def test_a_secret_is_read_anew_when_it_changes(tmp_path: Path) -> None:
-    """At most one look a second; a rotated token is sent within one."""
+def test_changed_secret_is_reloaded_within_a_second(tmp_path: Path) -> None:
     now_s = 100.0
     secrets = Secrets(str(tmp_path), monotonic_s=lambda: now_s)
     (tmp_path / "token").write_text("first\n")

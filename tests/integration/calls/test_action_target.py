@@ -1,0 +1,58 @@
+"""The amends-action-target header and the choice of participant."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import pytest
+
+from amends_coordinator.calls.unary import UnaryParticipants
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.ports.ledger import InstanceRow
+from amends_coordinator.ports.participants import CallRequest
+from amends_coordinator.system import SystemClock
+from tests.support.participant.attempts import Directory, compensation, listening
+
+
+async def called(request: CallRequest, *names: str) -> tuple[Answer, list[dict[str, str | bytes]]]:
+    """Make the call. Return its answer and the metadata that the server received."""
+    received: list[dict[str, str | bytes]] = []
+    async with listening(received) as address:
+        participants = UnaryParticipants(
+            directory=Directory(names, address),
+            clock=SystemClock(),
+            ledger_name="test",
+            payload_limit_bytes=1 << 20,
+            connect_gate_s=10,
+        )
+        answer = await participants.call(request)
+        await participants.close()
+    return answer, received
+
+
+@pytest.mark.parametrize(("has_it", "target"), [("bank-a", "same"), ("bank-b", "other"), ("", "other")])
+async def test_action_target_header(has_it: str, target: str) -> None:
+    """S4: only the participant that received the action may report that there is nothing to undo."""
+    request = compensation(participant="bank-a", action_participant=has_it)
+    answer, received = await called(request, "bank-a", "bank-b")
+    assert answer.outcome is Outcome.SUCCEEDED
+    assert [call["amends-action-target"] for call in received] == [target]
+
+
+@pytest.mark.parametrize(
+    ("names", "why"),
+    [
+        ((), "no participant announces bank.Desk; start one"),
+        (("bank-a",), "no participant announces bank.Desk; start one"),
+        (("bank-a", "bank-b"), "2 participants serve bank.Desk: bank-a, bank-b; name one in the step"),
+    ],
+    ids=["none", "one that came since", "two"],
+)
+async def test_call_without_a_recorded_participant_is_not_sent(names: tuple[str, ...], why: str) -> None:
+    """S1, S2: a key goes only to the participant recorded in the ledger."""
+    answer, received = await called(compensation(participant=""), *names)
+    assert (answer.outcome, received) == (Outcome.NOT_SENT, [])
+    assert answer.message.startswith(why)

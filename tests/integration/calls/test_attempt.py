@@ -1,0 +1,166 @@
+"""One attempt over a real channel: payloads, deadlines, cancellation and malformed replies."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc.aio
+import pytest
+
+from amends_coordinator.calls.attempt import send
+from amends_coordinator.calls.channels import channel_options
+from amends_coordinator.core.model.states import Outcome
+from tests.support.participant.attempts import compensation
+from tests.support.scenarios.frames import Wire, message, wire_server
+
+TIMEOUT_S = 30.0
+OK, REJECTED, INVALID = ((b"grpc-status", b"0"),), ((b"grpc-status", b"9"),), ((b"grpc-status", b"99"),)
+SEALED = (b"amends-sealed", b"1")
+
+
+class Handler(grpc.GenericRpcHandler):
+    """Behaves as the request's bytes direct."""
+
+    def __init__(self):
+        self.started, self.cancelled = asyncio.Event(), asyncio.Event()
+
+    def service(self, handler_call_details):
+        self.metadata = dict(handler_call_details.invocation_metadata)
+        return grpc.unary_unary_rpc_method_handler(self._answer)
+
+    async def _answer(self, request, context):
+        context.set_trailing_metadata((("amends-sealed", "1"), ("amends-abort-bin", b"fraud")))
+        if request == b"reject":
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "sold out")
+        if request == b"relay":
+            await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+        if request == b"wait":
+            self.started.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self.cancelled.set()
+        return request[::-1]
+
+
+@pytest.fixture
+def handler():
+    return Handler()
+
+
+@pytest.fixture
+async def channel(handler):
+    server = grpc.aio.server(handlers=[handler])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        await channel.channel_ready()
+        yield channel
+    await server.stop(None)
+
+
+async def attempt(channel, request=b"abc", *, timeout_s=TIMEOUT_S, secret=(), **fields):
+    call = compensation()._replace(request=request, **fields)
+    return await send(channel, call, timeout_s=timeout_s, ledger_name="t", limit_bytes=1 << 20, secret=secret)
+
+
+async def answer_to(wire):
+    async with (
+        wire_server(wire) as address,
+        grpc.aio.insecure_channel(address, channel_options(address, 1 << 20)) as channel,
+    ):
+        return await attempt(channel)
+
+
+async def test_response_metadata_and_trailers(channel, handler):
+    answer = await attempt(channel, step_time=1_000_000)
+    assert (answer.outcome, answer.response, answer.abort_reason) == (Outcome.SUCCEEDED, b"cba", "fraud")
+    assert handler.metadata["amends-step-time"] == "1970-01-01T00:00:01.000000Z"
+
+
+async def test_rejection(channel):
+    answer = await attempt(channel, b"reject")
+    assert (answer.outcome, answer.message) == (Outcome.REJECTED_SEALED, "sold out")
+
+
+async def test_timeout_cancels_the_handler_and_names_the_cause(channel, handler):
+    """F02: gRPC's "Stream removed" does not help anyone find the slow service."""
+    answer = await attempt(channel, b"wait", timeout_s=0.5)
+    assert (answer.outcome, answer.status_code) == (Outcome.UNKNOWN, "DEADLINE_EXCEEDED")
+    assert answer.message == "no answer within 0.5 s"
+    await asyncio.wait_for(handler.cancelled.wait(), TIMEOUT_S)
+
+
+async def test_relayed_deadline_keeps_its_message(channel):
+    answer = await attempt(channel, b"relay")
+    assert (answer.status_code, answer.message) == ("DEADLINE_EXCEEDED", "Deadline Exceeded")
+
+
+async def test_cancelling_the_task_cancels_the_handler(channel, handler):
+    task = asyncio.create_task(attempt(channel, b"wait"))
+    await asyncio.wait_for(handler.started.wait(), TIMEOUT_S)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    await asyncio.wait_for(handler.cancelled.wait(), TIMEOUT_S)
+
+
+@pytest.mark.parametrize("iterations", [*range(8), 20, 50])
+async def test_cancel_or_close_at_any_moment(channel, iterations):
+    cancelled, closed = asyncio.create_task(attempt(channel, b"wait")), asyncio.create_task(attempt(channel, b"wait"))
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    cancelled.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await cancelled
+    await channel.close()
+    for answer in (await asyncio.wait_for(closed, TIMEOUT_S), await attempt(channel)):
+        assert answer.outcome is Outcome.UNKNOWN
+        assert "closed" in answer.message
+
+
+@pytest.mark.parametrize(
+    ("wire", "outcome"),
+    [
+        (Wire(trailers=OK), Outcome.UNKNOWN),
+        (Wire(body=message(b"a", length=9), trailers=OK), Outcome.UNKNOWN),
+        (Wire(body=message(b"a"), reset=0), Outcome.UNKNOWN),
+        (Wire(hang_up=True), Outcome.UNKNOWN),
+        (Wire(body=message(b"a"), trailers=(*REJECTED, SEALED)), Outcome.REJECTED_SEALED),
+        (Wire(body=message(b"a"), trailers=(*INVALID, SEALED)), Outcome.UNKNOWN),
+        (Wire(trailers=((b"grpc-status", b"12"),)), Outcome.WIRING_FAULT),
+    ],
+    ids=["no message", "half a message", "no status", "disconnect", "rejection", "invalid code", "real UNIMPLEMENTED"],
+)
+async def test_unusual_replies(wire, outcome):
+    """S4: success needs OK with a complete message, and a rejection needs a rejection code."""
+    answer = await answer_to(wire)
+    assert (answer.outcome, answer.response) == (outcome, None)
+
+
+@pytest.mark.parametrize("code", range(14))
+async def test_every_stream_reset_is_unknown(code):
+    """S4: gRPC reports reset code 12 as PERMISSION_DENIED."""
+    assert (await answer_to(Wire(headers=None, reset=code))).outcome is Outcome.UNKNOWN
+
+
+async def test_invalid_status_code_is_named():
+    """S4."""
+    answer = await answer_to(Wire(trailers=(*INVALID, SEALED)))
+    assert (answer.outcome, answer.status_code, answer.sealed) == (Outcome.UNKNOWN, "UNKNOWN", False)
+    assert answer.message == "the participant returned the invalid gRPC status code 99"
+
+
+async def test_invalid_metadata_fails_one_call_and_leaks_no_secret(channel):
+    failed = await attempt(channel, secret=(("x-token", "gehe\u0131m"),))
+    assert failed.outcome is Outcome.UNKNOWN
+    assert "gehe" not in failed.message
+    assert (await attempt(channel)).outcome is Outcome.SUCCEEDED
+
+
+@pytest.mark.parametrize(
+    ("host", "proxied"),
+    [("127.8.0.1", 0), ("[::1]", 0), ("dns:///LocalHost.", 0), ("a.localhost", 0), ("localhost.example", 1), ("10.0.0.7", 1)],
+)
+def test_only_remote_targets_use_http_proxy(host, proxied):
+    assert dict(channel_options(f"{host}:7101", 1))["grpc.enable_http_proxy"] == proxied
