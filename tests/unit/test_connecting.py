@@ -15,7 +15,6 @@ import grpc.aio
 import pytest
 
 from amends._client import transport as coordinator_calls
-from amends.participant import registration as announcing
 from amends_coordinator.calls.channels import channel_options
 from tests.support.scenarios.frames import Wire, message, wire_server
 
@@ -27,8 +26,8 @@ LATE = Wire(late_s=0.6, body=message(b"here"), trailers=((b"grpc-status", b"0"),
 
 EVERY_CHANNEL = pytest.mark.parametrize(
     "options",
-    [channel_options(1 << 20), coordinator_calls.CHANNEL_OPTIONS, announcing.CHANNEL_OPTIONS],
-    ids=["coordinator", "client", "announcing"],
+    [channel_options("127.0.0.1:7101", 1 << 20), coordinator_calls.CHANNEL_OPTIONS],
+    ids=["coordinator", "client"],
 )
 
 

@@ -53,7 +53,7 @@ def channel_options(target: str, payload_limit_bytes: int) -> list[tuple[str, st
         # The coordinator owns retries, so a retry policy from DNS is ignored. Transparent retries stay on: they resend
         # only calls that the server never processed, as after a GOAWAY, and only if the request fits the buffer.
         ("grpc.service_config_disable_resolution", 1),
-        ("grpc.per_rpc_retry_buffer_size", payload_limit_bytes + room_for_framing),
+        ("grpc.per_rpc_retry_buffer_size", 2**31 - 1),
         # gRPC applies http_proxy even to loopback, which a proxy on another host cannot reach.
         ("grpc.enable_http_proxy", int(not _is_loopback(target))),
         ("grpc.initial_reconnect_backoff_ms", 100),

@@ -81,12 +81,12 @@ async def test_over_tls_with_secrets_that_change(tmp_path: Path, capsys: pytest.
     secured = ("--certificate", str(certificate), "--key", str(key), "--client-ca", str(right.certificate), *wants)
     async with acme(tmp_path, *secured) as company, inside(tmp_path, secrets_dir=str(secrets)) as coordinator:
         request = known(company.process.address)
-        with pytest.raises(grpc.aio.AioRpcError, match=r"UNAVAILABLE.*is TLS set as it wants it\?"):
+        with pytest.raises(grpc.aio.AioRpcError, match=r"UNAVAILABLE.*the TLS settings match"):
             await coordinator.registry.RegisterParticipant(request)
         request.descriptors.CopyFrom(files_of(charges_pb2.DESCRIPTOR))
         await coordinator.registry.RegisterParticipant(request)
         handle = await coordinator.client.start(charging(), ScenarioInput(), saga_id="s")
-        await once(handle, lambda charge: "does its certificate fit?" in charge.last_error)
+        await once(handle, lambda charge: "is its certificate valid?" in charge.last_error)
         shutil.copy(right.certificate, secrets / "ca.pem")
         await once(handle, lambda charge: "who are you?" in charge.last_error)
         (secrets / "token").write_text(f"{TOKEN}\n")

@@ -147,4 +147,4 @@ async def test_nobody_at_the_target(served: Served) -> None:
     request = pb.RegisterParticipantRequest(name="bank", connection=pb.StaticConnection(target="127.0.0.1:1"))
     refusal = await refused(served.registry.RegisterParticipant(request))
     assert (refusal.code, refusal.reason) == (Code.FAILED_PRECONDITION, "PARTICIPANT_NOT_DESCRIBED")
-    assert "127.0.0.1:1 did not tell what it serves (UNAVAILABLE: " in refusal.message
+    assert "127.0.0.1:1 failed the reflection request (UNAVAILABLE: " in refusal.message

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-
 import pytest
 
 from amends_coordinator.calls.unary import UnaryParticipants
 from amends_coordinator.core.model.answer import Answer
-from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import Outcome
-from amends_coordinator.ports.ledger import InstanceRow
 from amends_coordinator.ports.participants import CallRequest
 from amends_coordinator.system import SystemClock
 from tests.support.participant.attempts import Directory, compensation, listening

@@ -160,7 +160,14 @@ async def test_invalid_metadata_fails_one_call_and_leaks_no_secret(channel):
 
 @pytest.mark.parametrize(
     ("host", "proxied"),
-    [("127.8.0.1", 0), ("[::1]", 0), ("dns:///LocalHost.", 0), ("a.localhost", 0), ("localhost.example", 1), ("10.0.0.7", 1)],
+    [
+        ("127.8.0.1", 0),
+        ("[::1]", 0),
+        ("dns:///LocalHost.", 0),
+        ("a.localhost", 0),
+        ("localhost.example", 1),
+        ("10.0.0.7", 1),
+    ],
 )
 def test_only_remote_targets_use_http_proxy(host, proxied):
     assert dict(channel_options(f"{host}:7101", 1))["grpc.enable_http_proxy"] == proxied

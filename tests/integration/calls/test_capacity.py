@@ -157,7 +157,9 @@ def calls(participants: UnaryParticipants, *requests: CallRequest) -> list[async
     return [asyncio.create_task(participants.call(each)) for each in requests]
 
 
-async def waiting(participants: UnaryParticipants, desk: BlockingServer, *requests: CallRequest) -> list[asyncio.Task[Answer]]:
+async def waiting(
+    participants: UnaryParticipants, desk: BlockingServer, *requests: CallRequest
+) -> list[asyncio.Task[Answer]]:
     """Start calls at a full server and let them queue in this order."""
     made: list[asyncio.Task[Answer]] = []
     for each in requests:
@@ -236,7 +238,11 @@ async def test_a_full_instance_does_not_keep_others_waiting() -> None:
 async def test_participants_have_queues_of_their_own() -> None:
     """L2."""
     directory = Directory()
-    async with listening(BlockingServer()) as hung, listening(BlockingServer()) as other, calling(directory) as participants:
+    async with (
+        listening(BlockingServer()) as hung,
+        listening(BlockingServer()) as other,
+        calling(directory) as participants,
+    ):
         directory.add("1", hung.address, capacity=1, participant="hung")
         directory.add("1", other.address, capacity=1, participant="other")
         made = calls(participants, request("s-0", participant="hung"))

@@ -180,7 +180,9 @@ async def test_too_many_bytes_are_refused() -> None:
     async def huge(_: Any) -> Any:
         return files(FileDescriptorProto(name="x" * 200_000).SerializeToString())
 
-    assert (await error_for(huge, SERVICE, limit_bytes=1_024)).startswith("failed the reflection request (RESOURCE_EXHAUST")
+    assert (await error_for(huge, SERVICE, limit_bytes=1_024)).startswith(
+        "failed the reflection request (RESOURCE_EXHAUST"
+    )
 
 
 async def test_a_target_that_never_answers() -> None:

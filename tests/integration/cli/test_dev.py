@@ -109,7 +109,7 @@ async def test_each_saga_is_printed_as_it_happens(tmp_path: Path) -> None:
         address = await shown.address()
         async with SagaClient(address) as client:
             handle = await client.start(steps("hold", "pay", undo_retry=ONE_REFUSAL), ScenarioInput(), saga_id="t-1")
-            await shown.says("t-1  hold → Do  waits  no participant announces scenario.v1.StepService just now")
+            await shown.says("t-1  hold → Do  waits  no participant announces scenario.v1.StepService")
             await shown.says("no participant is here: start yours; the saga goes on by itself")
             async with participant(tmp_path, address):
                 assert isinstance(await handle.wait(), CompensationFailed)

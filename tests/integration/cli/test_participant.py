@@ -104,11 +104,11 @@ async def test_refused_and_added_by_a_descriptor_file(tmp_path: Path, run: Run) 
     )
     junk.write_text("no descriptors\n")
     for arguments, said in (
-        (("--target", "127.0.0.1:1"), "127.0.0.1:1 did not tell what it serves (UNAVAILABLE"),
+        (("--target", "127.0.0.1:1"), "127.0.0.1:1 failed the reflection request (UNAVAILABLE"),
         (("--target", "there"), "connection.target: 'there' is not HOST:PORT"),
         (("--target", "a:1", "--header", "s3cret"), "--header: write KEY=VALUE"),
         (("--target", "a:1", "--token-file", "t"), "connection.token_file: needs TLS"),
-        (("--target", "a:1", "--ca-file", "ca.pem"), "can't read ca.pem in its directory of secrets"),
+        (("--target", "a:1", "--ca-file", "ca.pem"), "cannot read ca.pem in the coordinator's secrets directory"),
         (("--target", "a:1", "--descriptors", "gone"), "can't read gone"),
         (("--target", "a:1", "--descriptors", str(tmp_path / "empty")), "descriptors: describe no service"),
         (("--target", "a:1", "--descriptors", str(proto)), "is a proto, no descriptor set.\nGive it with --proto.\n"),
