@@ -6,11 +6,11 @@ import errno
 import io
 import json
 import logging
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
 import structlog
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import SagaState

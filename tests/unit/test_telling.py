@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import Instant, NodeId, StepName

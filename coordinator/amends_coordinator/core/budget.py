@@ -8,12 +8,12 @@ because nothing is computed from the wall clock between two incarnations.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from amends_coordinator.core.guards import REFUSALS
 from amends_coordinator.core.model.states import Outcome
-from amends_coordinator.core.values import quick
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
@@ -25,9 +25,7 @@ LARGEST_DOUBLING = 40
 """Delays stop doubling here, long before a number could overflow; the cap of the policy is reached much earlier."""
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class Charge:
+class Charge(Struct, frozen=True):
     """What an attempt leaves of the budget: the new counts, the delay before the next one, and whether there is one."""
 
     refusals: int

@@ -6,8 +6,9 @@ a verb can be decided by any node, and its decision holds no effect that anybody
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.backward import Undoing, go_backward, roll_back, undoing_of_all

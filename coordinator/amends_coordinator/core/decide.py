@@ -34,7 +34,6 @@ from amends_coordinator.core.settle import (
     settle_lookup,
 )
 from amends_coordinator.core.transitions import IllegalTransitionError, IntentMove
-from amends_coordinator.core.values import maker
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -43,7 +42,6 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.saga import Intent, Saga
 
-_wake_at = maker(WakeAt)
 
 OVERDUE_US = 5_000_000
 """A saga whose call is in flight is looked at again this long after the call's deadline, should its driver be gone."""
@@ -239,7 +237,7 @@ def _advance(draft: Draft) -> None:
 def _with_wake_up(draft: Draft) -> Decision:
     due_time = _due_time(draft)
     if due_time is not None:
-        draft.effect(_wake_at(due_time))
+        draft.effect(WakeAt(due_time))
     return draft.finished(due_time)
 
 

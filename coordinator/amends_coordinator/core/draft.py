@@ -6,8 +6,10 @@ from collections import Counter
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypedDict, Unpack
 
+from msgspec.structs import replace
+
 from amends_coordinator.core.model.decision import Decision, Records
-from amends_coordinator.core.model.effects import Call, CallAction, CallCompensation, CallLookup, Effect, Park
+from amends_coordinator.core.model.effects import CALL_OF, Effect, Park
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
 from amends_coordinator.core.model.saga import (
     FIRST_ATTEMPTS_KEPT,
@@ -21,7 +23,6 @@ from amends_coordinator.core.model.saga import (
 from amends_coordinator.core.model.states import (
     ACTION,
     PENDING,
-    RUNNING,
     DeadLetterReason,
     Direction,
     IntentState,
@@ -29,26 +30,13 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.core.transitions import IntentMove, SagaMove, move_intent, move_saga
-from amends_coordinator.core.values import copied, copier, fill, maker, writers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Collection, Mapping
 
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.events import Moment
 
-
-_attempt = maker(Attempt)
-_ended_attempt = copier(Attempt, "end_time", "status_code", "outcome")
-_decided = copier(Saga, "intents", "dead_letters", "due_time", "updated_time", "progress_time", "ended_time")
-_calls: dict[Direction, Callable[[StepName, int, Instant], Call]] = {
-    ACTION: maker(CallAction),
-    Direction.COMPENSATION: maker(CallCompensation),
-    Direction.LOOKUP: maker(CallLookup),
-}
-_decision = maker(Decision)
-_records = maker(Records)
-_write = writers(Intent)
 
 TOLD_ONLY = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT})
 """Dead letters that only tell a person something: no call waits for them."""
@@ -132,9 +120,8 @@ class Draft:
 
     def put(self, intent: Intent, **changes: Unpack[IntentChanges]) -> Intent:
         """Add an intent's row, or change columns of it; answers the row as it is now."""
-        row = self._own(intent)
-        for column, content in changes.items():
-            _write[column](row, content)
+        key = intent.key
+        row = self._changed[key] = self._intents[key] = replace(intent, updated_time=self.at.now, **changes)
         return row
 
     def move(self, intent: Intent, move: IntentMove, **changes: Unpack[IntentChanges]) -> Intent:
@@ -147,40 +134,27 @@ class Draft:
         self._got_on = True
         changes["state"] = move_intent(intent.state, move)
         changes["next_attempt_time"] = None
-        row = self._own(intent)
-        for column, content in changes.items():
-            _write[column](row, content)
-        return row
-
-    def _own(self, intent: Intent) -> Intent:
-        """The row to fill in."""
-        key = (intent.step, intent.direction)
-        if self._changed.get(key) is not intent:
-            # A row that is new here was made for this draft: nobody else has it.
-            intent = copied(intent) if key in self._intents else intent
-            self._changed[key] = self._intents[key] = intent
-            _write["updated_time"](intent, self.at.now)
-        return intent
+        return self.put(intent, **changes)
 
     def announce(self, intent: Intent, deadline_time: Instant) -> None:
         """Write down that the next attempt may now be made, and have it made once that is durable."""
         number = intent.attempt + 1
         self._got_on = self._got_on or number == 1
-        attempts = (*intent.attempts, _attempt(number=number, node=self.at.node, start_time=self.at.now))
-        row = self._own(intent)
+        attempts = (*intent.attempts, Attempt(number=number, node=self.at.node, start_time=self.at.now))
+        left_out = intent.attempts_left_out
         if len(attempts) > FIRST_ATTEMPTS_KEPT + LAST_ATTEMPTS_KEPT:
-            attempts, left_out = _cut(attempts, intent.attempts_left_out)
-            _write["attempts_left_out"](row, left_out)
-        _write["attempts"](row, attempts)
-        _write["attempt"](row, number)
-        _write["next_attempt_time"](row, None)
+            attempts, left_out = _cut(attempts, left_out)
+        self.put(intent, attempt=number, attempts=attempts, attempts_left_out=left_out, next_attempt_time=None)
         self._announced[intent.step, intent.direction] = None
-        self._effects.append(_calls[intent.direction](intent.step, number, deadline_time))
+        self._effects.append(CALL_OF[intent.direction](intent.step, number, deadline_time))
 
     def close_attempt(self, intent: Intent, answer: Answer) -> Intent:
         """Write down how the newest attempt ended."""
         *before, last = intent.attempts
-        attempts = (*before, _ended_attempt(last, self.at.now, answer.status_code, answer.outcome))
+        attempts = (
+            *before,
+            replace(last, end_time=self.at.now, status_code=answer.status_code, outcome=answer.outcome),
+        )
         if answer.status_code == "OK" and answer.response is not None:
             return self.put(intent, attempts=attempts)
         return self.put(intent, attempts=attempts, last_error=answer.message, last_code=answer.status_code)
@@ -192,9 +166,7 @@ class Draft:
 
     def change(self, **changes: Unpack[SagaChanges]) -> None:
         """Change columns of the saga's row."""
-        if self.saga is self._before:
-            self.saga = copied(self._before)
-        fill(self.saga, changes)
+        self.saga = replace(self.saga, **changes)
 
     def open_dead_letter(
         self, step: StepName | None, direction: Direction | None, reason: DeadLetterReason, error: str
@@ -216,9 +188,7 @@ class Draft:
 
     def close_dead_letter(self, letter: DeadLetter) -> None:
         """Write down that a dead letter needs nobody any more."""
-        closed = copied(letter)
-        fill(closed, {"closed_time": self.at.now})
-        self._letters[letter.id] = closed
+        self._letters[letter.id] = replace(letter, closed_time=self.at.now)
         self._letters_changed[letter.id] = None
 
     def open_letters(self, step: StepName, direction: Direction) -> tuple[DeadLetter, ...]:
@@ -253,21 +223,21 @@ class Draft:
         if not rows_changed and due_time == before.due_time:
             return Decision(before, Records(), tuple(self._effects), changed=False)
         intents, letters_changed = self._intents, self._letters_changed
-        records = _records(
+        records = Records(
             intents=tuple(self._changed.values()),
             dead_letters=tuple([self._letters[key] for key in letters_changed]) if letters_changed else (),
             announced=tuple([intents[key] for key in self._announced]) if self._announced else (),
         )
-        decided = _decided(
+        decided = replace(
             saga,
-            tuple(intents.values()),
-            tuple(self._letters.values()) if letters_changed else saga.dead_letters,
-            due_time,
-            now,
-            now if self._got_on else saga.progress_time,
-            now if saga.state is not RUNNING and saga.state.ended and saga.ended_time is None else saga.ended_time,
+            intents=tuple(intents.values()),
+            dead_letters=tuple(self._letters.values()) if letters_changed else saga.dead_letters,
+            due_time=due_time,
+            updated_time=now,
+            progress_time=now if self._got_on else saga.progress_time,
+            ended_time=now if saga.state.ended and saga.ended_time is None else saga.ended_time,
         )
-        return _decision(decided, records, tuple(self._effects), changed=True)
+        return Decision(decided, records, tuple(self._effects), changed=True)
 
 
 def _cut(attempts: tuple[Attempt, ...], left_out: Mapping[str, int]) -> tuple[tuple[Attempt, ...], Mapping[str, int]]:

@@ -14,14 +14,11 @@ from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Failure, Intent
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, OnUnknown, Outcome, StepKind
 from amends_coordinator.core.transitions import IntentMove
-from amends_coordinator.core.values import maker
 
 if TYPE_CHECKING:
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.plan import StepPlan
-
-_intent = maker(Intent)
 
 
 def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> Failure | None:
@@ -130,7 +127,7 @@ def new_intent(draft: Draft, step: StepPlan, direction: Direction) -> Intent:
     """The row of a call that hasn't been announced before."""
     now = draft.at.now
     method = step.call(direction).method
-    return _intent(step=step.name, direction=direction, method=method, created_time=now, updated_time=now)
+    return Intent(step=step.name, direction=direction, method=method, created_time=now, updated_time=now)
 
 
 def repeat_later(draft: Draft, intent: Intent, delay_us: int) -> None:

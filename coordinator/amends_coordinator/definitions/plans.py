@@ -10,9 +10,15 @@ from typing import TYPE_CHECKING
 
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.model.answer import REJECTED_CODES
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
-from amends_coordinator.core.model.plan import NOTHING_TO_UNDO_CODES, CallPlan, Plan, RetryPlan, StepPlan
+from amends_coordinator.core.model.plan import (
+    NOTHING_TO_UNDO_CODES,
+    REJECTED_CODES,
+    CallPlan,
+    Plan,
+    RetryPlan,
+    StepPlan,
+)
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.validation.codes import code_name
 

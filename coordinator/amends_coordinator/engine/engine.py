@@ -35,7 +35,7 @@ LARGEST_SHARE = 0.5
 
 
 class Engine:
-    """Implements `ports.driving.Driving`. `open` it, `run` it beside the server, `stop` it, then close the ledger."""
+    """Implements `ports.driving.Driving`. `open` it, `run` it, `stop` it, then close the ledger."""
 
     def __init__(  # noqa: PLR0913 - what it is wired with, each given by name
         self,

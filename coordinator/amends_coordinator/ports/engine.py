@@ -4,13 +4,14 @@ implements them.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
+
+from msgspec import Struct
 
 from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.saga import NO_LABELS
-from amends_coordinator.core.values import quick
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping
@@ -57,9 +58,7 @@ class Person:
         return self.claimed_actor or self.actor
 
 
-@quick
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StartRequest:
+class StartRequest(Struct, frozen=True, kw_only=True):
     """A saga to start, checked already: `input` is canonical (parsed as the definition's input type and serialised
     deterministically). `saga_id` None: make a new one.
     """
@@ -67,7 +66,7 @@ class StartRequest:
     saga_id: SagaId | None
     definition: StoredDefinition
     input: bytes
-    labels: Mapping[str, str] = field(default_factory=lambda: NO_LABELS)
+    labels: Mapping[str, str] = NO_LABELS
     traceparent: str = ""
     tracestate: str = ""
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.command_rules import accept_abort
 from amends_coordinator.core.model.ids import SagaId

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import sqlite3
 from contextlib import closing
-from dataclasses import replace
 from typing import TYPE_CHECKING, LiteralString
 
 import psycopg
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, SagaId
 from amends_coordinator.core.model.states import DeadLetterReason
@@ -83,7 +84,8 @@ async def test_a_definition_whose_time_is_damaged_keeps_no_other_from_its_name(r
         with psycopg.connect(rig.url) as connection:
             connection.execute("UPDATE saga_definition SET created_time = %s", (("infinity", "-infinity")[number],))
     stored = [
-        await ledger.put_definition(replace(DEFINITION, version=DefinitionVersion(each))) for each in ("1a", "2b")
+        await ledger.put_definition(dataclasses.replace(DEFINITION, version=DefinitionVersion(each)))
+        for each in ("1a", "2b")
     ]
     assert [each.version for each in stored] == ["1a", "2b"]
     assert stored[0].created_time < stored[1].created_time

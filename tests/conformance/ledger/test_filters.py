@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from itertools import product
 from types import MappingProxyType
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
@@ -22,7 +23,7 @@ from tests.support.ledger.sagas import DEFINITION, after, new, plan_of, saga, su
 
 COUNT = 90
 LIMIT = 24
-NEWER = replace(DEFINITION, version=DefinitionVersion("1111111111111111"), created_time=after(1))
+NEWER = dataclasses.replace(DEFINITION, version=DefinitionVersion("1111111111111111"), created_time=after(1))
 OTHER = StoredDefinition(
     name="refund", version=DefinitionVersion("2222222222222222"), content=b"refund", created_time=after(2)
 )
@@ -177,7 +178,7 @@ async def disagreements(ledger: Ledger, combined: Sequence[tuple[str, str]], *, 
     wrong: list[str] = []
     for (name, (alone, test)), (state, time) in product(ALONE.items(), combined):
         states, created = STATES[state], TIMES[time]
-        found = await listed(ledger, replace(alone, states=states, created=created), limit=limit)
+        found = await listed(ledger, dataclasses.replace(alone, states=states, created=created), limit=limit)
         expected = [
             each.id
             for each, chosen in sagas

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import NodeId, SagaId

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
+import dataclasses
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId
 from amends_coordinator.ports.ledger import Ledger, Started, WriteRefusedError
@@ -73,7 +74,7 @@ async def test_one_request_twice_at_once(ledger: Ledger) -> None:
 async def test_a_start_of_an_unknown_definition_is_refused(ledger: Ledger) -> None:
     """L2: data that the ledger refuses is refused alone; the sagas beside it are started."""
     values = [saga(f"order-{number}") for number in range(16)]
-    lost = replace(values[3].plan, version=DefinitionVersion("ffffffffffffffff"))
+    lost = dataclasses.replace(values[3].plan, version=DefinitionVersion("ffffffffffffffff"))
     values[3] = replace(values[3], plan=lost)
     results = await asyncio.gather(*(ledger.start(new(value)) for value in values), return_exceptions=True)
     assert isinstance(results[3], WriteRefusedError)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import dataclasses
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, WriteRefusedError
@@ -113,7 +114,7 @@ async def test_a_fenced_node_writes_no_verb(rig: Rig) -> None:
 async def test_texts_that_databases_refuse_are_cleaned(ledger: Ledger) -> None:
     """B3: a NUL in a reason is no reason to fail."""
     value = await put(ledger, parked("order-1"))
-    audit = replace(entry("order-1"), reason="a\0b\ud800", claimed_actor="\0", details="{}")
+    audit = dataclasses.replace(entry("order-1"), reason="a\0b\ud800", claimed_actor="\0", details="{}")
     await ledger.append_verb(write(retried(value, time=after(9)), 2), audit)
     (kept,) = (await ledger.list_audit_entries(SAGA, limit=1, before=None)).entries
     assert kept.reason in ("a\ufffdb\ufffd", "a\0b\ud800")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.ports.ledger import Ledger

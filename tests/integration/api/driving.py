@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.core.model.saga import Failure, Saga

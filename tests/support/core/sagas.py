@@ -6,10 +6,9 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import TypedDict, Unpack
 
-from amends_coordinator.core.model.answer import REJECTED_CODES
 from amends_coordinator.core.model.events import Moment
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId, StepName
-from amends_coordinator.core.model.plan import CallPlan, Plan, RetryPlan, StepPlan
+from amends_coordinator.core.model.plan import REJECTED_CODES, CallPlan, Plan, RetryPlan, StepPlan
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import dataclasses
 import sqlite3
 import tempfile
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import LiteralString, Protocol
 
 import psycopg
+from msgspec.structs import replace
 from sqlalchemy.engine import make_url
 
 from amends_coordinator.core.model.definition import StoredDefinition
@@ -74,7 +75,7 @@ def lose_definition_of(store: MemoryStore, saga_id: SagaId) -> None:
     """Damage a saga: let it name a definition that isn't there."""
     record = store.records[saga_id]
     saga = record.stored.saga
-    lost = replace(saga.plan, version=DefinitionVersion("lost"))
+    lost = dataclasses.replace(saga.plan, version=DefinitionVersion("lost"))
     record.stored = replace(record.stored, saga=replace(saga, plan=lost))
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, StepName
 from amends_coordinator.core.model.saga import DeadLetter, Failure, Saga

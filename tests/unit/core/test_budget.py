@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import dataclasses
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from amends_coordinator.core.budget import backoff_us, charge, stalled
 from amends_coordinator.core.model.answer import Answer
@@ -67,7 +68,7 @@ def test_delays_never_leave_their_bounds(attempt: int, initial: int, maximum: in
 
 def test_five_thousand_attempts() -> None:
     """F11: an outage of 5,000 attempts neither overflows nor leaves the cap, and costs nothing."""
-    plan = replace(ACTION_RETRY, initial_delay_us=MILLISECOND, maximum_delay_us=20 * MILLISECOND)
+    plan = dataclasses.replace(ACTION_RETRY, initial_delay_us=MILLISECOND, maximum_delay_us=20 * MILLISECOND)
     intent, now = an_intent(), 0
     for attempt in range(1, 5_001):
         charged = charge(replace(intent, attempt=attempt), plan, NOT_SENT, Instant(now), 0.999)
@@ -116,7 +117,7 @@ def test_what_was_not_sent_costs_nothing() -> None:
 def test_retry_info_is_obeyed_up_to_the_cap(asked_s: int | None, waits_s: int) -> None:
     """L1: a participant may ask for a longer pause than ours, never for a shorter one nor for one beyond the cap."""
     asked_us = None if asked_s is None else asked_s * SECOND
-    answer = replace(UNKNOWN, retry_delay_us=asked_us)
+    answer = dataclasses.replace(UNKNOWN, retry_delay_us=asked_us)
     assert charge(an_intent(), retry(maximum_s=8), answer, Instant(0), 0.0).delay_us == waits_s * SECOND
 
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.effects import CallAction, CallCompensation, Finish, WakeAt

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant, SagaId, StepName
 from amends_coordinator.core.model.states import Direction

@@ -11,9 +11,8 @@ from hypothesis import strategies as st
 
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.model.answer import REJECTED_CODES
 from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.plan import StepPlan
+from amends_coordinator.core.model.plan import REJECTED_CODES, StepPlan
 from amends_coordinator.core.model.saga import Failure, Saga
 from amends_coordinator.core.model.states import Direction, Guarantee, OnUnknown
 from amends_coordinator.definitions.compiled import CompiledDefinition, compile_definition

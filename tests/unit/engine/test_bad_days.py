@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import pytest
+from msgspec.structs import replace
 
 from amends import Retry
 from amends_coordinator.core.model.ids import NodeId, SagaId

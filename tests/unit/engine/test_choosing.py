@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.decision import Decision, Records
 from amends_coordinator.core.model.ids import Instant, StepName

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections import Counter
 from contextlib import aclosing
-from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import pytest
+from msgspec.structs import replace
 
 from amends import Retry, Saga
 from amends_coordinator.core.model.answer import Answer
@@ -139,7 +140,7 @@ async def elsewhere(stage: Rig, ledger: CountingLedger, *saga_ids: SagaId) -> No
     saga = replace(seed.stored.saga, state=SagaState.RUNNING, ended_time=None, due_time=Instant(1))
     for saga_id in saga_ids:
         stored = StoredSaga(saga=replace(saga, id=saga_id), version=2, owner=ELSEWHERE)
-        ledger.store.records[saga_id] = replace(seed, stored=stored)
+        ledger.store.records[saga_id] = dataclasses.replace(seed, stored=stored)
 
 
 async def test_a_saga_that_is_driven_here_tells_of_itself() -> None:

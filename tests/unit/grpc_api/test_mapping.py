@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 from google.protobuf.wrappers_pb2 import BytesValue
+from msgspec.structs import replace
 
 from amends.v1 import saga_pb2
 from amends_coordinator.core.model.ids import Instant

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import sqlite3
 import subprocess
 import sys
 import time
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
 from amends_coordinator.core.model.states import SagaState
@@ -213,7 +214,7 @@ async def test_a_registration_with_bad_data_is_refused(tmp_path: Path) -> None:
     """A task of its own that the database refuses is told so and spoils nothing."""
     ledger = await open_file(make_file(tmp_path))
     with pytest.raises(WriteRefusedError):
-        await ledger.put_definition(replace(DEFINITION, name="other", created_time=after(10**18)))
+        await ledger.put_definition(dataclasses.replace(DEFINITION, name="other", created_time=after(10**18)))
     assert await ledger.get_definition("other", None) is None
     await ledger.close()
 

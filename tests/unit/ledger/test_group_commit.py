@@ -6,11 +6,11 @@ import asyncio
 import sqlite3
 import threading
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest_asyncio
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import SagaState

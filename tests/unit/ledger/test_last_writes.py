@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from contextlib import closing
-from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant, StepName
 from amends_coordinator.core.model.saga import Intent, Saga
@@ -37,7 +37,7 @@ def rest_of_row(value: Saga) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(
-    "name", [each.name for each in fields(Saga) if each.name not in NEVER_CHANGE | ROWS_OF_THEIR_OWN]
+    "name", [name for name in Saga.__struct_fields__ if name not in NEVER_CHANGE | ROWS_OF_THEIR_OWN]
 )
 def test_no_change_of_a_row_is_taken_for_none(name: str) -> None:
     """S11: whatever a decision changes is written: a saga only moves if the rest of its row is the same."""
@@ -70,7 +70,7 @@ def whole_row(value: Saga) -> dict[str, object]:
     return dict(zip(rows.INTENT_COLUMNS, row, strict=True))
 
 
-@pytest.mark.parametrize("name", [each.name for each in fields(Intent)])
+@pytest.mark.parametrize("name", Intent.__struct_fields__)
 def test_no_change_of_an_intent_is_taken_for_none(name: str) -> None:
     """S1, S11: whatever a decision changes of a stored intent is written: where only the columns that an answer changes
     are, the rest of the row is the same.
@@ -89,7 +89,7 @@ def test_no_change_of_an_intent_is_taken_for_none(name: str) -> None:
         assert whole_row(before) | dict(named) == whole_row(before) | wanted
 
 
-@pytest.mark.parametrize("name", [None, *[each.name for each in fields(Intent)]])
+@pytest.mark.parametrize("name", [None, *Intent.__struct_fields__])
 def test_what_a_first_announcement_leaves_out_is_what_it_would_hold(name: str | None) -> None:
     """S1: a new intent is written with constants only where these are its values."""
     change: dict[str, Any] = {} if name is None else {name: getattr(CHANGED_INTENT, name)}  # Any: as above

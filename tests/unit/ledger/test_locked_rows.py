@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import replace
 from typing import LiteralString
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import SagaState

@@ -9,16 +9,13 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.model.plan import REJECTED_CODES
 from amends_coordinator.core.model.states import Outcome
-from amends_coordinator.core.values import quick
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from amends_coordinator.core.model.plan import CallPlan
-
-REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"})
-"""Codes that gRPC libraries never make themselves: the participant's own clear no."""
 
 WIRING_CODES = frozenset({"UNIMPLEMENTED", "PERMISSION_DENIED", "UNAUTHENTICATED"})
 """Refused at the door: nothing ran, but somebody has to mend something."""
@@ -28,7 +25,6 @@ SEALED_TRAILER = "amends-sealed"
 ABORT_TRAILER = "amends-abort-bin"
 
 
-@quick
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
     """One attempt's end.

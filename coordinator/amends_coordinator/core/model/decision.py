@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Set
-from dataclasses import dataclass
+
+from msgspec import Struct
+from msgspec.structs import force_setattr
 
 from amends_coordinator.core.model.effects import DIRECTION_OF, CallAction, CallCompensation, CallLookup, Effect, WakeAt
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import Direction
-from amends_coordinator.core.values import fill_field, quick
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class Records:
+class Records(Struct, frozen=True):
     """The rows that a decision adds or changes, beside the saga's own row. All of them are written together or not at
     all.
 
@@ -27,9 +26,7 @@ class Records:
     announced: tuple[Intent, ...] = ()
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class Decision:
+class Decision(Struct, frozen=True):
     """`saga` after the event; `records` to make durable first; `effects` to carry out afterwards (see effects.py)."""
 
     saga: Saga
@@ -42,15 +39,15 @@ class Decision:
         """Fill in the request of an intent that this decision has announced: part of making the decision, before it is
         written and before anybody else sees it.
         """
-        fill_field(intent, "request", request)
+        force_setattr(intent, "request", request)
 
     def fill_participant(self, intent: Intent, participant: str) -> None:
         """Fill in who is called by an intent that this decision has announced: as `fill_request`."""
-        fill_field(intent, "participant", participant)
+        force_setattr(intent, "participant", participant)
 
     def fill_output(self, output: bytes | None) -> None:
         """Fill in the output of a saga that this decision has committed: as `fill_request`."""
-        fill_field(self.saga, "output", output)
+        force_setattr(self.saga, "output", output)
 
     def followed_by(self, second: Decision) -> Decision:
         """This decision and `second`, which was made on its saga because one of its calls can't be made: one decision,

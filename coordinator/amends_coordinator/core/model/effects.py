@@ -5,18 +5,16 @@ None of the effects of a decision may be carried out before its records are dura
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TypeAlias
+
+from msgspec import Struct
 
 from amends_coordinator.core.model.ids import Instant, StepName
 from amends_coordinator.core.model.saga import DeadLetter
 from amends_coordinator.core.model.states import Direction, SagaState
-from amends_coordinator.core.values import quick
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class CallAction:
+class CallAction(Struct, frozen=True):
     """Call the step's action. The intent with this attempt number must be durable before."""
 
     step: StepName
@@ -24,9 +22,7 @@ class CallAction:
     deadline_time: Instant
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class CallCompensation:
+class CallCompensation(Struct, frozen=True):
     """Call the step's compensation. The intent with this attempt number must be durable before."""
 
     step: StepName
@@ -34,9 +30,7 @@ class CallCompensation:
     deadline_time: Instant
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class CallLookup:
+class CallLookup(Struct, frozen=True):
     """Ask what became of the step's action. The intent with this attempt number must be durable before."""
 
     step: StepName
@@ -44,18 +38,14 @@ class CallLookup:
     deadline_time: Instant
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class CancelCall:
+class CancelCall(Struct, frozen=True):
     """Stop waiting for a call that is in flight; its intent must be durably dropped before."""
 
     step: StepName
     direction: Direction
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class WakeAt:
+class WakeAt(Struct, frozen=True):
     """Feed `Woken` back at this time. The saga's `due_time` must be durable before, so that it happens after a crash
     too.
     """
@@ -63,25 +53,19 @@ class WakeAt:
     time: Instant
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class Park:
+class Park(Struct, frozen=True):
     """A person is needed; the dead letter must be durable before anybody is told."""
 
     letter: DeadLetter
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class Finish:
+class Finish(Struct, frozen=True):
     """The saga has ended or can't go on without a person; its state must be durable before anybody is told (S11)."""
 
     state: SagaState
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class IgnoreLateAnswer:
+class IgnoreLateAnswer(Struct, frozen=True):
     """The answer belongs to a call that was closed already: drop and count it. Nothing was recorded."""
 
     step: StepName

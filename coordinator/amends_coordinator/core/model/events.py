@@ -4,20 +4,18 @@ own.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
+
+from msgspec import Struct
 
 from amends_coordinator.core.model.ids import Instant, NodeId, StepName
 from amends_coordinator.core.model.states import Direction
-from amends_coordinator.core.values import quick
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class Moment:
+class Moment(Struct, frozen=True):
     """When, at which incarnation, and with which random fraction (from 0 to 1, for jitter) an event is decided.
 
     `abort_grace_us`: how long calls in flight may go on when their saga begins to roll back.
@@ -29,33 +27,25 @@ class Moment:
     abort_grace_us: int = 5_000_000
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class Started:
+class Started(Struct, frozen=True):
     """The saga is new: nothing is announced yet."""
 
     at: Moment
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class Adopted:
+class Adopted(Struct, frozen=True):
     """An incarnation takes the saga over. What is in flight was begun by another one: its end will never be heard."""
 
     at: Moment
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class Woken:
+class Woken(Struct, frozen=True):
     """The saga's due time has come."""
 
     at: Moment
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class AttemptEnded:
+class AttemptEnded(Struct, frozen=True):
     """An attempt of a call has ended with an answer, or with none."""
 
     at: Moment
@@ -65,9 +55,7 @@ class AttemptEnded:
     answer: Answer
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class BindingFailed:
+class BindingFailed(Struct, frozen=True):
     """The request of an intent that a decision announced can't be built; nothing was sent.
 
     `beside`: the other calls that the decision announces. They weren't sent either.
@@ -80,9 +68,7 @@ class BindingFailed:
     beside: tuple[tuple[StepName, Direction], ...] = ()
 
 
-@quick
-@dataclass(frozen=True, slots=True)
-class DriverFailed:
+class DriverFailed(Struct, frozen=True):
     """The coordinator itself failed on this saga again and again: a person has to be told."""
 
     at: Moment

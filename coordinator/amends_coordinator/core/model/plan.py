@@ -9,9 +9,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cached_property
 
-from amends_coordinator.core.model.answer import REJECTED_CODES
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
+
+REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"})
+"""Codes that gRPC libraries never make themselves: the participant's own clear no."""
 
 NOTHING_TO_UNDO_CODES = frozenset({"NOT_FOUND"})
 

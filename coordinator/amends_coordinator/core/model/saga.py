@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from amends_coordinator.core.model.ids import DeadLetterId, IdempotencyKey, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.states import (
@@ -18,7 +19,6 @@ from amends_coordinator.core.model.states import (
     Resolution,
     SagaState,
 )
-from amends_coordinator.core.values import quick
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -42,9 +42,7 @@ def idempotency_key(saga_id: SagaId, step: StepName, direction: Direction) -> Id
     return IdempotencyKey(f"{saga_id}/{step}/{direction.lower()}")
 
 
-@quick
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Failure:
+class Failure(Struct, frozen=True, kw_only=True):
     """The first cause of a saga's rolling back, kept for ever. `step` is None when it was the saga as a whole."""
 
     step: StepName | None
@@ -54,9 +52,7 @@ class Failure:
     time: Instant
 
 
-@quick
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Attempt:
+class Attempt(Struct, frozen=True, kw_only=True):
     """One try of a call. `end_time` is None while it may be on its way; `status_code` is "" where no answer came."""
 
     number: int
@@ -67,9 +63,7 @@ class Attempt:
     outcome: Outcome | None = None
 
 
-@quick
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Intent:
+class Intent(Struct, frozen=True, kw_only=True):
     """One row of the ledger: a call that may be made, and what is known of it.
 
     `attempt` is the number of the newest announced attempt, from 1 (0: announced, but its request could not be built).
@@ -88,7 +82,7 @@ class Intent:
     state: IntentState = IntentState.PENDING
     attempt: int = 0
     attempts: tuple[Attempt, ...] = ()
-    attempts_left_out: Mapping[str, int] = field(default_factory=lambda: NONE_LEFT_OUT)
+    attempts_left_out: Mapping[str, int] = NONE_LEFT_OUT
     next_attempt_time: Instant | None = None
     unsettled: bool = False
     refusals: int = 0
@@ -125,9 +119,7 @@ class Intent:
         return self.state is PENDING and self.next_attempt_time is not None
 
 
-@quick
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeadLetter:
+class DeadLetter(Struct, frozen=True, kw_only=True):
     """What only a person can decide. `step` and `direction` are None when it is the saga as a whole."""
 
     id: DeadLetterId
@@ -139,9 +131,7 @@ class DeadLetter:
     closed_time: Instant | None = None
 
 
-@quick
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Saga:
+class Saga(Struct, frozen=True, kw_only=True):
     """One saga: its row and everything that hangs on it. `intents` are in the order in which they were announced.
 
     `progress_time`: when it got on last. An intent was announced for the first time or changed its state, the saga
@@ -153,7 +143,7 @@ class Saga:
     state: SagaState = SagaState.RUNNING
     input: bytes = b""
     output: bytes | None = None
-    labels: Mapping[str, str] = field(default_factory=lambda: NO_LABELS)
+    labels: Mapping[str, str] = NO_LABELS
     failure: Failure | None = None
     point_of_no_return_passed: bool = False
     abort_requested: bool = False

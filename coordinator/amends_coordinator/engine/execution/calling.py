@@ -6,8 +6,9 @@ timeout nor charged to its budget.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from amends_coordinator.core.guards import abort_applies
 from amends_coordinator.core.model.effects import DIRECTION_OF, Call, CallAction, CallCompensation, CallLookup

@@ -28,7 +28,6 @@ from amends_coordinator.core.model.events import AttemptEnded, Event, Moment, Wo
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
-from amends_coordinator.core.values import maker
 from amends_coordinator.engine.execution.calling import begun_later, call_request
 from amends_coordinator.engine.execution.notify import tell
 from amends_coordinator.engine.execution.requests import decide_and_bind
@@ -52,10 +51,6 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.participants import CallRequest, Participants
     from amends_coordinator.ports.telemetry import Telemetry
 
-_moment = maker(Moment)
-_attempt_ended = maker(AttemptEnded)
-_stored = maker(StoredSaga)
-_new_write = maker(Write)
 
 LEDGER_PAUSE_S = 0.5
 """Pause before a write is sent again to a ledger that can't be reached. The saga holds still meanwhile."""
@@ -87,7 +82,7 @@ class Surroundings:
 
     def moment(self) -> Moment:
         """Now, at this node, with a fresh random fraction."""
-        return _moment(self.clock.now(), self.node, self.clock.fraction(), self.settings.abort_grace_us)
+        return Moment(self.clock.now(), self.node, self.clock.fraction(), self.settings.abort_grace_us)
 
 
 class CallUnderWay:
@@ -164,7 +159,7 @@ class Driver:
     @property
     def stored(self) -> StoredSaga:
         """The saga as it was made durable last."""
-        return _stored(saga=self._saga, version=self._version, owner=self._around.node)
+        return StoredSaga(saga=self._saga, version=self._version, owner=self._around.node)
 
     async def run(self, first: Event | None, effects: tuple[Effect, ...] = ()) -> None:
         """Drive the saga until it ends or only waits; `stored` says how it stands then.
@@ -300,7 +295,7 @@ class Driver:
     async def _append(self, decision: Decision) -> int:
         """Write until the ledger answers: an answer in hand is never thrown away because the database is down."""
         records, names = decision.records, places_of(decision.saga)
-        write = _new_write(
+        write = Write(
             saga=decision.saga,
             seen_version=self._version,
             intents=records.intents,
@@ -424,7 +419,7 @@ class Driver:
             self._around.telemetry.driver_failed(self._saga.id, error)
             answer = Answer(outcome=Outcome.UNKNOWN, message="the coordinator failed while it was calling")
         self._calls.pop(call.key, None)
-        self._events.append(_attempt_ended(self._around.moment(), *call.key, effect.attempt, answer))
+        self._events.append(AttemptEnded(self._around.moment(), *call.key, effect.attempt, answer))
 
     async def _send(self, request: CallRequest) -> Answer:
         """Call a participant, unless it has its share of the memory already."""

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.events import Started
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Saga
-from amends_coordinator.core.values import maker
 from amends_coordinator.engine.execution.notify import tell
 from amends_coordinator.engine.execution.requests import decide_and_bind
 from amends_coordinator.engine.execution.standing import Standing, participants_of
@@ -40,9 +39,6 @@ if TYPE_CHECKING:
     Heard: TypeAlias = asyncio.Future[ledgers.Started]
     Driving: TypeAlias = Coroutine[object, object, None]
     Begun: TypeAlias = tuple[ledgers.Started, Decision | None, Driving | None]
-
-_saga = maker(Saga)
-_new_saga = maker(NewSaga)
 
 
 class Starting:
@@ -153,7 +149,7 @@ class Starting:
 
     def _new_saga(self, request: StartRequest, plan: Plan) -> Saga:
         now = self._around.clock.now()
-        return _saga(
+        return Saga(
             id=request.saga_id or self._ids.saga_id(),
             plan=plan,
             input=request.input,
@@ -175,7 +171,7 @@ class Starting:
         owner: NodeId | None,
         waits_for: str,
     ) -> ledgers.Started:
-        new = _new_saga(
+        new = NewSaga(
             saga=saga,
             start_token=self._ids.token(),
             owner=owner,

@@ -7,11 +7,12 @@ What lists of sagas let through, said plainly: the ledger in memory looks at eve
 
 from __future__ import annotations
 
+import dataclasses
 import time
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import structlog
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
@@ -213,7 +214,7 @@ class MemoryLedger(MemoryOperatorStore):
         await self._writing()
         times = [each.created_time for each in self.store.definitions.values() if each.name == definition.name]
         created_time = max([definition.created_time, *(Instant(time + 1) for time in times)])
-        newest = replace(definition, created_time=created_time)
+        newest = dataclasses.replace(definition, created_time=created_time)
         return self.store.definitions.setdefault((definition.name, definition.version), newest)
 
     async def get_definition(self, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:
@@ -239,7 +240,7 @@ class MemoryLedger(MemoryOperatorStore):
         await self._writing()
         known = self.store.participants.get(participant.name)
         created_time = participant.created_time if known is None else known.created_time
-        self.store.participants[participant.name] = replace(participant, created_time=created_time)
+        self.store.participants[participant.name] = dataclasses.replace(participant, created_time=created_time)
         if instance is None:
             self._remove_instances(participant.name)
         else:

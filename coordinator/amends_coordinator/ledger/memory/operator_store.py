@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId
 from amends_coordinator.core.model.saga import DeadLetter

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeAlias
 
+from msgspec import Struct
+
 from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
@@ -80,8 +82,7 @@ class InputHash:
     recipe: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredSaga:
+class StoredSaga(Struct, frozen=True, kw_only=True):
     """A saga as it stands in the ledger. `version` counts its writes, from 1; `owner` drives it (None: nobody).
 
     `purged` is set where retention has emptied it: only its row is left, and `saga` has neither payloads nor labels nor
@@ -92,11 +93,10 @@ class StoredSaga:
     version: int
     owner: NodeId | None
     purged: InputHash | None = None
-    waits_for: str = field(default="", compare=False)
+    waits_for: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NewSaga:
+class NewSaga(Struct, frozen=True, kw_only=True):
     """A saga to insert with the intents of its first decision.
 
     `start_token` is new for every request: only the request whose token is stored is the starter. `owner` is None where
@@ -115,16 +115,14 @@ class NewSaga:
     waits_for: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Started:
+class Started(Struct, frozen=True, kw_only=True):
     """What became of a start. `started`: this request began it; else `stored` is the saga that exists."""
 
     started: bool
     stored: StoredSaga
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Write:
+class Write(Struct, frozen=True, kw_only=True):
     """One decision about one saga.
 
     `saga` is the saga after it; `seen_version` the version that it was decided on; `intents` and `dead_letters` are the
