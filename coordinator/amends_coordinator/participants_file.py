@@ -33,7 +33,7 @@ from amends_coordinator.definitions.errors import DescriptorError, quote
 from amends_coordinator.engine.registry.errors import RegistryError
 from amends_coordinator.grpc_api.servicers.static_requests import checked_static
 from amends_coordinator.grpc_api.validation import Checks, InvalidRequestError
-from amends_coordinator.ports.describing import NotDescribedError
+from amends_coordinator.ports.connections import NotDescribedError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from amends_coordinator.settings import SettingsError
 from amends_coordinator.telemetry import names

@@ -21,7 +21,7 @@ from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.descriptors import is_of_every_server
 from amends_coordinator.definitions.protobuf.schema import KNOWN_EVERYWHERE
-from amends_coordinator.ports.describing import NotDescribedError
+from amends_coordinator.ports.connections import NotDescribedError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

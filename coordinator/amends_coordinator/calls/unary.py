@@ -19,9 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.directory import Directory
     from amends_coordinator.ports.ledger import InstanceRow
-    from amends_coordinator.ports.participants import CallRequest
+    from amends_coordinator.ports.participants import CallRequest, Directory
 
 
 class UnaryParticipants:

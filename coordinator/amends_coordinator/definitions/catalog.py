@@ -19,9 +19,8 @@ from amends_coordinator.definitions.protobuf.schema import Schema
 if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
-    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.core.model.ids import DefinitionVersion
-    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.core.model.plan import Plan, StoredDefinition
 
 DEFAULT_CAPACITY = 1_000
 

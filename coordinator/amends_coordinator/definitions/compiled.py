@@ -24,8 +24,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
 
-    from amends_coordinator.core.model.definition import StoredDefinition
-    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Saga
 
 __all__ = ["BindingError", "CompiledDefinition", "PayloadError", "compile_definition"]

@@ -3,6 +3,9 @@ has the saga looked at.
 
 A verb is decided on the saga as the ledger has it, at whichever node it was asked of, and applied only if nobody wrote
 the saga meanwhile; else it is decided again on what stands then. It makes no calls: whoever drives the saga does.
+
+Lets what was begun for a client go to its end although the client goes away: what is written must be acted on, and
+told.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import json
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from amends_coordinator.core.command_rules import decide_verb, is_asked_first
 from amends_coordinator.core.commands import (
@@ -26,7 +29,6 @@ from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.engine.execution.notify import tell
-from amends_coordinator.engine.unbroken import Unbroken
 from amends_coordinator.ports.engine import SagaBusyError
 from amends_coordinator.ports.ledger import AuditEntry, StoredSaga, SupersededError, Write
 
@@ -282,3 +284,28 @@ def _settled_by_answer(saga: Saga, letter_id: DeadLetterId, resolution: Resoluti
             " saga goes on from its answer; look at the saga before you do anything else",
         )
     return True
+
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+T = TypeVar("T")
+
+
+class Unbroken:
+    """Runs work in tasks of its own, which a cancellation of those who wait for it doesn't reach."""
+
+    def __init__(self) -> None:
+        self._going_on: set[asyncio.Task[object]] = set()
+
+    async def run(self, work: Coroutine[object, object, T]) -> T:
+        """What the work answers or raises."""
+        task = asyncio.create_task(work)
+        self._going_on.add(task)
+        task.add_done_callback(self._ended)
+        return await asyncio.shield(task)
+
+    def _ended(self, task: asyncio.Task[object]) -> None:
+        self._going_on.discard(task)
+        if not task.cancelled():
+            task.exception()  # whoever still waits has it; when nobody does it must not be reported as never looked at

@@ -24,9 +24,8 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports import ledger as ledgers
     from amends_coordinator.ports.clock import Clock, Ids
-    from amends_coordinator.ports.directory import Directory
     from amends_coordinator.ports.engine import StartRequest
-    from amends_coordinator.ports.participants import Participants
+    from amends_coordinator.ports.participants import Directory, Participants
     from amends_coordinator.ports.telemetry import Telemetry
 
 

@@ -25,7 +25,7 @@ from amends_coordinator.engine.registry.errors import (
     UnknownParticipantError,
 )
 from amends_coordinator.grpc_api.validation import InvalidRequestError
-from amends_coordinator.ports.describing import NotDescribedError
+from amends_coordinator.ports.connections import NotDescribedError
 from amends_coordinator.ports.engine import SagaBusyError, StoppingError, TooManyWatchersError
 from amends_coordinator.ports.ledger import (
     LedgerUnavailableError,

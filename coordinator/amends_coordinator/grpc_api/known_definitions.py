@@ -15,7 +15,7 @@ from amends_coordinator.grpc_api.errors import DefinitionNotFoundError
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.definition import StoredDefinition
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.ports.ledger import Ledger, StoredSaga

@@ -26,8 +26,8 @@ from amends_coordinator.ports.ledger import FoundLetter, UnreadableDefinitionErr
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.core.model.ids import Instant, StepName
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.registry.announcements import Announced

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import NO_LABELS
 
 if TYPE_CHECKING:

@@ -11,7 +11,8 @@ Guarantees of every adapter:
   timeout, and is then `NOT_SENT`.
 * An answer with the outcome `SUCCEEDED` carries bytes that parse as the method's response type.
 * Cancelling the awaiting task cancels the call at the participant.
-"""
+
+The port to the directory of participants: who serves a method just now, and where."""
 
 from __future__ import annotations
 
@@ -72,4 +73,32 @@ class Participants(Protocol):
 
     def withdraw(self, key: IdempotencyKey) -> None:
         """Have the call of this key end at once, `NOT_SENT`, if it still waits for a slot. Safe to repeat."""
+        ...
+
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from amends_coordinator.ports.ledger import InstanceRow
+
+
+class Directory(Protocol):
+    """Tells where a call can go. Answers from memory: it never blocks and never raises."""
+
+    def serving(self, service: str) -> Sequence[str]:
+        """The participants with an instance that serves `service` (a full name) and whose lease hasn't ended, by name,
+        each once; empty if there is none.
+        """
+        ...
+
+    def may_serve(self, participant: str, service: str) -> bool:
+        """Whether a participant serves `service` (a full name), by what its processes say, or by what the last one
+        said while it is away. True if nothing is known of it, because it was taken out: nobody can tell.
+        """
+        ...
+
+    def instances(self, *, service: str, participant: str) -> Sequence[InstanceRow]:
+        """The instances whose lease hasn't ended and that serve `service` (a full name); only those of `participant`
+        unless that is "". In a stable order; empty if there is none.
+        """
         ...

@@ -10,8 +10,8 @@ from types import MappingProxyType
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import DeadLetter, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ledger.sql.read import index_scans as lanes

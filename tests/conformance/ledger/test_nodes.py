@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import NodeId, SagaId
-from amends_coordinator.core.model.plan import Plan
+from amends_coordinator.core.model.plan import Plan, StoredDefinition
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import (
     Ledger,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.ports.ledger import InstanceRow, Ledger, ParticipantRow
 from tests.support.ledger.sagas import DEFINITION, after
 

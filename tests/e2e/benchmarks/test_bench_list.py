@@ -15,8 +15,8 @@ import pytest
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine import make_url
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import dialect_of
 from amends_coordinator.ledger.sql.dialect import SqlDialect

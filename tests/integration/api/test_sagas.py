@@ -11,8 +11,8 @@ from google.protobuf.duration_pb2 import Duration
 
 from amends.v1 import saga_definition_pb2, saga_pb2
 from amends.v1 import saga_service_pb2 as pb
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.grpc_api.validation import encoded_token
 from scenario.v1 import scenario_pb2

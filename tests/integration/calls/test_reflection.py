@@ -20,8 +20,7 @@ from amends_coordinator.calls import reflection
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.definitions.protobuf.schema import Schema
-from amends_coordinator.ports.connections import StaticConnection
-from amends_coordinator.ports.describing import NotDescribedError
+from amends_coordinator.ports.connections import NotDescribedError, StaticConnection
 
 _pb: Any = reflection_pb2  # Any: untyped, see above
 V1, V1ALPHA = "grpc.reflection.v1", "grpc.reflection.v1alpha"

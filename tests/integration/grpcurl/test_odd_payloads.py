@@ -8,8 +8,8 @@ import pytest
 from google.protobuf.wrappers_pb2 import BytesValue
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DefinitionVersion
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.definitions.compiled import CompiledDefinition, compile_definition
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.grpc_api.mapping import saga_summary

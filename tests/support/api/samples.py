@@ -7,8 +7,8 @@ from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from amends.v1 import saga_definition_pb2
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 from amends_coordinator.definitions.compiled import CompiledDefinition, compile_definition

@@ -8,8 +8,8 @@ from google.protobuf import text_format
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId, StepName
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState
 from amends_coordinator.definitions.compiled import CompiledDefinition, compile_definition

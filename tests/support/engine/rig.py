@@ -9,8 +9,8 @@ from functools import cache
 from typing import TYPE_CHECKING, TypeAlias
 
 from amends_coordinator.core.model.answer import Answer
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.validation.registration import resolve

@@ -15,9 +15,8 @@ import psycopg
 from msgspec.structs import replace
 from sqlalchemy.engine import make_url
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId
-from amends_coordinator.core.model.plan import Plan
+from amends_coordinator.core.model.plan import Plan, StoredDefinition
 from amends_coordinator.ledger import open_ledger
 from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.memory.ledger import MemoryLedger, MemoryStore

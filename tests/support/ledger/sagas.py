@@ -6,9 +6,8 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
-from amends_coordinator.core.model.plan import CallPlan, Plan, RetryPlan, StepPlan
+from amends_coordinator.core.model.plan import CallPlan, Plan, RetryPlan, StepPlan, StoredDefinition
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,

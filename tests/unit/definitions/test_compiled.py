@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.definitions.catalog import Catalog

@@ -24,7 +24,7 @@ from tests.unit.engine.ledgers import Every, LyingLedger, Once, Plan, SlowLedger
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
-    from amends_coordinator.core.model.definition import StoredDefinition
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ports.ledger import StoredSaga, Write
     from amends_coordinator.ports.participants import CallRequest
 

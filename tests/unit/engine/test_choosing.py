@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.decision import Decision, Records
 from amends_coordinator.core.model.ids import Instant, StepName
 from amends_coordinator.core.model.states import Direction
-from amends_coordinator.engine.execution.choosing import choose_participants
+from amends_coordinator.engine.execution.requests import choose_participants
 from definitions_test.v1.lodging_pb2 import Trip
 from tests.support.definitions.samples import TRIP, compiled, intent, saga
 from tests.support.engine.rig import Directory

@@ -22,7 +22,7 @@ from tests.unit.engine.ledgers import LyingLedger, Plan
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
-    from amends_coordinator.core.model.definition import StoredDefinition
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ports.participants import CallRequest
 
 

@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
-    from amends_coordinator.core.model.definition import StoredDefinition
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ports.ledger import NewSaga, Started
     from amends_coordinator.ports.participants import CallRequest
 

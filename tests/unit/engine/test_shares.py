@@ -13,8 +13,7 @@ from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.engine.execution import quotas as shares
-from amends_coordinator.engine.execution.quotas import Shares
-from amends_coordinator.engine.execution.standing import Standing
+from amends_coordinator.engine.execution.quotas import Shares, Standing
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Person, StartRequest
 from amends_coordinator.ports.participants import FULL
@@ -24,7 +23,7 @@ from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.definition import StoredDefinition
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ports.participants import CallRequest
 
 ROOM, SHARE = 20, 10

@@ -16,8 +16,7 @@ from amends import Retry, Saga
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import IntentState, Outcome, Resolution, SagaState
-from amends_coordinator.engine.waiting import Waiters
-from amends_coordinator.engine.watch import ASKED_AT_ONCE
+from amends_coordinator.engine.watch import ASKED_AT_ONCE, Waiters
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import (
     Person,

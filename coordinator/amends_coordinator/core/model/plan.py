@@ -2,14 +2,15 @@
 
 `definitions` compiles a registered definition into a `Plan`; its bindings and descriptors stay there, under the same
 step names.
-"""
+
+A registered definition as it is stored: the bytes of an `amends.v1.SagaDefinition` under its name and version."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
 
-from amends_coordinator.core.model.ids import DefinitionVersion, StepName
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
 
 REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"})
@@ -160,3 +161,13 @@ class Plan:
             direct = self.dependents[step.name]
             found[step.name] = frozenset(direct).union(*(found[name] for name in direct))
         return found
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredDefinition:
+    """`content` is the serialised definition with every annotation and default resolved; it never changes."""
+
+    name: str
+    version: DefinitionVersion
+    content: bytes
+    created_time: Instant

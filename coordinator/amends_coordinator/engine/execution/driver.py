@@ -28,10 +28,9 @@ from amends_coordinator.core.model.events import AttemptEnded, Event, Moment, Wo
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
-from amends_coordinator.engine.execution.calling import begun_later, call_request
 from amends_coordinator.engine.execution.notify import tell
-from amends_coordinator.engine.execution.requests import decide_and_bind
-from amends_coordinator.engine.execution.standing import place_of, places_of
+from amends_coordinator.engine.execution.quotas import place_of, places_of
+from amends_coordinator.engine.execution.requests import begun_later, call_request, decide_and_bind
 from amends_coordinator.ports.ledger import LedgerUnavailableError, StoredSaga, SupersededError, Write
 
 if TYPE_CHECKING:
@@ -43,12 +42,11 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.cluster.lease import Lease
-    from amends_coordinator.engine.execution.standing import Standing
+    from amends_coordinator.engine.execution.quotas import Standing
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.directory import Directory
     from amends_coordinator.ports.ledger import Ledger
-    from amends_coordinator.ports.participants import CallRequest, Participants
+    from amends_coordinator.ports.participants import CallRequest, Directory, Participants
     from amends_coordinator.ports.telemetry import Telemetry
 
 

@@ -13,8 +13,8 @@ from amends_coordinator.core.model.events import Started
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.engine.execution.notify import tell
+from amends_coordinator.engine.execution.quotas import Standing, participants_of
 from amends_coordinator.engine.execution.requests import decide_and_bind
-from amends_coordinator.engine.execution.standing import Standing, participants_of
 from amends_coordinator.engine.hashing import RECIPE, input_hash
 from amends_coordinator.ports.engine import StoppingError
 from amends_coordinator.ports.ledger import NewSaga

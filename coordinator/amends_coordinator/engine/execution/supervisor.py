@@ -20,7 +20,7 @@ from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.errors import DamagedPayloadError, DescriptorError, PayloadError
 from amends_coordinator.engine.execution.driver import Driver, SagaLostError
 from amends_coordinator.engine.execution.notify import tell
-from amends_coordinator.engine.execution.standing import Standing, participants_of
+from amends_coordinator.engine.execution.quotas import Standing, participants_of
 from amends_coordinator.ports.ledger import (
     LedgerError,
     NodeFencedError,

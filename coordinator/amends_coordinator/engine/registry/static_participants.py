@@ -14,8 +14,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.engine.registry.announcements import Announced
     from amends_coordinator.engine.registry.registry import Registry
-    from amends_coordinator.ports.connections import StaticConnection
-    from amends_coordinator.ports.describing import Describing
+    from amends_coordinator.ports.connections import Describing, StaticConnection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,8 +19,8 @@ from amends_coordinator.definitions.protobuf.descriptors import set_digest
 from amends_coordinator.definitions.protobuf.type_index import FileIndex, TypeIndex
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.core.model.ids import DefinitionVersion
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.ports.ledger import Ledger
 

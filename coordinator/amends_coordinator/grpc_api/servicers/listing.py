@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
     from amends.v1 import saga_pb2
     from amends.v1.saga_definition_pb2 import Call, SagaDefinition, Step
-    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions

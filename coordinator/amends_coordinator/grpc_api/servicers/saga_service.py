@@ -9,8 +9,8 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from amends.v1 import saga_service_pb2 as pb
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DefinitionVersion
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
 from amends_coordinator.grpc_api.mapping import (

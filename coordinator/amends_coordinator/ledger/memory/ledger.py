@@ -36,9 +36,8 @@ from amends_coordinator.ports.ledger import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId
-    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.ports.ledger import InstanceRow, NewSaga, ParticipantRow, Room, Write
     from amends_coordinator.ports.ledger.filters import SagaFilter

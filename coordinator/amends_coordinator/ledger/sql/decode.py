@@ -22,8 +22,8 @@ import structlog
 from sqlalchemy import Boolean, Integer, LargeBinary, String, and_, func, literal, or_
 from sqlalchemy.exc import DataError, DBAPIError, SQLAlchemyError
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,

@@ -45,9 +45,8 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, NodeId, SagaId
-    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Failure
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.ledger.sql.dialect import Lock, SqlDialect

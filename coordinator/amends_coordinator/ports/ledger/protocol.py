@@ -29,8 +29,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger.filters import SagaFilter

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from msgspec import Struct
 
-from amends_coordinator.core.model.definition import StoredDefinition
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
+from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 

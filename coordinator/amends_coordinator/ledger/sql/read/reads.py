@@ -39,9 +39,8 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, RowMapping, Table
 
-    from amends_coordinator.core.model.definition import StoredDefinition
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.ports.ledger.filters import Position, SagaFilter
 
     Readings: TypeAlias = dict[SagaId, StoredSaga | UnreadableSagaError]

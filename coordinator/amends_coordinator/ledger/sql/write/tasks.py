@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-    from amends_coordinator.core.model.definition import StoredDefinition
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow, Room
 
