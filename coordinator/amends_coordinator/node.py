@@ -104,7 +104,7 @@ class Coordinator:
         self._api = Api(
             _api_settings(settings),
             driving=self._engine,
-            operating=self._engine.verbs,
+            operating=self._engine.commands,
             ledger=ledger,
             registry=self._registry,
             statics=statics,

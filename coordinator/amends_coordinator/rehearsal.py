@@ -173,7 +173,7 @@ class RehearsedCoordinator:
         self.handlers = all_handlers(
             gate=Gate(),
             driving=self._engine,
-            operating=self._engine.verbs,
+            operating=self._engine.commands,
             ledger=self._ledger,
             registry=self._registry,
             statics=StaticParticipants(

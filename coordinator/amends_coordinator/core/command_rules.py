@@ -13,14 +13,14 @@ from msgspec.structs import replace
 from amends_coordinator.core import guards
 from amends_coordinator.core.backward import Undoing, go_backward, roll_back, undoing_of_all
 from amends_coordinator.core.commands import (
-    AskFirst,
+    Command,
+    CommandRefusedError,
     Refusal,
+    RequestLookup,
     ResolveDeadLetter,
     RetryDeadLetter,
     RunNow,
     Terminate,
-    Verb,
-    VerbRefusedError,
 )
 from amends_coordinator.core.draft import TOLD_ONLY, Draft
 from amends_coordinator.core.forward import is_done
@@ -76,7 +76,7 @@ def is_asked_first(saga: Saga, letter_id: DeadLetterId) -> bool:
     return action is not None and action.unsettled and step.lookup_seals and may_be_rejected
 
 
-def decide_verb(saga: Saga, verb: Verb) -> Decision:
+def decide_command(saga: Saga, verb: Command) -> Decision:
     """What a person's verb does to a saga. The decision has rows to write and no calls; its saga is due now.
 
     Args:
@@ -90,7 +90,7 @@ def decide_verb(saga: Saga, verb: Verb) -> Decision:
     match verb:
         case RetryDeadLetter():
             _retry(draft, _letter(draft, verb.letter), forced=verb.forced)
-        case AskFirst():
+        case RequestLookup():
             _ask_first(draft, _letter(draft, verb.letter))
         case ResolveDeadLetter():
             _resolve(draft, _letter(draft, verb.letter), verb)
@@ -105,9 +105,9 @@ def decide_verb(saga: Saga, verb: Verb) -> Decision:
 def _letter(draft: Draft, letter_id: DeadLetterId) -> DeadLetter:
     letter = next((each for each in draft.dead_letters if each.id == letter_id), None)
     if letter is None:
-        raise VerbRefusedError(Refusal.LETTER_NOT_FOUND, f"saga {draft.saga.id} has no dead letter {letter_id}")
+        raise CommandRefusedError(Refusal.LETTER_NOT_FOUND, f"saga {draft.saga.id} has no dead letter {letter_id}")
     if not guards.letter_is_open(letter):
-        raise VerbRefusedError(
+        raise CommandRefusedError(
             Refusal.LETTER_CLOSED, f"dead letter {letter_id} is closed already: look at the saga before you go on"
         )
     return letter
@@ -117,7 +117,7 @@ def _parked(draft: Draft, letter: DeadLetter) -> tuple[StepPlan, Intent]:
     """The step and the parked call that a dead letter is about."""
     intent = None if letter.step is None or letter.direction is None else draft.intent(letter.step, letter.direction)
     if intent is None or letter.reason in TOLD_ONLY or intent.state is not IntentState.PARKED:
-        raise VerbRefusedError(
+        raise CommandRefusedError(
             Refusal.NOTHING_TO_REPEAT, f"dead letter {letter.id} only tells you something; resolve it to close it"
         )
     return draft.plan.by_name[intent.step], intent
@@ -138,7 +138,7 @@ def _retry(draft: Draft, letter: DeadLetter, *, forced: bool) -> None:
 def _retry_compensation(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool) -> None:
     undone = [name for name, state in undoing_of_all(draft).items() if state is Undoing.DONE]
     if not guards.may_retry_compensation(undone, draft.plan.descendants[step.name]):
-        raise VerbRefusedError(
+        raise CommandRefusedError(
             Refusal.OUT_OF_ORDER,
             f"steps that depend on {step.name} are not undone yet; settle their dead letters first, newest first",
         )
@@ -163,7 +163,7 @@ def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool)
     elif expired and not rolls_back:
         raise _key_expired(step)
     else:
-        raise VerbRefusedError(
+        raise CommandRefusedError(
             Refusal.NOTHING_TO_REPEAT,
             f"the action of {step.name} is not called again now, and it has no lookup; find out what became of it and"
             " resolve the dead letter",
@@ -177,11 +177,11 @@ def _require_predecessors(draft: Draft, step: StepPlan) -> None:
     for name, behind in draft.plan.descendants.items():
         action = draft.intent(name, Direction.ACTION)
         if step.name in behind and (action is None or not is_done(draft.plan, action)):
-            raise VerbRefusedError(Refusal.OUT_OF_ORDER, f"{step.name} comes after {name}; settle that one first")
+            raise CommandRefusedError(Refusal.OUT_OF_ORDER, f"{step.name} comes after {name}; settle that one first")
 
 
-def _key_expired(step: StepPlan) -> VerbRefusedError:
-    return VerbRefusedError(
+def _key_expired(step: StepPlan) -> CommandRefusedError:
+    return CommandRefusedError(
         Refusal.KEY_EXPIRED,
         f"the participant of {step.name} may have forgotten the key by now, and a repeated call could do it twice; find"
         " out what became of it and resolve the dead letter, or force the retry",
@@ -206,7 +206,7 @@ def _ask_first(draft: Draft, letter: DeadLetter) -> None:
     """Have the lookup asked once: a single answer spends its budget."""
     step, parked = _parked(draft, letter)
     if not is_asked_first(draft.saga, letter.id):
-        raise VerbRefusedError(Refusal.NOTHING_TO_REPEAT, f"the lookup of {parked.step} can settle nothing here")
+        raise CommandRefusedError(Refusal.NOTHING_TO_REPEAT, f"the lookup of {parked.step} can settle nothing here")
     ask_lookup(draft, step)
     lookup, retry = draft.intent(step.name, Direction.LOOKUP), step.call(Direction.LOOKUP).retry
     if lookup is not None:
@@ -216,7 +216,7 @@ def _ask_first(draft: Draft, letter: DeadLetter) -> None:
 
 def _resolve(draft: Draft, letter: DeadLetter, verb: ResolveDeadLetter) -> None:
     if letter.reason in OF_THE_COORDINATOR:
-        raise VerbRefusedError(
+        raise CommandRefusedError(
             Refusal.RESOLUTION_REFUSED, "the coordinator itself failed on this saga: retry it, there is nothing to find"
         )
     if letter.reason in TOLD_ONLY:
@@ -225,7 +225,7 @@ def _resolve(draft: Draft, letter: DeadLetter, verb: ResolveDeadLetter) -> None:
     step, parked = _parked(draft, letter)
     if parked.direction is Direction.COMPENSATION:
         if not guards.may_waive_compensation(verb.resolution):
-            raise VerbRefusedError(
+            raise CommandRefusedError(
                 Refusal.RESOLUTION_REFUSED,
                 f"the compensation of {step.name} is still owed: retry it, or undo the step by hand and say so",
             )
@@ -238,11 +238,11 @@ def _resolve(draft: Draft, letter: DeadLetter, verb: ResolveDeadLetter) -> None:
 def _resolve_action(draft: Draft, step: StepPlan, parked: Intent, verb: ResolveDeadLetter) -> None:
     cannot_be_undone = step.kind is not StepKind.COMPENSATABLE
     if verb.resolution is Resolution.UNDONE_BY_HAND and cannot_be_undone:
-        raise VerbRefusedError(
+        raise CommandRefusedError(
             Refusal.RESOLUTION_REFUSED, f"step {step.name} is not one that is undone; say whether it happened"
         )
     if verb.resolution is Resolution.HAPPENED and verb.response is None and _is_response_read(draft, step):
-        raise VerbRefusedError(
+        raise CommandRefusedError(
             Refusal.RESPONSE_REQUIRED, f"the response of {step.name} is read later, so it has to be given with this"
         )
     lookup = draft.intent(step.name, Direction.LOOKUP)
@@ -285,7 +285,9 @@ def _said(resolution: Resolution) -> str:
 
 def _run_now(draft: Draft) -> None:
     if draft.saga.state.ended and draft.saga.due_time is None:
-        raise VerbRefusedError(Refusal.SAGA_ENDED, f"saga {draft.saga.id} is {draft.saga.state}: nothing is left to do")
+        raise CommandRefusedError(
+            Refusal.SAGA_ENDED, f"saga {draft.saga.id} is {draft.saga.state}: nothing is left to do"
+        )
     for intent in draft.intents:
         if intent.waiting:
             draft.put(intent, next_attempt_time=draft.at.now)
@@ -293,7 +295,9 @@ def _run_now(draft: Draft) -> None:
 
 def _terminate(draft: Draft, verb: Terminate) -> None:
     if draft.saga.state.ended:
-        raise VerbRefusedError(Refusal.SAGA_ENDED, f"saga {draft.saga.id} is {draft.saga.state}: nothing is left to do")
+        raise CommandRefusedError(
+            Refusal.SAGA_ENDED, f"saga {draft.saga.id} is {draft.saga.state}: nothing is left to do"
+        )
     if draft.saga.state is SagaState.RUNNING and draft.saga.point_of_no_return_passed:
         for step in draft.plan.steps:
             _terminate_forward(draft, step)

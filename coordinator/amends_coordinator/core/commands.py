@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from amends_coordinator.core.model.states import Resolution, Word
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.events import Moment
+    from amends_coordinator.core.model.events import EventContext
     from amends_coordinator.core.model.ids import DeadLetterId
 
 
@@ -32,7 +32,7 @@ class Refusal(Word):
     ACTION_HAPPENED = "the participant says that the action happened"
 
 
-class VerbRefusedError(Exception):
+class CommandRefusedError(Exception):
     """A verb can't be carried out on the saga as it stands. `refusal` says why; the text says what to do."""
 
     def __init__(self, refusal: Refusal, message: str) -> None:
@@ -44,16 +44,16 @@ class VerbRefusedError(Exception):
 class RetryDeadLetter:
     """Give what is parked a fresh budget. `forced`: also where the participant may have forgotten the key."""
 
-    at: Moment
+    at: EventContext
     letter: DeadLetterId
     forced: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AskFirst:
+class RequestLookup:
     """Have the lookup of a parked action asked once before a person's word about it is taken."""
 
-    at: Moment
+    at: EventContext
     letter: DeadLetterId
 
 
@@ -63,7 +63,7 @@ class ResolveDeadLetter:
     it.
     """
 
-    at: Moment
+    at: EventContext
     letter: DeadLetterId
     resolution: Resolution
     person: str
@@ -74,15 +74,15 @@ class ResolveDeadLetter:
 class RunNow:
     """Try now whatever waits for its time."""
 
-    at: Moment
+    at: EventContext
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terminate:
     """Stop the saga where it is: from now on only what a person retries is called."""
 
-    at: Moment
+    at: EventContext
     reason: str
 
 
-Verb: TypeAlias = RetryDeadLetter | AskFirst | ResolveDeadLetter | RunNow | Terminate
+Command: TypeAlias = RetryDeadLetter | RequestLookup | ResolveDeadLetter | RunNow | Terminate

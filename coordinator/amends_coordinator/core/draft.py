@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from amends_coordinator.core.model.answer import Answer
-    from amends_coordinator.core.model.events import Moment
+    from amends_coordinator.core.model.events import EventContext
 
 
 TOLD_ONLY = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT})
@@ -80,7 +80,7 @@ class Draft:
     is finished. What was decided before stays as it is.
     """
 
-    def __init__(self, saga: Saga, at: Moment) -> None:
+    def __init__(self, saga: Saga, at: EventContext) -> None:
         self.plan = saga.plan
         self.at = at
         self.saga = saga

@@ -15,15 +15,15 @@ import json
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
-from amends_coordinator.core.command_rules import decide_verb, is_asked_first
+from amends_coordinator.core.command_rules import decide_command, is_asked_first
 from amends_coordinator.core.commands import (
-    AskFirst,
+    CommandRefusedError,
     Refusal,
+    RequestLookup,
     ResolveDeadLetter,
     RetryDeadLetter,
     RunNow,
     Terminate,
-    VerbRefusedError,
 )
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution
@@ -35,13 +35,13 @@ from amends_coordinator.ports.ledger import AuditEntry, StoredSaga, SupersededEr
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from amends_coordinator.core.commands import Verb
+    from amends_coordinator.core.commands import Command
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, StepName
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
-    from amends_coordinator.engine.execution.driver import Surroundings
+    from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.ports.clock import Ids
-    from amends_coordinator.ports.engine import Person
+    from amends_coordinator.ports.engine import Actor
     from amends_coordinator.ports.ledger import AbortAnswer
 
 DECISIONS_AT_MOST = 20
@@ -62,13 +62,13 @@ class Asked:
 
     method: str
     saga_id: SagaId
-    person: Person
+    person: Actor
     letter_id: DeadLetterId | None = None
     details: Mapping[str, object] = field(default_factory=dict[str, object])
 
 
-class Verbs:
-    """Implements `ports.driving.Operating`.
+class CommandRunner:
+    """Implements `ports.driving.SagaCommands`.
 
     Args:
         around: what the node works with.
@@ -76,13 +76,13 @@ class Verbs:
         nudge: has a saga looked at that was written past its driver, in memory or by the sweeper.
     """
 
-    def __init__(self, around: Surroundings, ids: Ids, *, nudge: Callable[[SagaId], None]) -> None:
+    def __init__(self, around: DriverContext, ids: Ids, *, nudge: Callable[[SagaId], None]) -> None:
         self._around = around
         self._ids = ids
         self._nudge = nudge
         self._unbroken = Unbroken()
 
-    async def abort(self, saga_id: SagaId, person: Person) -> StoredSaga | None:
+    async def abort(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
         """See the port."""
         now = self._around.clock.now()
         cause = Failure(step=None, reason="ABORTED", status_code="", message=clean_text(person.reason), time=now)
@@ -91,14 +91,14 @@ class Verbs:
         if answer is None:
             return None
         if not answer.accepted:
-            raise VerbRefusedError(
+            raise CommandRefusedError(
                 Refusal.PAST_POINT_OF_NO_RETURN,
                 f"saga {saga_id} is past its point of no return and only goes forward, nothing was changed; undo"
                 " what it does with a saga of its own",
             )
         return answer.stored
 
-    async def retry(self, letter_id: DeadLetterId, person: Person, *, forced: bool) -> StoredSaga:
+    async def retry(self, letter_id: DeadLetterId, person: Actor, *, forced: bool) -> StoredSaga:
         """See the port."""
         asked = await self._about(letter_id, "RetryDeadLetter", person, {"forced": forced})
         return _there(
@@ -109,13 +109,13 @@ class Verbs:
         )
 
     async def resolve(
-        self, letter_id: DeadLetterId, person: Person, *, resolution: Resolution, response: bytes | None
+        self, letter_id: DeadLetterId, person: Actor, *, resolution: Resolution, response: bytes | None
     ) -> StoredSaga:
         """See the port."""
         details = {"resolution": resolution.value, "response_given": response is not None}
         asked = await self._about(letter_id, "ResolveDeadLetter", person, details)
 
-        def verb() -> Verb:
+        def verb() -> Command:
             return ResolveDeadLetter(
                 at=self._around.moment(),
                 letter=letter_id,
@@ -131,28 +131,26 @@ class Verbs:
                 return answered
         return _there(asked, await self._carry_out(asked, verb))
 
-    async def run_now(self, saga_id: SagaId, person: Person) -> StoredSaga | None:
+    async def run_now(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
         """See the port."""
         asked = Asked(method="RunSagaNow", saga_id=saga_id, person=person)
         return await self._carry_out(asked, lambda: RunNow(at=self._around.moment()))
 
-    async def terminate(self, saga_id: SagaId, person: Person) -> StoredSaga | None:
+    async def terminate(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
         """See the port."""
         asked = Asked(method="TerminateSaga", saga_id=saga_id, person=person)
         reason = clean_text(person.reason)
         return await self._carry_out(asked, lambda: Terminate(at=self._around.moment(), reason=reason))
 
-    async def _about(
-        self, letter_id: DeadLetterId, method: str, person: Person, details: Mapping[str, object]
-    ) -> Asked:
+    async def _about(self, letter_id: DeadLetterId, method: str, person: Actor, details: Mapping[str, object]) -> Asked:
         found = await self._around.ledger.load_dead_letter(letter_id)
         if found is None:
-            raise VerbRefusedError(
+            raise CommandRefusedError(
                 Refusal.LETTER_NOT_FOUND, f"there is no dead letter {letter_id} in this ledger; list them to see ids"
             )
         return Asked(method=method, saga_id=found.saga_id, person=person, letter_id=letter_id, details=details)
 
-    async def _carry_out(self, asked: Asked, make_verb: Callable[[], Verb]) -> StoredSaga | None:
+    async def _carry_out(self, asked: Asked, make_verb: Callable[[], Command]) -> StoredSaga | None:
         """Decide and write until it is written on the saga as it was seen; None where there is no such saga."""
         stored = await self._around.ledger.load(asked.saga_id)
         audit_id = self._ids.token()
@@ -160,7 +158,7 @@ class Verbs:
             if stored is None:
                 return None
             verb = make_verb()
-            decision = decide_verb(stored.saga, verb)
+            decision = decide_command(stored.saga, verb)
             audit = self._audit(asked, verb.at.now, audit_id)
             try:
                 version = await self._unbroken.run(self._append(stored, decision, audit))
@@ -187,7 +185,7 @@ class Verbs:
         return version
 
     async def _ask_first(
-        self, asked: Asked, letter_id: DeadLetterId, make_verb: Callable[[], Verb]
+        self, asked: Asked, letter_id: DeadLetterId, make_verb: Callable[[], Command]
     ) -> StoredSaga | None:
         """Have the participant asked, where it can settle what the person is about to say; answers the saga once that
         is known or the time is over. None: it can't.
@@ -198,13 +196,13 @@ class Verbs:
         stored = await self._around.ledger.load(asked.saga_id)
         if stored is None or not is_asked_first(stored.saga, letter_id):
             return None
-        decide_verb(stored.saga, make_verb())
+        decide_command(stored.saga, make_verb())
         letter = _letter(stored.saga, letter_id)
         if letter is None or letter.step is None:
             return None
         details = {**asked.details, "participant_asked_first": True}
         await self._carry_out(
-            replace(asked, details=details), lambda: AskFirst(at=self._around.moment(), letter=letter_id)
+            replace(asked, details=details), lambda: RequestLookup(at=self._around.moment(), letter=letter_id)
         )
         timeout_us = stored.saga.plan.by_name[letter.step].call(Direction.LOOKUP).timeout_us
         return await self._once_answered(asked.saga_id, letter.step, timeout_us / 1e6 + LOOKUP_MARGIN_S)
@@ -272,13 +270,13 @@ def _settled_by_answer(saga: Saga, letter_id: DeadLetterId, resolution: Resoluti
         return False
     happened = action.state is IntentState.SUCCEEDED
     if happened and resolution is not Resolution.HAPPENED:
-        raise VerbRefusedError(
+        raise CommandRefusedError(
             Refusal.ACTION_HAPPENED,
             f"the participant was asked and says that the action of {letter.step} happened: the saga goes on from its"
             " answer, and nothing is left to resolve here; look at the saga before you do anything else",
         )
     if not happened and resolution is Resolution.HAPPENED:
-        raise VerbRefusedError(
+        raise CommandRefusedError(
             Refusal.LETTER_CLOSED,
             f"the participant was asked and says that the action of {letter.step} never happened and never will: the"
             " saga goes on from its answer; look at the saga before you do anything else",

@@ -9,8 +9,8 @@ from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.engine.cluster.lease import Lease
 from amends_coordinator.engine.cluster.retention import Retention
 from amends_coordinator.engine.cluster.sweeper import Sweeper
-from amends_coordinator.engine.commands import Verbs
-from amends_coordinator.engine.execution.driver import Surroundings
+from amends_coordinator.engine.commands import CommandRunner
+from amends_coordinator.engine.execution.driver import DriverContext
 from amends_coordinator.engine.execution.quotas import Shares
 from amends_coordinator.engine.execution.starting import Starting
 from amends_coordinator.engine.execution.supervisor import Drivers
@@ -34,7 +34,7 @@ LARGEST_SHARE = 0.5
 
 
 class Engine:
-    """Implements `ports.driving.Driving`. `open` it, `run` it, `stop` it, then close the ledger."""
+    """Implements `ports.driving.SagaRunner`. `open` it, `run` it, `stop` it, then close the ledger."""
 
     def __init__(  # noqa: PLR0913 - what it is wired with, each given by name
         self,
@@ -49,7 +49,7 @@ class Engine:
         settings: EngineSettings,
         node: NodeId,
     ) -> None:
-        self._around = Surroundings(
+        self._around = DriverContext(
             ledger=ledger,
             participants=participants,
             directory=directory,
@@ -77,7 +77,7 @@ class Engine:
             self._around, ids=ids, catalog=catalog, drivers=self._drivers, shares=self._shares, sweeper=self._sweeper
         )
         self._retention = Retention(self._around, emptied=self._drivers.forget_ends)
-        self.verbs = Verbs(self._around, ids, nudge=self.nudge)
+        self.commands = CommandRunner(self._around, ids, nudge=self.nudge)
         """Carries out what people ask of sagas."""
 
     @property
@@ -112,15 +112,15 @@ class Engine:
         await self._drivers.stop(grace_s)
 
     async def start(self, request: StartRequest) -> ledgers.Started:
-        """See `ports.driving.Driving.start`."""
+        """See `ports.driving.SagaRunner.start`."""
         return await self._starts.start(request)
 
     async def wait(self, saga_id: SagaId, *, timeout_s: float) -> ledgers.StoredSaga | None:
-        """See `ports.driving.Driving.wait`."""
+        """See `ports.driving.SagaRunner.wait`."""
         return await self._watching.wait(saga_id, timeout_s=timeout_s)
 
     def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[ledgers.StoredSaga]:
-        """See `ports.driving.Driving.watch`."""
+        """See `ports.driving.SagaRunner.watch`."""
         return self._watching.watch(saga_id, known_version=known_version)
 
     def nudge(self, saga_id: SagaId) -> None:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence
 
     from amends_coordinator.core.model.saga import Saga
-    from amends_coordinator.engine.execution.driver import Surroundings
+    from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.engine.execution.supervisor import Drivers
 
 LOOK_INTERVAL_S = 0.2
@@ -37,7 +37,7 @@ ASKED_AT_ONCE = 500
 class Watching:
     """One node's onlookers. To be told what the node's drivers do."""
 
-    def __init__(self, around: Surroundings, drivers: Drivers) -> None:
+    def __init__(self, around: DriverContext, drivers: Drivers) -> None:
         self._around = around
         self._drivers = drivers
         self._waiters = Waiters()
@@ -49,7 +49,7 @@ class Watching:
         self._stopping = False
 
     async def wait(self, saga_id: SagaId, *, timeout_s: float) -> StoredSaga | None:
-        """See `ports.driving.Driving.wait`."""
+        """See `ports.driving.SagaRunner.wait`."""
         loop = asyncio.get_running_loop()
         end_s = loop.time() + timeout_s
         while True:
@@ -72,7 +72,7 @@ class Watching:
                 return stored
 
     async def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[StoredSaga]:
-        """See `ports.driving.Driving.watch`."""
+        """See `ports.driving.SagaRunner.watch`."""
         self._require_room()
         with self._watchers.entered(saga_id) as watcher:
             stored = self._drivers.driven(saga_id) or await self._loaded(saga_id)

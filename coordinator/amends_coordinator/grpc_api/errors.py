@@ -16,7 +16,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no types
 
 from amends.v1.error_reason_pb2 import ErrorReason
-from amends_coordinator.core.commands import Refusal, VerbRefusedError
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.definitions.errors import Fault, InvalidDefinitionError, PayloadError
 from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,
@@ -73,7 +73,7 @@ class SagaNotFoundError(ApiError):
         self.saga_id = saga_id
 
 
-class DeadLetterNotFoundError(VerbRefusedError):
+class DeadLetterNotFoundError(CommandRefusedError):
     """There is no dead letter with this id. List them."""
 
     def __init__(self, letter_id: str) -> None:
@@ -152,14 +152,14 @@ def _contradictions(error: DescriptorConflictError) -> list[Message]:
     return [failure]
 
 
-def _refused_verb(error: VerbRefusedError) -> list[Message]:
+def _refused_verb(error: CommandRefusedError) -> list[Message]:
     failure = error_details_pb2.PreconditionFailure()
     reason = ErrorReason.Name(REFUSALS[error.refusal].reason).removeprefix("ERROR_REASON_")
     failure.violations.add(type=reason, subject="saga", description=_cut(str(error), DESCRIPTION_LIMIT))
     return [failure]
 
 
-def _response_required(error: VerbRefusedError) -> list[Message]:
+def _response_required(error: CommandRefusedError) -> list[Message]:
     return _bad_request((Fault("response", str(error)),))
 
 
@@ -285,7 +285,7 @@ RULES = (*TABLE.values(), *REFUSALS.values(), FAULT)
 
 def rule_of(error: Exception) -> Rule:
     """The row of the table for an error: that of its type, else of its nearest ancestor, else a coordinator's fault."""
-    if isinstance(error, VerbRefusedError):
+    if isinstance(error, CommandRefusedError):
         return REFUSALS[error.refusal]
     return next((TABLE[kind] for kind in type(error).__mro__ if kind in TABLE), FAULT)
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.registry.static_participants import StaticParticipants
     from amends_coordinator.grpc_api.handlers import Gate
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.engine import Driving, Operating
+    from amends_coordinator.ports.engine import SagaCommands, SagaRunner
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.telemetry import Telemetry
 
@@ -83,8 +83,8 @@ class Api:
         self,
         settings: ApiSettings,
         *,
-        driving: Driving,
-        operating: Operating,
+        driving: SagaRunner,
+        operating: SagaCommands,
         ledger: Ledger,
         registry: Registry,
         statics: StaticParticipants,
@@ -195,8 +195,8 @@ def _why(error: OSError, host: str, port: int) -> str:
 def all_handlers(  # noqa: PLR0913 - what the services are wired with, each given by name
     *,
     gate: Gate,
-    driving: Driving,
-    operating: Operating,
+    driving: SagaRunner,
+    operating: SagaCommands,
     ledger: Ledger,
     registry: Registry,
     statics: StaticParticipants,

@@ -59,7 +59,7 @@ class NotDescribedError(Exception):
     """A target doesn't tell its descriptors. The message says why and what to do; asking again is safe."""
 
 
-class Describing(Protocol):
+class DescriptorSource(Protocol):
     """Asks a target what it serves. Bounded in time, in files and in bytes."""
 
     def faults(self, connection: StaticConnection) -> Mapping[str, str]:

@@ -41,7 +41,7 @@ class SagaBusyError(Exception):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Person:
+class Actor:
     """Who asks for something to be done to a saga, and why.
 
     `actor` is who it is, as authenticated; `claimed_actor` who the request says it is ("": it doesn't), which proves
@@ -71,7 +71,7 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     tracestate: str = ""
 
 
-class Driving(Protocol):
+class SagaRunner(Protocol):
     """Starts sagas and waits for them. May raise what the ledger raises."""
 
     async def start(self, request: StartRequest) -> Started:
@@ -103,14 +103,14 @@ class Driving(Protocol):
         ...
 
 
-class Operating(Protocol):
+class SagaCommands(Protocol):
     """Carries out what people ask of sagas. May raise what the ledger raises.
 
     Every method writes who did it and why in the transaction that does it, and answers the saga as it was written. A
-    refusal (`VerbRefusedError`) and a `SagaBusyError` changed nothing, unless said otherwise.
+    refusal (`CommandRefusedError`) and a `SagaBusyError` changed nothing, unless said otherwise.
     """
 
-    async def abort(self, saga_id: SagaId, person: Person) -> StoredSaga | None:
+    async def abort(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
         """Ask a saga to roll back. Repeating it repeats the answer (S10). None: there is no such saga.
 
         Raises:
@@ -118,7 +118,7 @@ class Operating(Protocol):
         """
         ...
 
-    async def retry(self, letter_id: DeadLetterId, person: Person, *, forced: bool) -> StoredSaga:
+    async def retry(self, letter_id: DeadLetterId, person: Actor, *, forced: bool) -> StoredSaga:
         """Give what is parked a fresh budget and close its dead letter. `forced`: also where the participant may have
         forgotten the key.
 
@@ -128,7 +128,7 @@ class Operating(Protocol):
         ...
 
     async def resolve(
-        self, letter_id: DeadLetterId, person: Person, *, resolution: Resolution, response: bytes | None
+        self, letter_id: DeadLetterId, person: Actor, *, resolution: Resolution, response: bytes | None
     ) -> StoredSaga:
         """Settle what is parked by what a person found. Where the participant can settle it, it is asked first: that
         may take as long as its lookup, and what it says stands.
@@ -146,7 +146,7 @@ class Operating(Protocol):
         """
         ...
 
-    async def run_now(self, saga_id: SagaId, person: Person) -> StoredSaga | None:
+    async def run_now(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
         """Have tried now whatever waits for its time. None: there is no such saga.
 
         Raises:
@@ -154,7 +154,7 @@ class Operating(Protocol):
         """
         ...
 
-    async def terminate(self, saga_id: SagaId, person: Person) -> StoredSaga | None:
+    async def terminate(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
         """Stop a saga where it is. None: there is no such saga.
 
         Raises:

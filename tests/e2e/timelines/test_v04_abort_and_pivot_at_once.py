@@ -10,12 +10,12 @@ import psycopg
 import pytest
 
 from amends import Saga
-from amends_coordinator.core.commands import VerbRefusedError
+from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import dialect_of, sqlite_file
 from amends_coordinator.ledger.sql.ledger import SqlLedger
-from amends_coordinator.ports.engine import Person, StartRequest
+from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.system import SystemClock
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import Rig, rig, stored, succeed
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.timeline
 
 S = SagaId("s")
-ADA = Person(actor="test", claimed_actor="ada", reason="the customer left")
+ADA = Actor(actor="test", claimed_actor="ada", reason="the customer left")
 
 
 class CountingLedger(SqlLedger):
@@ -84,8 +84,8 @@ def definition() -> ScenarioSaga:
 async def abort(stage: Rig) -> bool:
     """Whether an abort is accepted."""
     try:
-        await stage.engine.verbs.abort(S, ADA)
-    except VerbRefusedError:
+        await stage.engine.commands.abort(S, ADA)
+    except CommandRefusedError:
         return False
     return True
 

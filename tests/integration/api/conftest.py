@@ -20,8 +20,8 @@ from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.cluster.lease import Lease
-from amends_coordinator.engine.commands import Verbs
-from amends_coordinator.engine.execution.driver import Surroundings
+from amends_coordinator.engine.commands import CommandRunner
+from amends_coordinator.engine.execution.driver import DriverContext
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
@@ -103,7 +103,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
     ledger, clock, catalog, node = FaultyLedger(), ManualClock(), Catalog(ledger_name="staging"), NodeId("n-1")
     await ledger.open(node, plans=catalog.plan)
     registry = Registry(ledger=ledger, clock=clock, telemetry=Telemetry(), lease_us=LEASE_US)
-    around = Surroundings(
+    around = DriverContext(
         ledger=ledger,
         participants=Participants(),
         directory=registry,
@@ -114,7 +114,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         node=node,
     )
     nudged: list[SagaId] = []
-    verbs = Verbs(around, SystemIds(), nudge=nudged.append)
+    verbs = CommandRunner(around, SystemIds(), nudge=nudged.append)
     driving = TinyDriving(ledger=ledger, catalog=catalog, clock=clock, ids=SystemIds(), node=node)
     settings = ApiSettings(host="127.0.0.1", port=0, ledger_name="staging", payload_limit_bytes=PAYLOAD_LIMIT_BYTES)
     api = Api(

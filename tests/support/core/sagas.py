@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import TypedDict, Unpack
 
-from amends_coordinator.core.model.events import Moment
+from amends_coordinator.core.model.events import EventContext
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import REJECTED_CODES, CallPlan, Plan, RetryPlan, StepPlan
 from amends_coordinator.core.model.saga import Saga
@@ -15,9 +15,9 @@ from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnk
 SECOND = 1_000_000
 
 
-def at(seconds: float, *, node: str = "node-1", fraction: float = 0.0) -> Moment:
+def at(seconds: float, *, node: str = "node-1", fraction: float = 0.0) -> EventContext:
     """A moment so many seconds after the epoch of the tests."""
-    return Moment(Instant(round(seconds * SECOND)), NodeId(node), fraction)
+    return EventContext(Instant(round(seconds * SECOND)), NodeId(node), fraction)
 
 
 def retry(*, total_s: float = 10, refusals: int = 2, initial_s: float = 2, maximum_s: float = 8) -> RetryPlan:

@@ -22,15 +22,15 @@ import re
 import textwrap
 from collections.abc import Iterator
 
-from amends_coordinator.core.command_rules import accept_abort, decide_verb
+from amends_coordinator.core.command_rules import accept_abort, decide_command
 from amends_coordinator.core.commands import (
-    AskFirst,
+    Command,
+    CommandRefusedError,
+    RequestLookup,
     ResolveDeadLetter,
     RetryDeadLetter,
     RunNow,
     Terminate,
-    Verb,
-    VerbRefusedError,
 )
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.answer import EXECUTED_TRAILER, SEALED_TRAILER, Answer, classify
@@ -96,7 +96,7 @@ def _abort(saga: Saga, now_s: float) -> tuple[Saga, list[str]]:
     return aborted, ["accepted" if aborted is not saga else "accepted, nothing changes"]
 
 
-def _verb(saga: Saga, said: str, now_s: float) -> Verb | None:
+def _verb(saga: Saga, said: str, now_s: float) -> Command | None:
     if said == "run now":
         return RunNow(at=at(now_s))
     if said == "terminate":
@@ -109,7 +109,7 @@ def _verb(saga: Saga, said: str, now_s: float) -> Verb | None:
         case "retry":
             return RetryDeadLetter(at=at(now_s), letter=letter, forced="forced" in found["rest"])
         case "ask":
-            return AskFirst(at=at(now_s), letter=letter)
+            return RequestLookup(at=at(now_s), letter=letter)
         case _:
             resolution, _, response = found["rest"].strip().partition(" response=")
             return ResolveDeadLetter(
@@ -127,10 +127,10 @@ def _newest_letter(saga: Saga, step: str | None, direction: str | None) -> DeadL
     return letters[-1].id if letters else DeadLetterId("there is none")
 
 
-def _asked(saga: Saga, verb: Verb) -> tuple[Saga, list[str]]:
+def _asked(saga: Saga, verb: Command) -> tuple[Saga, list[str]]:
     try:
-        decision = decide_verb(saga, verb)
-    except VerbRefusedError as error:
+        decision = decide_command(saga, verb)
+    except CommandRefusedError as error:
         return saga, [f"refused: {error.refusal.name}"]
     return decision.saga, [*_decided(saga, decision)]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from amends_coordinator.core.command_rules import accept_abort, decide_verb
+from amends_coordinator.core.command_rules import accept_abort, decide_command
 from amends_coordinator.core.commands import RunNow
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed, Event, Started, Woken
@@ -67,7 +67,7 @@ def test_a_change_of_the_sagas_state_is_progress() -> None:
 def test_what_a_person_does_is_progress() -> None:
     """F01: nobody who has just been looked after is listed as stalled."""
     saga = after(begun(), ended(RESERVE, 1, "UNAVAILABLE", 2))
-    assert got_on(decide_verb(saga, RunNow(at=at(6))).saga) == 6
+    assert got_on(decide_command(saga, RunNow(at=at(6))).saga) == 6
     aborted = accept_abort(saga, "enough", at(7).now)
     assert aborted is not None
     assert got_on(aborted) == 7

@@ -12,7 +12,7 @@ from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.engine.execution import supervisor as drivers
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
-from amends_coordinator.ports.engine import Person, StartRequest
+from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.ports.ledger import Write
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import rig, stored, succeed
@@ -76,7 +76,7 @@ async def test_a_retry_takes_it_up_at_once_and_asks_for_nobody_again(monkeypatch
         found = await stage.ledger.load(SagaId("s"))
         assert found is not None
         (letter,) = found.saga.dead_letters
-        await stage.engine.verbs.retry(letter.id, Person(actor="a", claimed_actor="", reason="mended"), forced=False)
+        await stage.engine.commands.retry(letter.id, Actor(actor="a", claimed_actor="", reason="mended"), forced=False)
         ended = await stage.end("s")
         assert ended.saga.state is SagaState.COMMITTED
         assert [each.closed_time is None for each in ended.saga.dead_letters] == [False]

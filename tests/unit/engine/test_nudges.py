@@ -10,7 +10,7 @@ import pytest
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
-from amends_coordinator.ports.engine import Person
+from amends_coordinator.ports.engine import Actor
 from tests.support.engine.rig import rig, succeed
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import AbortAnswer, AuditEntry, NewSaga, Started
     from amends_coordinator.ports.participants import CallRequest
 
-SOMEBODY = Person(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
+SOMEBODY = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 BOUND_S = 8.0
 """Well before the driver looks at its call again by itself."""
 
@@ -38,7 +38,7 @@ async def test_a_driver_that_lets_go_begins_nothing_more() -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            assert await stage.engine.verbs.abort(SagaId("s"), SOMEBODY) is not None
+            assert await stage.engine.commands.abort(SagaId("s"), SOMEBODY) is not None
         raise AssertionError("it is only ever cancelled")
 
     async with rig(MemoryLedger(), answer=answer, abort_grace_s=0.0) as stage:
@@ -97,7 +97,7 @@ async def test_an_abort_that_overtakes_the_answer_to_the_start_is_heard(*, again
         starting = asyncio.create_task(stage.start("s", "a"))
         await ledger.written.wait()
         assert not again or not (await stage.start("s", "a")).started
-        assert await stage.engine.verbs.abort(SagaId("s"), SOMEBODY) is not None
+        assert await stage.engine.commands.abort(SagaId("s"), SOMEBODY) is not None
         ledger.gate.set()
         assert (await starting).started
         async with asyncio.timeout(BOUND_S / 2):
@@ -118,7 +118,7 @@ async def test_a_client_that_goes_away_has_its_abort_heard_all_the_same() -> Non
     async with rig(ledger, answer=answer, abort_grace_s=0.0) as stage:
         await stage.start("s", "a")
         await begun.wait()
-        asking = asyncio.create_task(stage.engine.verbs.abort(SagaId("s"), SOMEBODY))
+        asking = asyncio.create_task(stage.engine.commands.abort(SagaId("s"), SOMEBODY))
         await ledger.written.wait()
         asking.cancel()
         await asyncio.gather(asking, return_exceptions=True)

@@ -12,7 +12,7 @@ from amends import Saga
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
-from amends_coordinator.ports.engine import Person, StartRequest
+from amends_coordinator.ports.engine import Actor, StartRequest
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import rig, stored, succeed
 from tests.support.scenarios.sagas import Do, Undo
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.participants import CallRequest
 
 SAGA = SagaId("s")
-ADA = Person(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
+ADA = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 
 
 def tasks_of_the_saga() -> set[asyncio.Task[object]]:
@@ -74,7 +74,7 @@ async def test_the_task_goes_on_when_its_call_is_cut() -> None:
     async with rig(MemoryLedger(), answer=hanging.answer, abort_grace_s=0.0) as stage:
         await stage.start("s", "a", "b")
         await hanging.called.wait()
-        await stage.engine.verbs.abort(SAGA, ADA)
+        await stage.engine.commands.abort(SAGA, ADA)
         end = await stage.end("s")
         assert end.saga.state is SagaState.COMPENSATION_FAILED, "b's answer never came, and its undo needs it"
         assert stage.participants.sides("s") == ["a/action#1", "b/action#1", "a/compensation#1"]
@@ -105,7 +105,7 @@ async def test_a_stop_while_a_call_is_cut_ends_the_task(turns: int) -> None:
     async with rig(MemoryLedger(), answer=hanging.answer, abort_grace_s=0.0) as stage:
         await stage.start("s", "a", "b")
         await hanging.called.wait()
-        aborting = asyncio.create_task(stage.engine.verbs.abort(SAGA, ADA))
+        aborting = asyncio.create_task(stage.engine.commands.abort(SAGA, ADA))
         for _ in range(turns):
             await asyncio.sleep(0)
         await stage.engine.stop(0.0)

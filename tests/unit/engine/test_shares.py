@@ -15,7 +15,7 @@ from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.engine.execution import quotas as shares
 from amends_coordinator.engine.execution.quotas import Shares, Standing
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
-from amends_coordinator.ports.engine import Person, StartRequest
+from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.ports.participants import FULL
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import LOST, NOT_SENT, Rig, rig, stored, succeed
@@ -183,10 +183,10 @@ async def test_one_that_rolls_back_in_time_waits_for_nobody() -> None:
     async with rig(MemoryLedger(), answer=door.answer, max_running_sagas=ROOM, sweep_interval_s=60.0) as stage:
         for number in range(2 * SHARE):
             await start(stage, f"slow-{number}", "slow")
-        person = Person(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
+        person = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
         last = f"slow-{2 * SHARE - 1}"
         async with asyncio.timeout(10):
-            await stage.engine.verbs.abort(SagaId(last), person)
+            await stage.engine.commands.abort(SagaId(last), person)
             assert (await stage.end(last)).saga.state is SagaState.COMPENSATED
         assert not stage.participants.sides(last)
         door.open.set()

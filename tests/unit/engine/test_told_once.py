@@ -10,7 +10,7 @@ import pytest
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
-from amends_coordinator.ports.engine import Person
+from amends_coordinator.ports.engine import Actor
 from tests.support.engine.rig import rig, succeed
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import AuditEntry, Write
     from amends_coordinator.ports.participants import CallRequest
 
-ADA = Person(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
+ADA = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 SAGA = SagaId("s")
 
 
@@ -68,7 +68,7 @@ async def test_what_a_verb_did_is_not_told_again_by_the_driver_that_it_overtook(
     async with rig(ledger) as stage:
         await stage.start("s", "a")
         await ledger.reached.wait()
-        await stage.engine.verbs.terminate(SAGA, ADA)
+        await stage.engine.commands.terminate(SAGA, ADA)
         ledger.gate.set()
         ended = await stage.end("s")
         await stage.engine.stop(1.0)
@@ -80,7 +80,7 @@ async def test_what_a_client_asked_for_that_went_away_is_told() -> None:
     ledger = Gated("append_verb")
     async with rig(ledger, answer=never) as stage:
         await stage.start("s", "a")
-        asking = asyncio.create_task(stage.engine.verbs.terminate(SAGA, ADA))
+        asking = asyncio.create_task(stage.engine.commands.terminate(SAGA, ADA))
         await ledger.reached.wait()
         asking.cancel()
         with pytest.raises(asyncio.CancelledError):

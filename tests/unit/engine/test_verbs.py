@@ -10,13 +10,13 @@ import pytest
 
 from amends import Retry, Saga
 from amends._definition.options import Guarantee, OnUnknown
-from amends_coordinator.core.commands import Refusal, VerbRefusedError
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import DeadLetterId, SagaId
 from amends_coordinator.core.model.states import IntentState, Outcome, Resolution, SagaState
 from amends_coordinator.engine.commands import DECISIONS_AT_MOST
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
-from amends_coordinator.ports.engine import Person, SagaBusyError, StartRequest
+from amends_coordinator.ports.engine import Actor, SagaBusyError, StartRequest
 from amends_coordinator.ports.ledger import StoredSaga, SupersededError
 from scenario.v1.scenario_pb2 import FindResponse, ScenarioInput, ScenarioOutput
 from tests.e2e.scenarios.test_lookups import DoFindable, Find
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import AuditEntry, Write
     from amends_coordinator.ports.participants import CallRequest
 
-ADA = Person(actor="unauthenticated:test", claimed_actor="ada", reason="looked into their books")
+ADA = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="looked into their books")
 SAGA = SagaId("s")
 BOUND_S = 20.0
 
@@ -116,7 +116,7 @@ async def test_a_verb_is_decided_again_when_somebody_was_quicker() -> None:
     async with rig(ledger, answer=participant.answer) as stage:
         letter = await parked(stage)
         ledger.contests = 3
-        await stage.engine.verbs.terminate(SAGA, ADA)
+        await stage.engine.commands.terminate(SAGA, ADA)
         assert ledger.asked == 4
         (entry,) = (await ledger.list_audit_entries(SAGA, limit=9, before=None)).entries
         assert (entry.verb, entry.claimed_actor, entry.reason) == ("TerminateSaga", "ada", ADA.reason)
@@ -130,7 +130,7 @@ async def test_nobody_decides_for_ever() -> None:
         letter = await parked(stage)
         ledger.contests = DECISIONS_AT_MOST
         with pytest.raises(SagaBusyError, match="try again"):
-            await stage.engine.verbs.retry(letter, ADA, forced=False)
+            await stage.engine.commands.retry(letter, ADA, forced=False)
         assert (await ledger.list_audit_entries(SAGA, limit=9, before=None)).entries == ()
 
 
@@ -141,8 +141,8 @@ async def test_a_dead_letter_is_told_when_it_is_opened_and_not_when_it_is_closed
     async with rig(MemoryLedger(), answer=participant.answer, plant=told.append) as stage:
         letter = await parked(stage)
         participant.lookup = FOUND
-        with pytest.raises(VerbRefusedError) as caught:
-            await stage.engine.verbs.resolve(letter, ADA, resolution=Resolution.DID_NOT_HAPPEN, response=None)
+        with pytest.raises(CommandRefusedError) as caught:
+            await stage.engine.commands.resolve(letter, ADA, resolution=Resolution.DID_NOT_HAPPEN, response=None)
         assert caught.value.refusal is Refusal.ACTION_HAPPENED
         end = await stage.end("s")
         assert end.saga.state is SagaState.COMMITTED
@@ -153,10 +153,10 @@ async def test_a_dead_letter_is_told_when_it_is_opened_and_not_when_it_is_closed
 async def test_what_is_not_there() -> None:
     """No saga, no dead letter: nothing is written."""
     async with rig(MemoryLedger()) as stage:
-        verbs = stage.engine.verbs
+        verbs = stage.engine.commands
         assert await verbs.abort(SAGA, ADA) is None
         assert await verbs.run_now(SAGA, ADA) is None
         assert await verbs.terminate(SAGA, ADA) is None
-        with pytest.raises(VerbRefusedError) as caught:
+        with pytest.raises(CommandRefusedError) as caught:
             await verbs.retry(DeadLetterId("s/a/action/1"), ADA, forced=False)
         assert caught.value.refusal is Refusal.LETTER_NOT_FOUND

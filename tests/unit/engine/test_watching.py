@@ -19,7 +19,7 @@ from amends_coordinator.core.model.states import IntentState, Outcome, Resolutio
 from amends_coordinator.engine.watch import ASKED_AT_ONCE, Waiters
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import (
-    Person,
+    Actor,
     StartRequest,
     StoppingError,
     TooManyWatchersError,
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 SAGA = SagaId("s")
 ELSEWHERE = NodeId("another-node")
-ADA = Person(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
+ADA = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 ONCE = Retry(
     initial_delay=timedelta(milliseconds=1),
     maximum_delay=timedelta(milliseconds=1),
@@ -197,7 +197,7 @@ async def test_the_stream_ends_only_when_nothing_is_left_to_do() -> None:
             (letter,) = (each for each in watch.told[-1].saga.dead_letters if each.closed_time is None)
             await pause()
             assert not watch.task.done()
-            await stage.engine.verbs.resolve(letter.id, ADA, resolution=Resolution.HAPPENED, response=b"")
+            await stage.engine.commands.resolve(letter.id, ADA, resolution=Resolution.HAPPENED, response=b"")
         await watch.over()
         assert watch.told[-1].saga.state is SagaState.COMPENSATED
         assert SagaState.COMPENSATION_FAILED in watch.states

@@ -11,7 +11,7 @@ import pytest
 from google.rpc import error_details_pb2  # type: ignore[import-untyped]  # ships no types
 
 from amends.v1.error_reason_pb2 import ErrorReason
-from amends_coordinator.core.commands import Refusal, VerbRefusedError
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.definitions.errors import DescriptorError, Fault, InvalidDefinitionError, PayloadError
 from amends_coordinator.engine.registry.errors import DescriptorConflictError, UnknownParticipantError
 from amends_coordinator.grpc_api.errors import (
@@ -55,7 +55,7 @@ CASES = [
     (SagaBusyError("busy"), "ABORTED", "SAGA_BUSY", "RetryInfo"),
     (DeadLetterNotFoundError("s-1/a/action/1"), "NOT_FOUND", "DEAD_LETTER_NOT_FOUND", "ResourceInfo"),
     *(
-        (VerbRefusedError(refusal, "do this"), code, reason, detail)
+        (CommandRefusedError(refusal, "do this"), code, reason, detail)
         for refusal, code, reason, detail in [
             (Refusal.LETTER_NOT_FOUND, "NOT_FOUND", "DEAD_LETTER_NOT_FOUND", "ResourceInfo"),
             (Refusal.LETTER_CLOSED, "FAILED_PRECONDITION", "DEAD_LETTER_CLOSED", "PreconditionFailure"),

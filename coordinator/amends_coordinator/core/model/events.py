@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
 
 
-class Moment(Struct, frozen=True):
+class EventContext(Struct, frozen=True):
     """When, at which incarnation, and with which random fraction (from 0 to 1, for jitter) an event is decided.
 
     `abort_grace_us`: how long calls in flight may go on when their saga begins to roll back.
@@ -30,25 +30,25 @@ class Moment(Struct, frozen=True):
 class Started(Struct, frozen=True):
     """The saga is new: nothing is announced yet."""
 
-    at: Moment
+    at: EventContext
 
 
 class Adopted(Struct, frozen=True):
     """An incarnation takes the saga over. What is in flight was begun by another one: its end will never be heard."""
 
-    at: Moment
+    at: EventContext
 
 
 class Woken(Struct, frozen=True):
     """The saga's due time has come."""
 
-    at: Moment
+    at: EventContext
 
 
 class AttemptEnded(Struct, frozen=True):
     """An attempt of a call has ended with an answer, or with none."""
 
-    at: Moment
+    at: EventContext
     step: StepName
     direction: Direction
     attempt: int
@@ -61,7 +61,7 @@ class BindingFailed(Struct, frozen=True):
     `beside`: the other calls that the decision announces. They weren't sent either.
     """
 
-    at: Moment
+    at: EventContext
     step: StepName
     direction: Direction
     message: str
@@ -71,7 +71,7 @@ class BindingFailed(Struct, frozen=True):
 class DriverFailed(Struct, frozen=True):
     """The coordinator itself failed on this saga again and again: a person has to be told."""
 
-    at: Moment
+    at: EventContext
     message: str
 
 

@@ -15,7 +15,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedEr
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from amends_coordinator.engine.execution.driver import Surroundings
+    from amends_coordinator.engine.execution.driver import DriverContext
 
 EMPTIED_AT_ONCE = 100
 """How many sagas one transaction empties at most. Most of what it costs is its commit, so a smaller one would hold up a
@@ -40,7 +40,7 @@ class Retention:
         emptied: called after each batch that emptied something, with the instant before which these sagas had ended.
     """
 
-    def __init__(self, around: Surroundings, *, emptied: Callable[[Instant], None]) -> None:
+    def __init__(self, around: DriverContext, *, emptied: Callable[[Instant], None]) -> None:
         self._around = around
         self._emptied = emptied
         self._keep_us = round(around.settings.retention_s * 1e6)

@@ -19,7 +19,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSa
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.engine.execution.driver import Surroundings
+    from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.engine.execution.quotas import Shares
     from amends_coordinator.engine.execution.supervisor import Drivers
     from amends_coordinator.ports.ledger import NodeFencedError, StoredSaga
@@ -38,7 +38,7 @@ SOON_S = 0.05
 class Sweeper:
     """One node's sweeper. `run` is its whole life; `stop` ends it."""
 
-    def __init__(self, around: Surroundings, drivers: Drivers, shares: Shares) -> None:
+    def __init__(self, around: DriverContext, drivers: Drivers, shares: Shares) -> None:
         self._around = around
         self._drivers = drivers
         self._shares = shares

@@ -24,7 +24,7 @@ from amends_coordinator.core.model.effects import (
     IgnoreLateAnswer,
     WakeAt,
 )
-from amends_coordinator.core.model.events import AttemptEnded, Event, Moment, Woken
+from amends_coordinator.core.model.events import AttemptEnded, Event, EventContext, Woken
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
@@ -66,7 +66,7 @@ class SagaLostError(Exception):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
+class DriverContext:
     """What every driver of a node works with."""
 
     ledger: Ledger
@@ -78,9 +78,9 @@ class Surroundings:
     node: NodeId
     lease: Lease
 
-    def moment(self) -> Moment:
+    def moment(self) -> EventContext:
         """Now, at this node, with a fresh random fraction."""
-        return Moment(self.clock.now(), self.node, self.clock.fraction(), self.settings.abort_grace_us)
+        return EventContext(self.clock.now(), self.node, self.clock.fraction(), self.settings.abort_grace_us)
 
 
 class CallUnderWay:
@@ -128,7 +128,7 @@ class Driver:
         self,
         stored: StoredSaga,
         definition: CompiledDefinition,
-        surroundings: Surroundings,
+        surroundings: DriverContext,
         *,
         standing: Standing,
         settled: Callable[[StoredSaga], None],

@@ -33,7 +33,7 @@ from msgspec.structs import replace
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.guards import abort_applies
 from amends_coordinator.core.model.effects import DIRECTION_OF, Call, CallAction, CallCompensation, CallLookup
-from amends_coordinator.core.model.events import BindingFailed, Event, Moment
+from amends_coordinator.core.model.events import BindingFailed, Event, EventContext
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, SagaState
@@ -70,7 +70,7 @@ def decide_and_bind(
     return decision
 
 
-def _bind(decision: Decision, at: Moment, definition: CompiledDefinition, payload_limit_bytes: int) -> Decision:
+def _bind(decision: Decision, at: EventContext, definition: CompiledDefinition, payload_limit_bytes: int) -> Decision:
     """Build the requests of what is announced for the first time; a repeated attempt sends the bytes of the first one.
 
     Where one can't be built, what follows from that may announce others: all are built anew then.

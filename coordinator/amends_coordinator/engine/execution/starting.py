@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.cluster.sweeper import Sweeper
-    from amends_coordinator.engine.execution.driver import Surroundings
+    from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.engine.execution.quotas import Shares
     from amends_coordinator.engine.execution.supervisor import Drivers
     from amends_coordinator.ports import ledger as ledgers
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.engine import StartRequest
 
     Heard: TypeAlias = asyncio.Future[ledgers.Started]
-    Driving: TypeAlias = Coroutine[object, object, None]
-    Begun: TypeAlias = tuple[ledgers.Started, Decision | None, Driving | None]
+    SagaRunner: TypeAlias = Coroutine[object, object, None]
+    Begun: TypeAlias = tuple[ledgers.Started, Decision | None, SagaRunner | None]
 
 
 class Starting:
@@ -46,7 +46,7 @@ class Starting:
 
     def __init__(
         self,
-        around: Surroundings,
+        around: DriverContext,
         *,
         ids: Ids,
         catalog: Catalog,
@@ -69,7 +69,7 @@ class Starting:
         self._stopping = True
 
     async def start(self, request: StartRequest) -> ledgers.Started:
-        """See `ports.driving.Driving.start`."""
+        """See `ports.driving.SagaRunner.start`."""
         if self._stopping:
             raise StoppingError("this coordinator is stopping and takes no new work")
         definition = self._catalog.compiled(request.definition)
@@ -80,7 +80,7 @@ class Starting:
 
     async def _carry_out(self, saga: Saga, definition: CompiledDefinition, heard: Heard) -> None:
         """Start a saga, let it be heard, and drive it if that is to be done here."""
-        driving: Driving | None = None
+        driving: SagaRunner | None = None
         try:
             started, decision, driving = await self._begin(saga, definition)
             if started.started:

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
-    from amends_coordinator.engine.execution.driver import Surroundings
+    from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.engine.execution.quotas import Shares
 
 FIRST_PAUSE_S = 0.1
@@ -76,7 +76,7 @@ class Drivers:
 
     def __init__(
         self,
-        around: Surroundings,
+        around: DriverContext,
         catalog: Catalog,
         *,
         shares: Shares,

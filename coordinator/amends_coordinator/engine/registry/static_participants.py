@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.engine.registry.announcements import Announced
     from amends_coordinator.engine.registry.registry import Registry
-    from amends_coordinator.ports.connections import Describing, StaticConnection
+    from amends_coordinator.ports.connections import DescriptorSource, StaticConnection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +32,7 @@ class StaticRequest:
 class StaticParticipants:
     """Adds static participants to a registry."""
 
-    def __init__(self, *, registry: Registry, describing: Describing) -> None:
+    def __init__(self, *, registry: Registry, describing: DescriptorSource) -> None:
         self._registry = registry
         self._describing = describing
 

@@ -28,7 +28,7 @@ from amends_coordinator.grpc_api.validation import (
     text_page_token,
     type_name,
 )
-from amends_coordinator.ports.engine import Person
+from amends_coordinator.ports.engine import Actor
 from amends_coordinator.ports.ledger import LetterFilter
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.validation import Checks
-    from amends_coordinator.ports.engine import Operating
+    from amends_coordinator.ports.engine import SagaCommands
     from amends_coordinator.ports.ledger import FoundLetter, Ledger, StoredSaga
 
 
@@ -50,7 +50,7 @@ class OperatorService:
     """Validates, calls the engine or the ledger, maps."""
 
     def __init__(
-        self, *, operating: Operating, ledger: Ledger, definitions: KnownDefinitions, payload_limit_bytes: int
+        self, *, operating: SagaCommands, ledger: Ledger, definitions: KnownDefinitions, payload_limit_bytes: int
     ) -> None:
         self._operating = operating
         self._ledger = ledger
@@ -232,6 +232,6 @@ def claimed_actor(checks: Checks, field: str, context: Context) -> str:
     return checks.words(CLAIM_KEY, value, limit_bytes=CLAIM_LIMIT_BYTES) if isinstance(value, str) else ""
 
 
-def person(context: Context, claim: str, reason: str) -> Person:
+def person(context: Context, claim: str, reason: str) -> Actor:
     """Who asks. Access isn't controlled, so all that is known of them is where the request came from."""
-    return Person(actor=f"unauthenticated:{context.peer()}", claimed_actor=claim, reason=reason)
+    return Actor(actor=f"unauthenticated:{context.peer()}", claimed_actor=claim, reason=reason)

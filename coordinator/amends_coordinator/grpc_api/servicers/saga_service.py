@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.servicers.starting import Starting
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.engine import Driving, Operating
+    from amends_coordinator.ports.engine import SagaCommands, SagaRunner
     from amends_coordinator.ports.ledger import Ledger
 
 
@@ -52,8 +52,8 @@ class SagaService:
     def __init__(
         self,
         *,
-        driving: Driving,
-        operating: Operating,
+        driving: SagaRunner,
+        operating: SagaCommands,
         ledger: Ledger,
         registry: Registry,
         definitions: KnownDefinitions,
@@ -179,12 +179,12 @@ def _version(checks: Checks, path: str, version: str) -> str:
 
 
 async def watch_saga(
-    request: pb.WatchSagaRequest, *, driving: Driving, definitions: KnownDefinitions, ledger_name: str
+    request: pb.WatchSagaRequest, *, driving: SagaRunner, definitions: KnownDefinitions, ledger_name: str
 ) -> AsyncGenerator[pb.WatchSagaResponse]:
     """The saga with its rows, as often as there is something new to tell.
 
     Raises:
-        InvalidRequestError, SagaNotFoundError: before anything is told; and what `Driving.watch` raises.
+        InvalidRequestError, SagaNotFoundError: before anything is told; and what `SagaRunner.watch` raises.
     """
     checks = Checks()
     saga_id = checks.saga_id("saga_id", request.saga_id)

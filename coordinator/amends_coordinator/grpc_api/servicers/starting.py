@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.trace_context import TraceContext
-    from amends_coordinator.ports.engine import Driving
+    from amends_coordinator.ports.engine import SagaRunner
     from amends_coordinator.ports.ledger import Ledger, StoredSaga
 
 
@@ -37,7 +37,7 @@ class Starting:
     """What `StartSaga` does."""
 
     def __init__(
-        self, *, driving: Driving, ledger: Ledger, definitions: KnownDefinitions, payload_limit_bytes: int
+        self, *, driving: SagaRunner, ledger: Ledger, definitions: KnownDefinitions, payload_limit_bytes: int
     ) -> None:
         self._driving = driving
         self._ledger = ledger
