@@ -69,6 +69,7 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     labels: Mapping[str, str] = NO_LABELS
     traceparent: str = ""
     tracestate: str = ""
+    baggage: str = ""
 
 
 class SagaRunner(Protocol):

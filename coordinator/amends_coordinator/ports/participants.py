@@ -62,6 +62,7 @@ class CallRequest(NamedTuple):
     tracestate: str
     parses: Callable[[bytes], bool]
     saga_deadline_time: Instant | None = None
+    baggage: str = ""
 
 
 class Participants(Protocol):

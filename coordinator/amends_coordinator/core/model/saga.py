@@ -159,6 +159,7 @@ class Saga(Struct, frozen=True, kw_only=True):
     deadline_time: Instant
     traceparent: str = ""
     tracestate: str = ""
+    baggage: str = ""
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
         """The intent of a step and direction, or None if it isn't announced."""

@@ -130,6 +130,7 @@ def call_request(
         action_participant=action.participant if direction is Direction.COMPENSATION else None,
         traceparent=saga.traceparent if trace_ratio is None else _traceparent(saga, effect, direction, trace_ratio),
         tracestate=saga.tracestate,
+        baggage=saga.baggage,
         parses=definition.parser(step, direction),
         saga_deadline_time=bound,
     )

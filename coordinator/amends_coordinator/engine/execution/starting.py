@@ -161,6 +161,7 @@ class Starting:
             deadline_time=Instant(now + plan.timeout_us),
             traceparent=request.traceparent,
             tracestate=request.tracestate,
+            baggage=request.baggage,
         )
 
     async def _insert(
