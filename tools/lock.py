@@ -17,6 +17,7 @@ NAMELESS = ("--no-emit-index-url", "--no-emit-find-links")
 
 LOCKS = {
     "locks/dev.txt": ("pyproject.toml", "--all-extras", "--group", "dev", "--constraint", "locks/constraints.txt"),
+    "locks/docs.txt": ("pyproject.toml", "--extra", "cli", "--group", "docs", "--constraint", "locks/constraints.txt"),
     "locks/proto.txt": ("locks/proto.in",),
     "locks/lock.txt": ("locks/lock.in",),
 }
