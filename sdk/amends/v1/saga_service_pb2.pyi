@@ -30,6 +30,11 @@ class RegisterSagaDefinitionRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DEFINITION_FIELD_NUMBER: _builtins.int
+    MAKE_DEFAULT_FIELD_NUMBER: _builtins.int
+    make_default: _builtins.bool
+    """Makes this version the default even if it is already stored, for example to roll back. A version that was not
+    stored before always becomes the default.
+    """
     @_builtins.property
     def definition(self) -> _saga_definition_pb2.SagaDefinition:
         """The definition; its output-only fields are ignored. Required."""
@@ -38,10 +43,11 @@ class RegisterSagaDefinitionRequest(_message.Message):
         self,
         *,
         definition: _saga_definition_pb2.SagaDefinition | None = ...,
+        make_default: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "make_default", b"make_default"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
