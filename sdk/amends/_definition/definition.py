@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from google.protobuf import duration_pb2
 
@@ -17,13 +17,27 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from google.protobuf.descriptor import FileDescriptor
+    from google.protobuf.message import Message
 
     from amends._definition.options import Retry
-    from amends._definition.saga import Saga
     from amends._definition.steps import Step, StepCall
+    from amends._definition.templates import Template
 
 
-def build_definition(saga: Saga[Any, Any]) -> saga_definition_pb2.SagaDefinition:  # whatever goes in and comes out
+class SagaSpec(NamedTuple):
+    """A snapshot of a `Saga` builder."""
+
+    name: str
+    input_type: type[Message]
+    output_type: type[Message] | None
+    output_template: Template | None
+    timeout: timedelta | None
+    policy: saga_definition_pb2.CompensationFailurePolicy.ValueType | None
+    steps: Sequence[Step[Any, Any]]
+    steps_once_compensated: Sequence[Step[Any, Any]]
+
+
+def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     """The definition of a saga whose description is complete.
 
     Raises:
@@ -38,17 +52,16 @@ def build_definition(saga: Saga[Any, Any]) -> saga_definition_pb2.SagaDefinition
         steps=_steps(saga.steps),
         timeout=_duration(saga.timeout),
         on_compensated=_steps(saga.steps_once_compensated),
+        compensation_failure_policy=saga.policy or saga_definition_pb2.COMPENSATION_FAILURE_POLICY_UNSPECIFIED,
         descriptors=descriptor_set(_files(saga)),
     )
     if saga.output_type is not None and saga.output_template is not None:
         definition.output_type = saga.output_type.DESCRIPTOR.full_name
         definition.output.CopyFrom(saga.output_template.to_proto())
-    if saga.compensation_failure_policy is not None:
-        definition.compensation_failure_policy = saga.compensation_failure_policy.value
     return definition
 
 
-def _missing(saga: Saga[Any, Any]) -> Iterator[str]:
+def _missing(saga: SagaSpec) -> Iterator[str]:
     if not saga.steps:
         yield "it has no step; add one with step(), read_only(), pivot() or retriable()"
     if saga.output_type is not None and saga.output_template is None:
@@ -75,26 +88,22 @@ def _missing_lookup(step: Step[Any, Any]) -> Iterator[str]:
 
 def _steps(steps: Sequence[Step[Any, Any]]) -> Iterator[saga_definition_pb2.Step]:
     for index, step in enumerate(steps):
-        message = saga_definition_pb2.Step(
+        options = step.options
+        yield saga_definition_pb2.Step(
             name=step.name,
             kind=step.kind.value,
             after=[before.name for before in step.after],
             after_none=index > 0 and not step.after,
             action=_call(step.action),
-            participant=step.options.participant,
-            participant_input=step.options.participant_input,
-            settle_delay=_duration(step.options.settle_delay),
-            at_most_once=step.options.at_most_once,
+            compensation=_call(step.compensation) if step.compensation else None,
+            lookup=_call(step.lookup) if step.lookup else None,
+            participant=options.participant,
+            participant_input=options.participant_input,
+            guarantee=options.guarantee.value if options.guarantee else annotations_pb2.GUARANTEE_UNSPECIFIED,
+            on_unknown=options.on_unknown.value if options.on_unknown else saga_definition_pb2.ON_UNKNOWN_UNSPECIFIED,
+            settle_delay=_duration(options.settle_delay),
+            at_most_once=options.at_most_once,
         )
-        if step.compensation is not None:
-            message.compensation.CopyFrom(_call(step.compensation))
-        if step.lookup is not None:
-            message.lookup.CopyFrom(_call(step.lookup))
-        if step.options.guarantee is not None:
-            message.guarantee = step.options.guarantee.value
-        if step.options.on_unknown is not None:
-            message.on_unknown = step.options.on_unknown.value
-        yield message
 
 
 def _call(said: StepCall) -> saga_definition_pb2.Call:
@@ -134,11 +143,14 @@ def _duration(duration: timedelta | None) -> duration_pb2.Duration | None:
     if duration is None:
         return None
     message = duration_pb2.Duration()
-    message.FromTimedelta(duration)
+    try:
+        message.FromTimedelta(duration)
+    except ValueError as error:
+        raise DefinitionError(f"duration {duration} is too long") from error
     return message
 
 
-def _files(saga: Saga[Any, Any]) -> Iterator[FileDescriptor]:
+def _files(saga: SagaSpec) -> Iterator[FileDescriptor]:
     yield descriptor_of(saga.input_type).file
     if saga.output_type is not None:
         yield descriptor_of(saga.output_type).file

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum
@@ -13,7 +15,7 @@ from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2, saga_definition_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Iterable
 
 ZERO = timedelta(0)
 
@@ -68,8 +70,10 @@ class Retry:
             raise DefinitionError(
                 f"initial_delay {self.initial_delay} is longer than maximum_delay {self.maximum_delay}"
             )
-        if self.maximum_refusal_count is not None and self.maximum_refusal_count < 1:
-            raise DefinitionError(f"maximum_refusal_count is {self.maximum_refusal_count}: it counts from 1")
+        check_type("maximum_refusal_count", self.maximum_refusal_count, int)
+        count = self.maximum_refusal_count
+        if count is not None and (isinstance(count, bool) or not 1 <= count <= 10_000):
+            raise DefinitionError(f"maximum_refusal_count must be from 1 to 10000, got {count}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,20 +100,36 @@ class Codes:
                 raise DefinitionError(f"Codes: {', '.join(both)} can't be both added_rejected and {name}")
 
 
-def check_codes(name: str, codes: Iterable[grpc.StatusCode]) -> None:
-    """Refuses codes that gRPC makes by itself, so that they say nothing about a participant."""
+def check_type(name: str, value: object, expected: type) -> None:
+    """Reject an optional argument of the wrong type, for callers that use no type checker."""
+    if value is None or isinstance(value, int if expected is bool else expected):
+        return
+    wanted = f"one of {', '.join(map(str, expected))}" if issubclass(expected, Enum) else f"of type {expected.__name__}"
+    raise DefinitionError(f"{name} must be {wanted}, got {value!r}")
+
+
+def check_identifier(what: str, name: object, punctuation: str = "_-") -> None:
+    """Reject an invalid saga, step or participant name."""
+    if not isinstance(name, str) or not re.fullmatch(f"[a-z][a-z0-9{punctuation}]{{0,63}}", name):
+        raise DefinitionError(
+            f"invalid {what} name {name!r}: use up to 64 lowercase letters, digits or {' or '.join(punctuation)}, "
+            "starting with a letter"
+        )
+
+
+def check_codes(name: str, codes: Iterable[object]) -> None:
+    """Reject status codes that gRPC can generate itself, because they prove nothing about the participant."""
     listed = dict(annotations_pb2.StatusCode.items())
     known = [each.name for each in grpc.StatusCode if f"STATUS_CODE_{each.name}" in listed]
+    # An iterator would be used up by this check and reach the definition empty.
+    if isinstance(codes, str) or not isinstance(codes, Collection):
+        raise DefinitionError(f"{name} must be a list, tuple or set of grpc.StatusCode, got {codes!r}")
     for code in codes:
-        # A caller without a type checker may pass numbers or names.
-        if not isinstance(code, grpc.StatusCode):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise DefinitionError(
-                f"{name} has {code!r}: pass codes of grpc.StatusCode, for example grpc.StatusCode.ABORTED"
-            )
+        if not isinstance(code, grpc.StatusCode):
+            raise DefinitionError(f"{name} must contain grpc.StatusCode members, got {code!r}")
         if code.name not in known:
             raise DefinitionError(
-                f"{name} has {code.name}, which gRPC also makes by itself, so it says nothing about the participant; "
-                f"these can be named: {', '.join(known)}"
+                f"{name} contains {code.name}, which gRPC can generate itself; choose from {', '.join(known)}"
             )
 
 

@@ -5,20 +5,20 @@ The coordinator's check at registration is the last word; here each mistake is f
 
 from __future__ import annotations
 
-import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from amends._definition.options import check_identifier
 from amends._definition.steps import Step, StepKind, ancestors_of
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
 # `Any` below: each step has a request and a response type of its own.
 AnyStep = Step[Any, Any]
 
-STEP_NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
 MAXIMUM_STEP_COUNT = 64
 
 
@@ -34,10 +34,7 @@ class NewStep:
 
 def check_name(new: NewStep, steps: Sequence[AnyStep]) -> None:
     """Refuses a name that is none or taken, and a step too many."""
-    if not STEP_NAME.fullmatch(new.name):
-        raise DefinitionError(
-            f"a step can't be called {new.name!r}: small letters, digits and '_', a letter first, at most 64"
-        )
+    check_identifier("step", new.name, "_")
     if any(step.name == new.name for step in steps):
         raise DefinitionError(f"saga {new.saga!r} has a step {new.name!r} already: give this one another name")
     if len(steps) == MAXIMUM_STEP_COUNT:
@@ -61,8 +58,8 @@ def followed_by(
         followed = {before.name for step in ours for before in step.after}
         return tuple(step for step in ours if step.name not in followed)
     # A caller without a type checker may pass one step, or names.
-    given: list[object] = [] if isinstance(after, Step) else list(after)
-    if isinstance(after, Step) or not all(isinstance(each, Step) for each in given):
+    given: list[object] = list(after) if isinstance(after, Iterable) else [None]
+    if not all(isinstance(each, Step) for each in given):
         raise DefinitionError(
             f"step {new.name!r}: after={after!r} isn't possible: pass the steps themselves, for example "
             f"after=({ours[0].name if ours else 'reserve'},), or () for none"

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from dataclasses import dataclass, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast, overload
 
 from google.protobuf.message import Message
 
-from amends._definition.definition import build_definition
+from amends._definition.definition import SagaSpec, build_definition
 from amends._definition.descriptors import descriptor_of
 from amends._definition.methods import check_call
-from amends._definition.options import check_duration
+from amends._definition.options import check_duration, check_identifier, check_type
 from amends._definition.order import NewStep, check_name, check_order, followed_by
 from amends._definition.references import FailureReference, Scope, message_reference, saga_reference
 from amends._definition.steps import (
@@ -46,8 +45,6 @@ InMessage = TypeVar("InMessage", bound=Message)
 OutMessage = TypeVar("OutMessage", bound=Message)
 Req = TypeVar("Req", bound=Message)
 Res = TypeVar("Res", bound=Message)
-
-_SAGA_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 
 
 class CompensationFailurePolicy(Enum):
@@ -123,10 +120,8 @@ class Saga(Generic[In, Out]):
             timeout: how long it may run before its point of no return; then it rolls back. Default: 1 h.
             compensation_failure_policy: default `CONTINUE`.
         """
-        if not _SAGA_NAME.fullmatch(name):
-            raise DefinitionError(
-                f"a saga can't be called {name!r}: small letters, digits, '_' and '-', a letter first, at most 64"
-            )
+        check_identifier("saga", name)
+        check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
         check_duration(f"saga {name!r}: timeout", timeout)
         _check_message_class(f"saga {name!r}: input", input)
         if output is not None:
@@ -365,7 +360,18 @@ class Saga(Generic[In, Out]):
     def _build(self) -> _Built:
         # Building takes about a millisecond and every start needs it, so it is kept until the description changes.
         if self._built is None or self._built.changes != self._scope.changes:
-            content = build_definition(self).SerializeToString(deterministic=True)
+            policy = self.compensation_failure_policy
+            spec = SagaSpec(
+                self.name,
+                self.input_type,
+                self.output_type,
+                self.output_template,
+                self.timeout,
+                policy.value if policy else None,
+                self.steps,
+                self.steps_once_compensated,
+            )
+            content = build_definition(spec).SerializeToString(deterministic=True)
             self._built = _Built(self._scope.changes, content, hashlib.sha256(content).hexdigest())
         return self._built
 
@@ -379,7 +385,7 @@ class Saga(Generic[In, Out]):
         if not new.begins_once_compensated:
             check_order(new, self._steps, followed)
         action.options.check(where)
-        check_duration(f"{where}: settle_delay", options.settle_delay)
+        options.check(where)
         participant, participant_input = participant_of(self._scope, options.participant, where)
         check_sources(self._scope, action.call.template.sources, where, self._readable(new, followed))
         step = Step[Any, Any](

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
@@ -10,7 +9,16 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from google.protobuf.message import Message
 
 from amends._definition.methods import check_call
-from amends._definition.options import check_codes, check_duration
+from amends._definition.options import (
+    Codes,
+    Guarantee,
+    OnUnknown,
+    Retry,
+    check_codes,
+    check_duration,
+    check_identifier,
+    check_type,
+)
 from amends._definition.references import STRING, message_reference, source_of
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
@@ -22,7 +30,6 @@ if TYPE_CHECKING:
     import grpc
 
     from amends._definition.methods import Call
-    from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
     from amends._definition.references import Scope, Source
 
 Req = TypeVar("Req", bound=Message)
@@ -30,8 +37,6 @@ Res = TypeVar("Res", bound=Message)
 # `Any` below: a saga's steps, and a step's undo, have request types of their own that nobody asks for again.
 AnyReq = TypeVar("AnyReq", bound=Message)
 AnyRes = TypeVar("AnyRes", bound=Message)
-
-_PARTICIPANT_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 
 
 class StepKind(Enum):
@@ -64,6 +69,8 @@ class CallOptions:
         check_duration(f"{where}: timeout", self.timeout)
         check_duration(f"{where}: idempotency_window", self.idempotency_window)
         check_codes(f"{where}: nothing_to_undo_codes", self.nothing_to_undo_codes or ())
+        for name, expected in (("retry", Retry), ("guarantee", Guarantee), ("codes", Codes), ("by_key", bool)):
+            check_type(f"{where}: {name}", getattr(self, name), expected)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +91,12 @@ class StepOptions:
     on_unknown: OnUnknown | None = None
     settle_delay: timedelta | None = None
     at_most_once: bool = False
+
+    def check(self, where: str) -> None:
+        """Raise `DefinitionError` for an invalid option."""
+        check_duration(f"{where}: settle_delay", self.settle_delay)
+        for name, expected in (("guarantee", Guarantee), ("on_unknown", OnUnknown), ("at_most_once", bool)):
+            check_type(f"{where}: {name}", getattr(self, name), expected)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -285,12 +298,10 @@ def participant_of(scope: Scope, given: object, where: str) -> tuple[str, str]:
     """
     source = source_of(given)
     if source is None:
-        if not isinstance(given, str) or (given and not _PARTICIPANT_NAME.fullmatch(given)):
-            raise DefinitionError(
-                f"{where}: a participant can't be called {given!r}: small letters, digits, '_' and '-', a letter "
-                "first, at most 64"
-            )
-        return given, ""
+        if given is None or given == "":
+            return "", ""
+        check_identifier("participant", given)
+        return cast("str", given), ""
     if source.scope is not scope:
         raise DefinitionError(f"{where}: participant is {source} of {source.scope!r}, but this is {scope!r}")
     if source.root != "input" or not source.shape.fits(STRING):

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from google.protobuf import any_pb2
 from google.protobuf.message import Message
 
 from amends._definition.descriptors import descriptor_of
@@ -35,9 +34,9 @@ class Template:
         """The template as the coordinator gets it; equal templates give equal bytes."""
         template = saga_definition_pb2.MessageTemplate()
         if self.literals.ListFields():
-            packed = any_pb2.Any()
-            packed.Pack(self.literals, deterministic=True)
-            template.literals.CopyFrom(packed)
+            template.literals.type_url = f"type.googleapis.com/{self.literals.DESCRIPTOR.full_name}"
+            # Partial, because bindings may fill the required fields.
+            template.literals.value = self.literals.SerializePartialToString(deterministic=True)
         template.bindings.extend(source.binding(target) for target, source in self.sources)
         template.bindings.extend(
             saga_definition_pb2.Binding(target=target, default_value=saga_definition_pb2.DefaultValue())

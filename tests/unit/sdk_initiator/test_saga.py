@@ -7,6 +7,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, cast
 
+import grpc
 import pytest
 from grpc import StatusCode
 
@@ -381,3 +382,30 @@ def test_a_change_makes_another_content() -> None:
     between = trip.fingerprint()
     trip.retriable("once_more", Mail(email="x"))
     assert len({before, between, trip.fingerprint()}) == 3
+
+
+@pytest.mark.parametrize(
+    ("argument", "value"),
+    [
+        ("name", None),
+        ("after", 5),
+        ("after", "first"),
+        ("timeout", "5s"),
+        ("retry", 3),
+        ("codes", ["ABORTED"]),
+        ("guarantee", "KEY"),
+        ("on_unknown", "park"),
+        ("at_most_once", "false"),
+        ("participant", 7),
+        ("by_key", "yes"),
+        ("nothing_to_undo_codes", grpc.StatusCode.NOT_FOUND),
+        ("nothing_to_undo_codes", iter([grpc.StatusCode.NOT_FOUND])),
+    ],
+)
+def test_argument_of_the_wrong_type_is_named(argument, value):
+    saga = Saga("trip", input=PlanTrip)
+    add_call = partial(saga.step, name="a")
+    if argument in ("by_key", "nothing_to_undo_codes"):
+        add_call = saga.step("a", Charge()).compensated_by
+    with pytest.raises(DefinitionError, match=argument):
+        add_call(call=Refund(), **{argument: value})
