@@ -20,12 +20,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import logging
 import random
 import re
+import sys
 import threading
 import uuid
 from collections.abc import Coroutine, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -208,6 +211,11 @@ class SyncAnnouncer:
 
 
 def _described(service: str) -> ServiceDescriptor:
+    # A _pb2_grpc module does not import the service's own _pb2 module if all its messages are in other files.
+    for name, module in list(sys.modules.items()):
+        if name.endswith("_pb2_grpc") and hasattr(module, f"{service.rpartition('.')[2]}Servicer"):
+            with suppress(ModuleNotFoundError):
+                importlib.import_module(name.removesuffix("_grpc"))
     try:
         return descriptor_pool.Default().FindServiceByName(service)
     except KeyError:

@@ -159,7 +159,7 @@ def test_a_missing_plugin(protos: Path, runner: CliRunner, monkeypatch: pytest.M
     """The package to install."""
     monkeypatch.setattr(generate, "PLUGINS", ("protoc-gen-absent",))
     assert refused(runner, str(protos / "bakery.proto"), "-I", "protos") == [
-        "the protoc plugin protoc-gen-absent is missing (the package mypy-protobuf): pip install 'amends[cli]'"
+        f"the protoc plugin protoc-gen-absent is missing (the package mypy-protobuf): {generate.EXTRA}"
     ]
 
 
@@ -174,3 +174,40 @@ def test_a_place_that_cannot_be_written(protos: Path, runner: CliRunner) -> None
 def test_include_directory_holds_the_annotations() -> None:
     """The folder for people who run protoc themselves."""
     assert (include_directory() / "amends" / "v1" / "annotations.proto").is_file()
+
+
+GOOGLE_STYLE = {
+    "kinds.proto": "message Item { string name = 1; }",
+    "shared/v1/all.proto": 'import public "kinds.proto";',
+    "depot/v1/messages.proto": 'import "shared/v1/all.proto"; message Request { Item item = 1; }',
+    "depot/v1/service.proto": """
+        import "depot/v1/messages.proto";
+        import "google/api/annotations.proto";
+        import "google/longrunning/operations.proto";
+        service Depot {
+          rpc Create(Request) returns (google.longrunning.Operation) { option (google.api.http).post = "/v1/items"; }
+        }""",
+}
+USE_DEPOT = """
+import pickle
+from amends.participant._dispatch.services import read_servicer
+from {}depot.v1 import messages_pb2, service_pb2_grpc
+class Depot(service_pb2_grpc.DepotServicer):
+    async def Create(self, request, context): ...
+request = pickle.loads(pickle.dumps(messages_pb2.Request(item=dict(name="box"))))
+print(read_servicer(Depot())[0].name, request.item.name)
+"""
+
+
+@pytest.mark.slow
+def test_google_style_protos_import_as_a_package_and_from_the_path(protos: Path, runner: CliRunner) -> None:
+    """The service's messages are in another file, and the program never imports `service_pb2`."""
+    for name, text in GOOGLE_STYLE.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(f'syntax = "proto3"; {text}')
+    done = runner.invoke(app, ["generate", *GOOGLE_STYLE, "--out", "app/gen"])
+    assert done.exit_code == 0, done.stderr
+    for prefix, folder in (("app.gen.", "."), ("", "app/gen")):
+        output = subprocess.check_output([sys.executable, "-c", USE_DEPOT.format(prefix)], cwd=folder, text=True)
+        assert output == "Depot box\n"
+    assert "from ... import kinds_pb2" in Path("app/gen/depot/v1/messages_pb2.pyi").read_text()

@@ -27,7 +27,8 @@ from amends.protos import ANNOTATIONS, include_directory
 from amends.v1.annotations_pb2 import StepOptions
 
 PLUGINS = ("protoc-gen-mypy", "protoc-gen-mypy_grpc")
-EXTRA = "pip install 'amends[cli]'"
+EXTRA = 'run pip install ".[cli]" in a checkout of amends'
+MODULE_IMPORT = re.compile(r"^(?:from (?P<source>[\w.]+) )?import (?P<names>(?P<first>\w*).*)$", re.MULTILINE)
 
 
 class Handlers(StrEnum):
@@ -56,6 +57,14 @@ def generate(
     handlers: Annotated[
         Handlers, typer.Option(help="What the typed stubs let handlers be: `async def`, plain `def`, or both.")
     ] = Handlers.ASYNC,
+    package: Annotated[
+        bool | None,
+        typer.Option(
+            help="Write type stubs for importing OUT as a package (app.gen), not for putting it on the import path. "
+            "[default: if OUT has an __init__.py or is nested, like app/gen]",
+            show_default=False,
+        ),
+    ] = None,
     show_include: Annotated[
         bool,
         typer.Option("--show-include", help="Only print the folder that a protoc of your own needs after -I."),
@@ -69,7 +78,7 @@ def generate(
         raise CommandError("name the protos to generate from, for example: amends generate tickets.proto --out .")
     includes = include or [Path()]
     names = [proto_name(proto, includes) for proto in protos]
-    command = [*protoc_command(), f"-I{include_directory()}", *(f"-I{folder.resolve()}" for folder in includes)]
+    command = [*protoc_command(), *include_flags(includes)]
     with tempfile.TemporaryDirectory() as scratch:
         fresh, described = Path(scratch, "fresh"), Path(scratch, "described")
         fresh.mkdir()
@@ -81,8 +90,50 @@ def generate(
         if services:
             stubs = [f"--grpc_python_out={fresh}", f"--mypy_grpc_out={STUBS[handlers]}:{fresh}"]
             run_protoc([*command, *stubs, *services], includes)
+        if package is None:
+            package = (out / "__init__.py").is_file() or Path.cwd() in out.resolve().parents[1:]
+        for module in fresh.rglob("*.py*" if package else "*.py"):
+            _relocate_imports(module, fresh, out)
         for path in install(fresh, out):
             typer.echo(f"wrote {path}")
+
+
+def _relocate_imports(module: Path, fresh: Path, out: Path) -> None:
+    """Make the imports between generated modules work when `out` is a package.
+
+    protoc writes absolute imports, which need `out` on `sys.path`. A module keeps those for that use and chooses by its
+    own `__name__`. A stub cannot choose, so it gets only the relative form.
+    """
+    parts = module.relative_to(fresh).with_suffix("").parts
+    name = ".".join(parts)
+
+    def rewrite(found: re.Match[str]) -> str:
+        source = found["source"].split(".") if found["source"] else []
+        imported = "/".join([*source, found["first"]] if found["first"].endswith("_pb2") else source)
+        if not imported.endswith("_pb2") or not any((root / f"{imported}.py").is_file() for root in (fresh, out)):
+            return found[0]
+        shared = next(depth for depth in reversed(range(len(parts))) if tuple(source[:depth]) == parts[:depth])
+        relative = f"from {'.' * (len(parts) - shared)}{'.'.join(source[shared:])} import {found['names']}"
+        if shared or module.suffix == ".pyi":
+            return relative
+        return f"if __name__ == {name!r}:\n    {found[0]}\nelse:\n    {relative}"
+
+    text = MODULE_IMPORT.sub(rewrite, module.read_text("utf-8"))
+    # pickle finds a message class through this module name.
+    module.write_text(text.replace(f"(DESCRIPTOR, {name!r}, ", "(DESCRIPTOR, __name__, "), "utf-8")
+
+
+def include_flags(includes: Sequence[Path]) -> list[str]:
+    """Return protoc's -I flags: amends' protos, the user's folders, then googleapis-common-protos."""
+    flags = [f"-I{include_directory()}", *(f"-I{folder.resolve()}" for folder in includes)]
+    spec = find_spec("google.api.annotations_pb2")
+    if spec is not None and spec.origin is not None:
+        google = Path(spec.origin).parents[1]
+        flags.append(f"-Igoogle={google}")
+        # The package ships this file under another name than the one that protos import.
+        if (operations := google / "longrunning" / "operations_proto.proto").is_file():
+            flags.append(f"-Igoogle/longrunning/operations.proto={operations}")
+    return flags
 
 
 def proto_name(proto: Path, includes: Sequence[Path]) -> str:
@@ -126,7 +177,9 @@ def run_protoc(command: list[str], includes: Sequence[Path]) -> None:
         command, check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="backslashreplace"
     )
     if done.returncode:
-        lines = explain(done.stderr, _listed(includes)) or [done.stderr.strip() or "protoc failed and said nothing"]
+        lines = explain(done.stderr, ", ".join(map(str, includes))) or [
+            done.stderr.strip() or "protoc failed and said nothing"
+        ]
         raise CommandError(*lines, exit_code=done.returncode)
 
 
@@ -162,10 +215,6 @@ def _script_folders() -> Iterator[str | None]:
     yield sysconfig.get_path("scripts")
     yield sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))
     yield None
-
-
-def _listed(includes: Sequence[Path]) -> str:
-    return ", ".join(str(folder) for folder in includes)
 
 
 OWN_IMPORT = ANNOTATIONS.as_posix()
