@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections import OrderedDict
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
+
+from cachetools import LRUCache
 
 from amends_coordinator.definitions.compiled import (
     DEFAULT_LEDGER_NAME,
@@ -38,8 +39,7 @@ class Catalog:
 
     def __init__(self, *, ledger_name: str = DEFAULT_LEDGER_NAME, capacity: int = DEFAULT_CAPACITY) -> None:
         self._ledger_name = ledger_name
-        self._capacity = capacity
-        self._kept: OrderedDict[tuple[str, DefinitionVersion], CompiledDefinition] = OrderedDict()
+        self._cache: LRUCache[tuple[str, DefinitionVersion], CompiledDefinition] = LRUCache(capacity)
         self._schemas: WeakValueDictionary[str, Schema] = WeakValueDictionary()
         self._lock = threading.Lock()
         self._compiling = threading.Lock()
@@ -59,26 +59,18 @@ class Catalog:
             if found is None:
                 schema = self._schema(parse_definition(stored).descriptors)
                 found = compile_definition(stored, ledger_name=self._ledger_name, schema=schema)
-                self._keep(stored, found)
+                with self._lock:
+                    self._cache[stored.name, stored.version] = found
             return found
 
     def find(self, name: str, version: DefinitionVersion) -> CompiledDefinition | None:
         """The compiled form of a definition if it is kept; None where it has to be read and compiled again."""
         with self._lock:
-            found = self._kept.get((name, version))
-            if found is not None:
-                self._kept.move_to_end((name, version))
-            return found
+            return self._cache.get((name, version))
 
     def plan(self, stored: StoredDefinition) -> Plan:
         """The plan of a stored definition. Raises what `compiled` raises."""
         return self.compiled(stored).plan
-
-    def _keep(self, stored: StoredDefinition, compiled: CompiledDefinition) -> None:
-        with self._lock:
-            self._kept[stored.name, stored.version] = compiled
-            if len(self._kept) > self._capacity:
-                self._kept.popitem(last=False)
 
     def _schema(self, descriptors: FileDescriptorSet) -> Schema:
         digest = set_digest(descriptors)

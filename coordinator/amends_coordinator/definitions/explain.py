@@ -13,9 +13,11 @@ What a sound definition may well say, but its author should know: who will be ne
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import MessageToDict
 
@@ -29,6 +31,7 @@ from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.durations import readable
+from amends_coordinator.definitions.validation.step_calls import annotation_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -41,15 +44,11 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.states import FailurePolicy, StepKind
     from amends_coordinator.definitions.errors import Fault
 
-PROMISES = {
-    Guarantee.BARRIER: "once per key",
-    Guarantee.KEY: "once per key",
-    Guarantee.NONE: "a repeated call may double its effect",
-}
-PROMISES_WHEN_UNDONE = {
-    Guarantee.BARRIER: "; an action that comes after its compensation is refused",
-    Guarantee.KEY: "; an action that comes after its compensation stands",
-    Guarantee.NONE: "; an action that comes after its compensation stands",
+_KEY_FIELDS = {
+    pb.SAGA_FIELD_KEY: "key",
+    pb.SAGA_FIELD_ACTION_KEY: "key",
+    pb.SAGA_FIELD_KEY_UUID: "key_uuid",
+    pb.SAGA_FIELD_ACTION_KEY_UUID: "key_uuid",
 }
 
 
@@ -108,18 +107,15 @@ def outlook_of(resolved: pb.SagaDefinition) -> Outlook:
         version=resolved.version,
         input_type=resolved.input_type,
         output_type=resolved.output_type,
-        output=tuple(_output(resolved, schema)),
+        output=tuple(origins(resolved.output, schema.message(resolved.output_type), schema.pool))
+        if resolved.output_type
+        else (),
         timeout=readable(plan.timeout_us),
         failure_policy=plan.failure_policy,
         steps=tuple(_steps("steps", resolved.steps, plan, schema)),
         on_compensated=tuple(_steps("on_compensated", resolved.on_compensated, plan, schema)),
-        warnings=tuple(advice_on(resolved, plan)),
+        warnings=tuple(_warnings(resolved, plan, schema)),
     )
-
-
-def _output(resolved: pb.SagaDefinition, schema: Schema) -> Iterator[str]:
-    if resolved.output_type:
-        yield from origins(resolved.output, schema.message(resolved.output_type), schema.pool)
 
 
 def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> Iterator[StepOutlook]:
@@ -134,7 +130,7 @@ def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> I
             compensation=_call(step.compensation, schema) if step.HasField("compensation") else None,
             lookup=_call(step.lookup, schema) if step.HasField("lookup") else None,
             guarantee=planned.guarantee,
-            key=_key(step, planned),
+            key=_key(step, planned, schema),
             participant=_participant(step),
             when_unknown=tuple(when_unknown(planned, plan)),
         )
@@ -145,12 +141,34 @@ def _call(call: pb.Call, schema: Schema) -> CallOutlook:
     return CallOutlook(method=call.method, fields=tuple(origins(call.request, target, schema.pool)))
 
 
-def _key(step: pb.Step, planned: StepPlan) -> str:
-    """What the participant does with a key that comes again, and how long it remembers it."""
+def _key(step: pb.Step, planned: StepPlan, schema: Schema) -> str:
+    """Describe what the participant does with a repeated idempotency key."""
     window_us, guarantee = planned.action.idempotency_window_us, planned.guarantee
-    undone = PROMISES_WHEN_UNDONE[guarantee] if planned.compensation is not None else ""
-    remembered = f", remembered for {readable(window_us)}" if window_us else ""
-    return f"{guarantee}: {PROMISES[guarantee]}{remembered}{undone}{_why_weaker(step, guarantee)}"
+    text = "a retry may apply the effect twice" if guarantee is Guarantee.NONE else "once per key"
+    if window_us:
+        text += f", remembered for {readable(window_us)}"
+    if planned.compensation is not None:
+        late = "is rejected" if guarantee is Guarantee.BARRIER else "still takes effect"
+        text += f"; an action that arrives after its compensation {late}"
+    return f"{guarantee}: {text}{_why_weaker(step, guarantee)}{_assumption(step, schema)}"
+
+
+def _assumption(step: pb.Step, schema: Schema) -> str:
+    calls = [step.compensation] if step.at_most_once else [step.action, step.compensation]
+    assumed = [
+        method_name(call)
+        for call in calls
+        if call.guarantee == annotations_pb2.GUARANTEE_KEY
+        and not getattr(annotation_of(schema.method(call.method)), "guarantee", None)
+    ]
+    if not assumed or step.guarantee or step.kind == pb.STEP_KIND_READ_ONLY:
+        return ""
+    can_avoid = not step.at_most_once and step.kind != pb.STEP_KIND_RETRIABLE
+    return (
+        f". Deduplication is assumed for {' and '.join(assumed)}: at a static participant, a retry after an unknown"
+        " outcome marks the saga unproven. Declare it with guarantee=Guarantee.KEY on the step or option"
+        f" (amends.v1.step).guarantee on the method{', or use at_most_once' if can_avoid else ''}"
+    )
 
 
 def _why_weaker(step: pb.Step, guarantee: Guarantee) -> str:
@@ -182,33 +200,20 @@ def _participant(step: pb.Step) -> str:
 
 
 def when_unknown(step: StepPlan, plan: Plan) -> Iterator[str]:
-    """One sentence for each thing that is tried, the last one for what is decided when nothing helped."""
+    """Describe, in order, how the core handles an action whose outcome is unknown."""
+    retry, window_us = step.action.retry, step.action.idempotency_window_us
+    window = f", at most {readable(window_us)} after the first call" if window_us else ""
+    retried = f"retried with the same key for {readable(retry.total_timeout_us)}{window}"
+    yield "not retried (at_most_once)" if step.at_most_once else retried
     if step.name in plan.forward_only:
-        yield from _forward_only(step, plan)
-        return
-    yield _repeated(step)
-    if step.kind is StepKind.READ_ONLY:
-        yield "else it counts as refused, and the saga rolls back: there is nothing to undo"
-        return
-    if step.lookup is not None:
-        yield _looked_up(step, step.lookup)
-    yield _decided(step)
-
-
-def _forward_only(step: StepPlan, plan: Plan) -> Iterator[str]:
-    retry, window_us = step.action.retry, step.action.idempotency_window_us
-    remembered = f", at most {readable(window_us)} after the first call" if window_us else ""
-    yield f"repeated with the same key for {readable(retry.total_timeout_us)} of trying{remembered}"
-    told_afterwards = any(each.name == step.name for each in plan.on_compensated)
-    yield f"else parked for a person; the saga stays {'COMPENSATED' if told_afterwards else 'RUNNING'}"
-
-
-def _repeated(step: StepPlan) -> str:
-    if step.at_most_once:
-        return "not repeated: it is to be called at most once"
-    retry, window_us = step.action.retry, step.action.idempotency_window_us
-    remembered = f", at most {readable(window_us)} after the first call" if window_us else ""
-    return f"repeated with the same key for {readable(retry.total_timeout_us)} of trying{remembered}"
+        state = "COMPENSATED" if step in plan.on_compensated else "RUNNING"
+        yield f"else parked for an operator; the saga stays {state}"
+    elif step.kind is StepKind.READ_ONLY:
+        yield "else it counts as rejected, and the saga rolls back: there is nothing to undo"
+    else:
+        if step.lookup is not None:
+            yield _looked_up(step, step.lookup)
+        yield _decided(step)
 
 
 def _looked_up(step: StepPlan, lookup: CallPlan) -> str:
@@ -240,7 +245,7 @@ def _decided(step: StepPlan) -> str:
     return f"else undone as if it had happened, and the saga rolls back: {method_name(undo)} {how}"
 
 
-def method_name(call: CallPlan) -> str:
+def method_name(call: CallPlan | pb.Call) -> str:
     """A method without its service."""
     return call.method.rpartition("/")[2]
 
@@ -269,50 +274,77 @@ def _origin(binding: pb.Binding) -> str:
 
 
 def _literals(template: pb.MessageTemplate, target: Descriptor, pool: DescriptorPool) -> Iterator[tuple[str, str]]:
-    """The fields of a template's literals with their values as JSON, cut where they are long."""
-    if not template.HasField("literals"):
-        return
     message = message_class(target).FromString(template.literals.value)
-    for name, value in MessageToDict(message, preserving_proto_field_name=True, descriptor_pool=pool).items():
-        text = json.dumps(value, ensure_ascii=False)
-        is_bare = isinstance(value, str) and target.fields_by_name[name].cpp_type in QUOTED_IN_JSON
-        yield name, clip(text.strip('"') if is_bare else text)
+    for field, _ in message.ListFields():
+        yield field.name, "(literal)"
+    # Replaced by the value where JSON can express it. It cannot for an `Any` of an unknown type, for example.
+    with suppress(json_format.Error, TypeError, ValueError, KeyError, AttributeError):
+        for name, value in MessageToDict(message, preserving_proto_field_name=True, descriptor_pool=pool).items():
+            text = json.dumps(value, ensure_ascii=False)
+            is_bare = target.fields_by_name[name].cpp_type in QUOTED_IN_JSON and isinstance(value, str)
+            yield name, clip(text.strip('"') if is_bare else text)
 
 
-def advice_on(resolved: pb.SagaDefinition, plan: Plan) -> Iterator[Fault]:
-    """What to know about a resolved definition, each with the path that it is about and what can be done."""
+def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterator[Fault]:
     for path, steps in (("steps", resolved.steps), ("on_compensated", resolved.on_compensated)):
         for index, step in enumerate(steps):
-            yield from _on_step(step, plan.by_name[StepName(step.name)], f"{path}[{index}]")
+            for field, text in _step_warnings(step, plan.by_name[StepName(step.name)], schema):
+                yield Fault(f"{path}[{index}].{field}", text)
 
 
-def _on_step(step: pb.Step, planned: StepPlan, path: str) -> Iterator[Fault]:
-    action = method_name(planned.action)
+def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator[tuple[str, str]]:
+    action = method_name(step.action)
+    calls = {"action": step.action, "compensation": step.compensation, "lookup": step.lookup}
     if planned.guarantee is Guarantee.NONE and planned.kind is not StepKind.READ_ONLY:
-        yield Fault(
-            f"{path}.guarantee",
-            f"{_without_promise(step)} promises nothing about repeated calls, so its effect may double after a call"
-            " that wasn't answered; have it do its work once per idempotency-key (GUARANTEE_KEY)",
+        weak = next(call for call in calls.values() if call.guarantee == annotations_pb2.GUARANTEE_NONE)
+        yield (
+            "guarantee",
+            (
+                f"{method_name(weak)} does not deduplicate calls, so a retry may apply its effect twice;"
+                " make it run once per idempotency-key (GUARANTEE_KEY)"
+            ),
         )
-    best = "" if planned.lookup else ", best with a lookup"
     if planned.kind is StepKind.PIVOT and step.action.guarantee != annotations_pb2.GUARANTEE_BARRIER:
-        yield Fault(
-            f"{path}.guarantee",
-            f"{action} has neither a barrier nor a lookup that seals, so if it doesn't answer a person has to find out"
-            f" whether it happened; serve it with the barrier (GUARANTEE_BARRIER){best}",
+        yield (
+            "guarantee",
+            (
+                f"{action} has neither a barrier nor a sealing lookup, so an operator must resolve an unknown outcome;"
+                f" serve it with the barrier (GUARANTEE_BARRIER){'' if planned.lookup else ', ideally with a lookup'}"
+            ),
         )
     if _parks_unknown(planned):
-        yield Fault(
-            f"{path}.compensation",
-            f"if {action} doesn't answer, a person has to find out whether it happened: the compensation needs its"
-            " response; bind a field of the request or saga.action_key instead, make it by_key, or use the barrier",
+        yield (
+            "compensation",
+            (
+                f"if {action} does not respond, an operator must resolve it: the compensation needs its response;"
+                " bind a request field or saga.action_key instead, set by_key, or use the barrier"
+            ),
         )
+    yield from (("compensation.request", text) for text in _copied_keys(step))
+    for field, call in calls.items():
+        if call.method and schema.method(call.method).output_type.full_name == "google.longrunning.Operation":
+            yield (
+                f"{field}.method",
+                (
+                    f"{method_name(call)} returns google.longrunning.Operation, which counts as success even if"
+                    " unfinished or holds an error; call a method that waits for the result"
+                ),
+            )
 
 
-def _without_promise(step: pb.Step) -> str:
-    calls = [call for call in (step.action, step.compensation, step.lookup) if call.method]
-    found = next(call for call in calls if call.guarantee == annotations_pb2.GUARANTEE_NONE)
-    return found.method.rpartition("/")[2]
+def _copied_keys(step: pb.Step) -> Iterator[str]:
+    """Find the action's idempotency key in the compensation: copied from the request, or echoed by the response."""
+    keys = {each.target: _KEY_FIELDS[each.saga] for each in step.action.request.bindings if each.saga in _KEY_FIELDS}
+    for binding in step.compensation.request.bindings:
+        _, source_step, path = source_of(binding) or ("", "", "")
+        for field, key in keys.items():
+            if source_step == step.name and path == binding.target and f"{field}.".startswith(f"{path}."):
+                undo = method_name(step.compensation)
+                yield (
+                    f"{field} copies the action's idempotency key, so a service that deduplicates across methods will"
+                    f" skip {undo}; write {undo}({field}=saga.{key}) to give it its own key, or"
+                    f" {undo}({field}=saga.action_{key}) if it must identify the action"
+                )
 
 
 def _parks_unknown(step: StepPlan) -> bool:

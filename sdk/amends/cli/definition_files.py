@@ -14,10 +14,9 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import DecodeError
 
-from amends.cli.commands.generate import proto_name, protoc_command, run_protoc
+from amends.cli.commands.generate import include_flags, proto_name, protoc_command, run_protoc
 from amends.cli.errors import USAGE, CommandError
 from amends.cli.payloads import explain_parse_error, pool_of
-from amends.protos import include_directory
 from amends.v1.saga_definition_pb2 import SagaDefinition
 
 Descriptors = Annotated[
@@ -44,12 +43,17 @@ def described_types(
     Raises:
         CommandError: one of them can't be read.
     """
-    described = FileDescriptorSet()
-    for path in descriptors or ():
-        described.MergeFrom(_descriptor_set(path))
+    sets = [_descriptor_set(path) for path in descriptors or ()]
     if protos:
-        described.MergeFrom(_compiled(protos, include or [Path()]))
-    return described
+        sets.append(_compiled(protos, include or [Path()]))
+    files = [file for each in sets for file in each.file]
+    by_name = {file.name: file for file in files}
+    if any(file != by_name[file.name] for file in files):
+        # Imported here, so that other commands start without loading the coordinator.
+        from amends_coordinator.definitions.protobuf.type_index import TypeIndex
+
+        by_name = TypeIndex((), *(each.file for each in sets)).files
+    return FileDescriptorSet(file=by_name.values())
 
 
 def read_definition(path: Path, described: FileDescriptorSet) -> SagaDefinition:
@@ -69,6 +73,7 @@ def read_definition(path: Path, described: FileDescriptorSet) -> SagaDefinition:
             f"{path} must be a JSON object with the fields of amends.v1.SagaDefinition.", exit_code=USAGE
         )
     fields = cast("dict[str, Json]", given)
+    _drop_custom_options(fields.get("descriptors"))
     carried = _parsed(path, {"descriptors": fields.get("descriptors", {})}, SagaDefinition())
     names = {file.name for file in carried.descriptors.file}
     carried.descriptors.file.extend(file for file in described.file if file.name not in names)
@@ -85,6 +90,20 @@ def _parsed(path: Path, given: dict[str, Json], types: SagaDefinition) -> SagaDe
     except (ParseError, ValueError, TypeError, RecursionError) as error:
         lines = explain_parse_error(str(error), SagaDefinition.DESCRIPTOR.full_name, str(path))
         raise CommandError(*lines, *_types_hint(str(error)), exit_code=USAGE) from error
+
+
+def _drop_custom_options(descriptors: Json) -> None:
+    """Remove options such as "[google.api.http]": parsing needs their generated code, and no saga depends on them."""
+    pending = [descriptors]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, dict):
+            fields = cast("dict[str, Json]", node)
+            for key in [key for key in fields if key.startswith("[") and not key.startswith("[amends.")]:
+                del fields[key]
+            pending += fields.values()
+        elif isinstance(node, list):
+            pending += cast("Sequence[Json]", node)
 
 
 def _types_hint(said: str) -> list[str]:
@@ -114,7 +133,7 @@ def _no_descriptor_set(path: Path) -> tuple[str, str]:
 
 def _compiled(protos: Sequence[Path], includes: Sequence[Path]) -> FileDescriptorSet:
     names = [proto_name(proto, includes) for proto in protos]
-    folders = [f"-I{include_directory()}", *(f"-I{folder.resolve()}" for folder in includes)]
+    folders = include_flags(includes)
     with tempfile.TemporaryDirectory() as scratch:
         described = Path(scratch, "described")
         command = [*protoc_command(), *folders, "--include_imports", f"--descriptor_set_out={described}", *names]

@@ -12,6 +12,7 @@ from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untype
 
 from amends.v1 import registry_service_pb2
 from amends_coordinator.grpc_api.reflection.servicer import SERVICES
+from tests.support.definitions.protos import load_strictly
 
 if TYPE_CHECKING:
     from tests.integration.api.conftest import Served
@@ -104,3 +105,17 @@ async def test_error_details_and_protobufs_own_types_are_known(served: Served) -
     names = ("google.rpc.BadRequest", "google.rpc.Status", "google.protobuf.StringValue", "google.protobuf.Struct")
     answers = await ask(served, *(Ask(file_containing_symbol=name) for name in names))
     assert all(files(answer) for answer in answers)
+
+
+async def test_every_response_loads_in_a_strict_client(served: Served) -> None:
+    await served.announce()
+    (listed,) = await ask(served, Ask(list_services=""))
+    for name in [*(each.name for each in listed.list_services_response.service), "scenario.v1.StepService"]:
+        found = files(*await ask(served, Ask(file_containing_symbol=name)))
+        assert load_strictly(found.values()).FindServiceByName(name).file.name == next(iter(found))
+
+
+async def test_imports_over_the_response_limit_are_served_by_name(served: Served, monkeypatch) -> None:
+    monkeypatch.setattr("amends_coordinator.grpc_api.reflection.servicer.RESPONSE_LIMIT_BYTES", 1)
+    (file,) = files(*await ask(served, Ask(file_containing_symbol="amends.v1.SagaService"))).values()
+    assert list(files(*await ask(served, Ask(file_by_filename=file.dependency[0])))) == [file.dependency[0]]

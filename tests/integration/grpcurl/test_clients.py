@@ -142,13 +142,13 @@ async def test_other_content_under_a_known_name_is_refused_in_a_sentence(grpcurl
         await coordinator.registry.RegisterParticipant(team(1))
         contrary = team(1)
         contrary.name = "others"
-        contrary.descriptors.file[0].message_type.add(name="Surprise")
+        contrary.descriptors.file[0].message_type[0].field[0].number = 99
         arguments = ("-plaintext", "-d", MessageToJson(contrary), coordinator.address)
         said = await run(grpcurl, *arguments, "amends.v1.RegistryService/RegisterParticipant")
         assert "Code: FailedPrecondition" in said
         assert (
-            "Message: file 'team_1/v1/work.proto' has other content at participant 'team-1'; "
-            "announce the same file as that one, or rename the package of yours\n"
+            "Message: 'team_1.v1.WorkRequest' is incompatible with participant 'team-1': "
+            "'of_1' has number 99 here and 1 there; make the change wire-compatible, or rename the package\n"
         ) in said
         assert "DESCRIPTOR_CONFLICT" in said
         listed = await by_grpcurl(grpcurl, coordinator.address, "RegistryService/ListParticipants")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from google.protobuf import descriptor_pb2, text_format
+from google.protobuf import text_format
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
@@ -106,11 +106,11 @@ def compiled_errand() -> CompiledDefinition:
 
 
 def other_file() -> FileDescriptorSet:
-    """A file that has the scenario's name and other content."""
+    """Return the scenario's files with one field renumbered."""
     files = scenario_files()
     for file in files.file:
         if file.name == scenario_pb2.DESCRIPTOR.name:
-            file.message_type.append(descriptor_pb2.DescriptorProto(name="Surprise"))
+            file.message_type[0].field[0].number = 99
     return files
 
 

@@ -11,13 +11,14 @@ from hypothesis import strategies as st
 
 from amends.v1 import annotations_pb2
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.definitions.protobuf.descriptors import conflicts, file_digest, fingerprints_of, services_of
+from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
+from amends_coordinator.definitions.protobuf.descriptors import file_digest, services_of
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.registration import Fault, InvalidDefinitionError, resolve
 from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    pass
 
 
 def money(*fields: str, name: str = "common/money.proto") -> FileDescriptorSet:
@@ -70,20 +71,6 @@ def test_services_are_listed_by_full_name() -> None:
     assert services_of(ANNOUNCED) == {SERVICE}
 
 
-def test_two_participants_may_share_a_file_only_if_it_is_the_same() -> None:
-    """Promise: no two participants hold one name with different content, or tools would read payloads wrongly."""
-    others = {"payments": fingerprints_of(money("units", "nanos"))}
-    assert conflicts(others, fingerprints_of(money("units", "nanos"))) == []
-    assert conflicts(others, fingerprints_of(money("units", "nanos", name="elsewhere.proto"))) == []
-    assert conflicts({}, fingerprints_of(money("units"))) == []
-    assert conflicts(others, fingerprints_of(money("amount"))) == [
-        "file 'common/money.proto' has other content at participant 'payments'"
-    ]
-    assert conflicts(others, fingerprints_of(money("amount", name="elsewhere.proto"))) == [
-        "'common.Money' is defined otherwise at participant 'payments'"
-    ]
-
-
 def test_protobufs_own_files_never_conflict() -> None:
     """Promise: participants built with different releases of protobuf can serve one coordinator."""
     older = FileDescriptorSet(
@@ -92,7 +79,8 @@ def test_protobufs_own_files_never_conflict() -> None:
     newer = FileDescriptorSet()
     newer.CopyFrom(older)
     newer.file[0].message_type.add(name="FeatureSet")
-    assert conflicts({"payments": fingerprints_of(older)}, fingerprints_of(newer)) == []
+    older.file[0].enum_type.add(name="FeatureSet")
+    assert conflicts({"payments": participant_symbols(older)}, participant_symbols(newer)) == []
 
 
 def test_our_own_annotations_never_conflict() -> None:
@@ -100,9 +88,9 @@ def test_our_own_annotations_never_conflict() -> None:
     newer, older = FileDescriptorSet(), FileDescriptorSet()
     annotations_pb2.DESCRIPTOR.CopyToProto(newer.file.add())
     annotations_pb2.DESCRIPTOR.CopyToProto(older.file.add())
-    del older.file[0].message_type[0].field[4:]
+    older.file[0].message_type[0].field[0].number = 99
     assert file_digest(newer.file[0]) != file_digest(older.file[0])
-    assert conflicts({"payments": fingerprints_of(older)}, fingerprints_of(newer)) == []
+    assert conflicts({"payments": participant_symbols(older)}, participant_symbols(newer)) == []
 
 
 def test_broken_text_in_descriptors_is_refused() -> None:
@@ -111,10 +99,8 @@ def test_broken_text_in_descriptors_is_refused() -> None:
         files = FileDescriptorSet()
         files.CopyFrom(ANNOUNCED)
         files.file[0].MergeFromString(broken)
-        readers: tuple[Callable[[FileDescriptorSet], object], ...] = (services_of, fingerprints_of)
-        for read in readers:
-            with pytest.raises(DescriptorError, match="file 0 has text that is not UTF-8"):
-                read(files)
+        with pytest.raises(DescriptorError, match="file 0 contains invalid UTF-8"):
+            services_of(files)
         written = definition()
         written.descriptors.CopyFrom(files)
         with pytest.raises(InvalidDefinitionError) as caught:

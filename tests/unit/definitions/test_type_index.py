@@ -1,149 +1,86 @@
-"""Types are found by everything that people ask for, and one name never has two contents."""
+"""Merged descriptors keep every source's symbols and load in a strict client."""
 
-from __future__ import annotations
+from itertools import permutations
 
 import pytest
-from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
-from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-from amends_coordinator.definitions.protobuf.type_index import FileIndex, TypeIndex, with_json_names
-from scenario.v1 import scenario_pb2
-from tests.support.api.samples import files_of
-from typed.v1 import typed_pb2
+from amends_coordinator.definitions.protobuf.type_index import TypeIndex, member_names
+from tests.support.definitions.protos import compile_protos, load_strictly
 
-SCENARIO = "scenario/v1/scenario.proto"
-
-
-def index(*files: FileDescriptorProto) -> TypeIndex:
-    """One source with these files."""
-    return TypeIndex([FileIndex(files)])
-
-
-def scenario() -> TypeIndex:
-    """The scenario's files with all that they import."""
-    return TypeIndex([FileIndex.of(files_of(scenario_pb2.DESCRIPTOR, typed_pb2.DESCRIPTOR))])
-
-
-def small(name: str, *, message: str = "M", field: str = "field_one", package: str = "p") -> FileDescriptorProto:
-    """A file with one message with one field."""
-    file = FileDescriptorProto(name=name, package=package, syntax="proto3")
-    kind = FieldDescriptorProto.TYPE_STRING
-    file.message_type.add(name=message).field.add(name=field, number=1, type=kind, label=1)
-    return file
-
-
-@pytest.mark.parametrize(
-    "symbol",
-    [
-        "scenario.v1.DoRequest",
-        ".scenario.v1.DoRequest",
-        "scenario.v1.StepService",
-        "scenario.v1.StepService.Do",
-        "scenario.v1.DoRequest.name",
+PROTO2 = 'syntax = "proto2";'
+OPTION = 'import "google/protobuf/descriptor.proto"; extend google.protobuf.MethodOptions { string tag = 50000; }'
+VERSIONS = {
+    "different additions": [
+        {"a": "message M { optional int32 x = 1; oneof o { int32 y = 2; } int32 z = 3; }"},
+        {"a": "message M { oneof o { int32 y = 2; N n = 4; } message N {} map<string, N> m = 5; }"},
+        {"a": 'import "b.proto"; message M { oneof p { B b = 6; } }', "b": "message B {}"},
     ],
-)
-def test_symbols_of_every_kind_are_found(symbol: str) -> None:
-    """Messages, services, and what is in them: a pool of protobuf's finds no methods."""
-    found = scenario().file_of_symbol(symbol)
-    assert found is not None
-    assert found.name == SCENARIO
+    "removed type": [{"a": "message M {}"}, {"a": "message M {} message Gone { M m = 1; }"}],
+    "new value and method": [
+        {"a": "enum E { A = 0; } message M {} service S { rpc X(M) returns (M); }"},
+        {"a": "enum E { A = 0; B = 1; } message N {} service S { rpc Y(N) returns (N); }"},
+    ],
+    "moved type": [
+        {"a": "message M {} message N { M m = 1; }"},
+        {"a": 'import "b.proto"; message N { M m = 1; } message O { M m = 1; }', "b": "message M { int32 x = 1; }"},
+    ],
+    "reversed import": [
+        {"a": 'import "b.proto"; message A { B b = 1; }', "b": "message B {}"},
+        {"a": "message C {}", "b": 'import "a.proto"; message D { C c = 1; }'},
+    ],
+    "unrelated teams": [
+        {"a": f'package {team}; import "b.proto"; message M {{ B b = 1; }}', "b": f"package {team}; message B {{{x}}}"}
+        for team, x in (("red", ""), ("blue", ""), ("blue", "int32 x = 1;"))
+    ],
+    "another syntax": [{"a": "message M {}"}, {"syntax": PROTO2, "a": "message N { required int32 x = 1; }"}],
+}
 
 
-@pytest.mark.parametrize(
-    "symbol", ["", "scenario.v1", "scenario.v1.Nothing", "scenario.v1.DoRequest.nothing", "DoRequest"]
-)
-def test_what_is_not_there_is_not_found(symbol: str) -> None:
-    """An unknown symbol has no file."""
-    assert scenario().file_of_symbol(symbol) is None
+def served(types):
+    return load_strictly(FileDescriptorProto.FromString(types.serialized(name)) for name in types.files)
 
 
-def test_values_of_enums_are_found_as_protobuf_and_as_people_name_them() -> None:
-    """A value stands beside its enum in protobuf's names."""
-    file = small("e.proto")
-    file.enum_type.add(name="Colour").value.add(name="COLOUR_RED", number=0)
-    assert index(file).file_of_symbol("p.COLOUR_RED") is file
-    assert index(file).file_of_symbol("p.Colour.COLOUR_RED") is file
+@pytest.mark.parametrize("case", VERSIONS)
+def test_every_symbol_survives_in_any_order(case):
+    sources = [compile_protos(**each).file for each in VERSIONS[case]]
+    wanted = {name for files in sources for file in files for name in member_names(file)}
+    for order in permutations(sources):
+        types = TypeIndex((), *order)
+        served(types)
+        assert {name for file in types.files.values() for name in member_names(file)} == wanted
 
 
-def test_imports_come_before_what_imports_them() -> None:
-    """A reader can load the files in the order in which they come."""
-    types = scenario()
-    file = types.file(SCENARIO)
-    assert file is not None
-    names = [each.name for each in types.with_imports(file)]
-    assert names[-1] == SCENARIO
-    assert "amends/v1/annotations.proto" in names
-    assert all(names.index(needed) < names.index(SCENARIO) for needed in file.dependency)
+def test_first_source_wins_and_reserved_fields_stay_out():
+    new = compile_protos(a="message M { string new = 1; reserved 2; }")
+    old = compile_protos(a="message M { int32 old = 1; int32 gone = 2; }")
+    assert list(served(TypeIndex((), new.file, old.file)).FindMessageTypeByName("M").fields_by_name) == ["new"]
 
 
-def test_files_that_import_each_other_end() -> None:
-    """Somebody's circle must not keep the coordinator busy for ever."""
-    one, two = small("one.proto"), small("two.proto", package="q")
-    one.dependency.append("two.proto")
-    two.dependency.append("one.proto")
-    assert {file.name for file in index(one, two).with_imports(one)} == {"one.proto", "two.proto"}
+def test_frozen_files_are_not_extended():
+    frozen = compile_protos(a="message M {}").file
+    types = TypeIndex(frozen, compile_protos(a="message M { int32 x = 1; } message N { M m = 1; }").file)
+    assert types.files["a.proto"] == frozen[0]
+    assert served(types).FindMessageTypeByName("N").file.name != "a.proto"
 
 
-def test_a_name_has_the_content_of_the_first_source() -> None:
-    """A reader keeps files by name: two contents under one name made grpcurl show wrong values."""
-    new, old = small("m.proto", field="new"), small("m.proto", field="old")
-    types = TypeIndex([FileIndex([new]), FileIndex([old])])
-    assert types.file("m.proto") is new
-    assert types.file_of_symbol("p.M") is new
-    assert types.file_of_symbol("p.M.old") is None
+def test_teams_may_use_the_same_option_number():
+    sources = [compile_protos(a=f"package {team}; {OPTION} message M {{}}").file for team in ("red", "blue")]
+    types = TypeIndex((), *sources)
+    assert types.extensions == {("google.protobuf.MethodOptions", 50000): "a.proto"}
+    assert served(types).FindMessageTypeByName("blue.M").file.name == "blue/a.proto"
 
 
-def test_later_sources_add_what_is_missing() -> None:
-    """A type that only an old definition still has is found."""
-    old = small("old.proto", message="Old")
-    types = TypeIndex([FileIndex([small("m.proto")]), FileIndex([old])])
-    assert types.file_of_symbol("p.Old") is old
+def test_symbols_and_members_are_found_by_full_name():
+    text = "package p; enum E { RED = 0; } message M { E e = 1; } service S { rpc Do(M) returns (M); }"
+    types = TypeIndex(compile_protos(a=text).file)
+    assert set(map(types.file_of_symbol, ["p.M", ".p.M", "p.M.e", "p.S", "p.S.Do", "p.RED", "p.E.RED"])) == {"a.proto"}
+    assert set(map(types.file_of_symbol, ["", "p", "M", "p.Nothing", "p.M.nothing"])) == {None}
 
 
-def test_what_a_file_has_lost_stands_beside_it() -> None:
-    """A message that its service has dropped is still read in the sagas of last year, and no name is defined twice."""
-    new, old, moved = small("m.proto", field="new"), small("m.proto", field="old"), small("n.proto", message="Moved")
-    for name in ("Gone", "Moved"):
-        old.message_type.add(name=name).field.add(name="m", number=1, type_name=".p.M", type=11, label=1)
-    types = TypeIndex([FileIndex([new, moved]), FileIndex([old])])
-    lost = types.file_of_symbol("p.Gone")
-    assert lost is not None
-    assert types.file_of_symbol("p.Gone") is lost
-    assert types.file(lost.name) is lost
-    assert types.file_of_symbol("p.Moved") is moved
-    pool = DescriptorPool()
-    for file in types.with_imports(lost):
-        pool.AddSerializedFile(types.serialised(file))
-    gone = pool.FindMessageTypeByName("p.Gone")
-    inner = gone.fields_by_name["m"].message_type
-    assert inner is not None
-    assert [*inner.fields_by_name] == ["new"]
-    pool.AddSerializedFile(types.serialised(moved))
-
-
-def test_extensions_are_found_by_number() -> None:
-    """The annotations of a method can be shown."""
-    types = scenario()
-    assert len(types.extension_numbers("google.protobuf.MethodOptions")) > 0
-    number = types.extension_numbers("google.protobuf.MethodOptions")[0]
-    found = types.file_of_extension("google.protobuf.MethodOptions", number)
-    assert found is not None
-    assert found.name == "amends/v1/annotations.proto"
-    assert types.extension_numbers("scenario.v1.DoRequest") == []
-
-
-def test_an_extension_that_the_served_file_has_no_more_is_not_known() -> None:
-    """A reader that was sent a file without the extension that it had asked for failed on its whole answer."""
-    old = small("x.proto")
-    old.extension.add(name="more", number=100, extendee=".p.M", type=FieldDescriptorProto.TYPE_STRING, label=1)
-    assert index(old).file_of_extension("p.M", 100) is old
-    types = TypeIndex([FileIndex([small("x.proto")]), FileIndex([old])])
-    assert types.file_of_extension("p.M", 100) is None
-    assert types.extension_numbers("p.M") == []
-
-
-def test_every_field_gets_its_json_name() -> None:
-    """Generated code leaves it out: our fields would be shown in another spelling than those of others."""
-    file = small("j.proto", field="reservation_id")
-    assert with_json_names(file).message_type[0].field[0].json_name == "reservationId"
-    assert not file.message_type[0].field[0].HasField("json_name")
+def test_unloadable_files_hide_no_others():
+    """L2: an import cycle, a missing import, a missing type and invalid UTF-8."""
+    broken = [FileDescriptorProto(name=name, dependency=[needs]) for name, needs in ("xy", "yx", "z?")]
+    broken.append(FileDescriptorProto(name="t", message_type=[{"name": "T", "field": [{"type_name": ".No"}]}]))
+    broken.append(FileDescriptorProto.FromString(b"\x0a\x01\xff"))
+    assert list(TypeIndex((), [*broken, *compile_protos(a="message M {}").file]).files) == ["a.proto"]

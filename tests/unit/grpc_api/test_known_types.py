@@ -10,7 +10,6 @@ import pytest
 
 from amends_coordinator.core.model.ids import Instant, NodeId
 from amends_coordinator.definitions.catalog import Catalog
-from amends_coordinator.definitions.protobuf.type_index import FileIndex
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
@@ -54,10 +53,15 @@ async def ledger() -> AsyncGenerator[CountingLedger]:
     await ledger.close()
 
 
+async def refreshed(types):
+    await types.read_definitions()
+    return await types.index()
+
+
 def types_of(ledger: MemoryLedger) -> KnownTypes:
     """What is known without any participant."""
     registry = Registry(ledger=ledger, clock=ManualClock(), telemetry=Telemetry(), lease_us=1)
-    return KnownTypes(FileIndex(()), registry=registry, ledger=ledger)
+    return KnownTypes((), registry=registry, ledger=ledger)
 
 
 async def test_one_that_hangs_up_takes_no_types_along(ledger: CountingLedger) -> None:
@@ -65,10 +69,10 @@ async def test_one_that_hangs_up_takes_no_types_along(ledger: CountingLedger) ->
     types = types_of(ledger)
     ledger.hangs_up = True
     with pytest.raises(asyncio.CancelledError):
-        await asyncio.create_task(types.with_definitions())
+        await asyncio.create_task(refreshed(types))
     ledger.hangs_up = False
-    assert types.at_hand().file_of_symbol(TYPE) is None
-    assert (await types.with_definitions()).file_of_symbol(TYPE) is not None
+    assert (await types.index()).file_of_symbol(TYPE) is None
+    assert (await refreshed(types)).file_of_symbol(TYPE) is not None
 
 
 async def test_what_nobody_knows_costs_one_definition(ledger: CountingLedger) -> None:
@@ -76,14 +80,14 @@ async def test_what_nobody_knows_costs_one_definition(ledger: CountingLedger) ->
     for number in range(40):
         await ledger.put_definition(stored_errand(name=f"errand_{number}", created_time=Instant(NOW + number)))
     types = types_of(ledger)
-    await types.with_definitions()
+    await refreshed(types)
     assert ledger.read >= 41
     ledger.read = 0
-    await types.with_definitions()
+    await refreshed(types)
     assert ledger.read == 1
     await ledger.put_definition(stored_errand(name="newest", created_time=Instant(NOW + 99)))
     ledger.read = 0
-    await types.with_definitions()
+    await refreshed(types)
     assert ledger.read <= 1 + 16
 
 
@@ -91,4 +95,4 @@ async def test_a_damaged_definition_hides_no_other(ledger: CountingLedger) -> No
     """L2: its own types are unknown, and that is all."""
     damaged = replace(stored_errand(name="damaged", created_time=Instant(NOW + 1)), content=b"\xff")
     await ledger.put_definition(damaged)
-    assert (await types_of(ledger).with_definitions()).file_of_symbol(TYPE) is not None
+    assert (await refreshed(types_of(ledger))).file_of_symbol(TYPE) is not None

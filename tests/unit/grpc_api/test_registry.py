@@ -232,7 +232,7 @@ async def test_during_a_deployment_each_process_is_called_for_what_it_serves_its
 async def test_contradicting_descriptors_are_refused(bench: Bench) -> None:
     """Two participants may not announce one service with different descriptors; nothing changes."""
     await bench.registry.announce(announcement())
-    with pytest.raises(DescriptorConflictError, match=r"scenario/v1/scenario\.proto"):
+    with pytest.raises(DescriptorConflictError, match="incompatible with participant 'shop'"):
         await bench.registry.announce(announcement("zoo", files=other_file()))
     assert [each.participant.name for each in bench.registry.participants()] == ["shop"]
 

@@ -82,7 +82,6 @@ class Builder:
     def __init__(self, template: pb.MessageTemplate, place: Place, surroundings: Surroundings) -> None:
         self._place = place
         self._new = _prototype(template, place.target)
-        self._bytes = _whole_or_not if place.step is None else _whole
         self._copies: tuple[tuple[Root, tuple[Move, ...]], ...] = _copies(template, place, surroundings)
         self._puts: tuple[Put, ...] = tuple(
             _put(binding, place, surroundings.ledger_name)
@@ -106,7 +105,9 @@ class Builder:
                         copy(origin, built)
             for put in self._puts:
                 put(saga, built)
-            return self._bytes(built)
+            if self._place.step is None:  # A missing required field in the output must not block the commit.
+                return built.SerializePartialToString(deterministic=True)
+            return built.SerializeToString(deterministic=True)
         except DecodeError as error:
             raise DamagedPayloadError(
                 f"{self._place} can't be built, because what is stored doesn't parse: {error}"
@@ -124,17 +125,8 @@ def _prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[],
     for binding in template.bindings:
         if binding.HasField("default_value"):
             clearer(find_path(target, binding.target))(literals)
-    content = literals.SerializeToString(deterministic=True)
+    content = literals.SerializePartialToString(deterministic=True)
     return lambda: new.FromString(content)
-
-
-def _whole(built: Message) -> bytes:
-    return built.SerializeToString(deterministic=True)
-
-
-def _whole_or_not(built: Message) -> bytes:
-    """An output's bytes, also without fields that its type requires: nothing holds up a commit."""
-    return built.SerializePartialToString(deterministic=True)
 
 
 def _where_it_fits(copy: Move) -> Move:
@@ -187,37 +179,16 @@ def _root(kind: str, step: StepName, place: Place, surroundings: Surroundings) -
     parse = message_class(_source_type(kind, step, surroundings)).FromString
     if kind == "input":
         return lambda saga: parse(saga.input)
-    if kind == "step_request":
-        if step in place.may_lack_request:
-            return lambda saga: _parse_request_if_there(parse, saga, step)
-        return lambda saga: parse(_request_of(saga, step, place))
-    if step in place.may_lack_response:
-        return lambda saga: _parse_response_if_there(parse, saga, step)
-    return lambda saga: parse(_response_of(saga, step, place))
+    part = kind.removeprefix("step_")
+    optional = step in (place.may_lack_request if part == "request" else place.may_lack_response)
 
+    def read(saga: Saga) -> Message | None:
+        payload: bytes | None = getattr(saga.intent(step, Direction.ACTION), part, None)
+        if payload is None and not optional:
+            raise BindingError(f"cannot build {place}: step {step} has no {part}")
+        return None if payload is None else parse(payload)
 
-def _parse_request_if_there(parse: Callable[[bytes], Message], saga: Saga, step: StepName) -> Message | None:
-    intent = saga.intent(step, Direction.ACTION)
-    return None if intent is None else parse(intent.request)
-
-
-def _parse_response_if_there(parse: Callable[[bytes], Message], saga: Saga, step: StepName) -> Message | None:
-    intent = saga.intent(step, Direction.ACTION)
-    return None if intent is None or intent.response is None else parse(intent.response)
-
-
-def _request_of(saga: Saga, step: StepName, place: Place) -> bytes:
-    intent = saga.intent(step, Direction.ACTION)
-    if intent is None:
-        raise BindingError(f"{place} can't be built: step {step} was never called")
-    return intent.request
-
-
-def _response_of(saga: Saga, step: StepName, place: Place) -> bytes:
-    intent = saga.intent(step, Direction.ACTION)
-    if intent is None or intent.response is None:
-        raise BindingError(f"{place} can't be built: it copies from the response of step {step}, which never arrived")
-    return intent.response
+    return read
 
 
 def _put(binding: pb.Binding, place: Place, ledger_name: str) -> Put:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from google.protobuf.message import Message
 
-from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated
+from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated, is_required
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -33,13 +33,28 @@ def move(source: Sequence[FieldDescriptor], target: Sequence[FieldDescriptor]) -
     if len(source) == 1 and len(target) == 1 and _is_plain(source[0]) and not target[0].message_type:
         return _plain_move(source[0].name, target[0].name)
     read, write = reader(source), writer(target)
+    default = _declared_default(source, target)
+    read_target = attrgetter(".".join(field.name for field in target))
+    required = is_required(target[-1])
 
     def copy(origin: Message, built: Message) -> None:
         value = read(origin)
         if value is not ABSENT:
             write(built, value)
+        elif default is not ABSENT and (required or read_target(built) != default):
+            write(built, default)
 
     return copy
+
+
+def _declared_default(source: Sequence[FieldDescriptor], target: Sequence[FieldDescriptor]) -> Value:
+    """Return the source's `[default = ...]`, or `ABSENT` if it has none or writing it would switch a oneof."""
+    if not source or not source[-1].has_default_value:
+        return ABSENT
+    in_oneof = (
+        any(f.containing_oneof and len(f.containing_oneof.fields) > 1 for f in path) for path in (source, target)
+    )
+    return ABSENT if all(in_oneof) else source[-1].default_value
 
 
 def reader(path: Sequence[FieldDescriptor]) -> Read:

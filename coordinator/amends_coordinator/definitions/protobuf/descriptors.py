@@ -16,12 +16,12 @@ one to the next end in a `RecursionError`; large schemas have such chains.
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from google.protobuf import descriptor_pb2, duration_pb2
 from google.protobuf.descriptor import FieldDescriptor
-from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto, FileDescriptorSet
+from google.protobuf.descriptor_pb2 import DescriptorProto, EnumDescriptorProto, FileDescriptorProto, FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -31,7 +31,7 @@ from amends_coordinator.definitions.errors import DescriptorError, quote
 from amends_coordinator.definitions.protobuf.fields import is_repeated
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Container, Iterable, Iterator, Mapping
 
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.descriptor_pb2 import FieldDescriptorProto
@@ -41,15 +41,7 @@ GOOGLE_FILES = "google/protobuf/"
 ANNOTATIONS_FILE = annotations_pb2.DESCRIPTOR.name
 
 
-@dataclass(frozen=True, slots=True)
-class Fingerprints:
-    """What a participant holds, to be compared: digests by file name, and (digest, file name) by full name."""
-
-    files: Mapping[str, bytes]
-    symbols: Mapping[str, tuple[bytes, str]]
-
-
-def is_of_a_library(file_name: str) -> bool:
+def is_library_file(file_name: str) -> bool:
     """Whether a file comes with protobuf or with amends: another release of it is no other word of a participant."""
     return file_name.startswith(GOOGLE_FILES) or file_name == ANNOTATIONS_FILE
 
@@ -75,25 +67,14 @@ def readable_files(files: FileDescriptorSet) -> FileDescriptorSet:
     return FileDescriptorSet(file=filter(is_readable, files.file))
 
 
-def require_readable(files: FileDescriptorSet) -> None:
-    """Refuse files whose text is not text, before anything reads it.
-
-    Raises:
-        DescriptorError: which file it is.
-    """
-    for index, file in enumerate(files.file):
-        if not is_readable(file):
-            raise DescriptorError(f"file {index} has text that is not UTF-8; send files as protoc makes them")
-
-
 def canonical_file(file: FileDescriptorProto) -> FileDescriptorProto:
     """A copy without comments, positions and the `json_name`s that are what protobuf would choose anyway."""
     copy = FileDescriptorProto()
     copy.CopyFrom(file)
     copy.ClearField("source_code_info")
-    _clear_json_names(copy.extension)
-    for message in copy.message_type:
-        _canonicalise_message(message)
+    for field in fields_of(copy):
+        if field.json_name == default_json_name(field.name):
+            field.ClearField("json_name")
     return copy
 
 
@@ -114,7 +95,7 @@ def set_digest(files: FileDescriptorSet) -> str:
     return hashlib.sha256(_bytes(files)).hexdigest()
 
 
-def closure(names: Iterable[str], files: Mapping[str, FileDescriptorProto]) -> list[str]:
+def closure(names: Iterable[str], files: Mapping[str, FileDescriptorProto], *, skip: Container[str] = ()) -> list[str]:
     """The named files and all that they import, each after its imports, in an order that depends on content alone.
 
     Raises:
@@ -125,7 +106,7 @@ def closure(names: Iterable[str], files: Mapping[str, FileDescriptorProto]) -> l
     stack: list[tuple[str, str]] = [(name, "") for name in sorted(names, reverse=True)]
     while stack:
         name, wanted_by = stack[-1]
-        if name in ordered:
+        if name in ordered or name in skip:
             stack.pop()
         elif name in entered:
             stack.pop()
@@ -174,61 +155,35 @@ def symbols_of(file: FileDescriptorProto) -> Iterator[tuple[str, Message]]:
         yield f"{prefix}{extension.name}", extension
 
 
+def qualified_name(file: FileDescriptorProto, name: str) -> str:
+    """Return the full name of a top-level declaration."""
+    return f"{file.package}.{name}" if file.package else name
+
+
+def messages_of(file: FileDescriptorProto) -> list[DescriptorProto]:
+    """Return a file's messages, including nested ones."""
+    return [symbol for _, symbol in symbols_of(file) if isinstance(symbol, DescriptorProto)]
+
+
+def fields_of(file: FileDescriptorProto) -> list[FieldDescriptorProto]:
+    """Return every field and extension in a file."""
+    return [*file.extension, *(field for each in messages_of(file) for field in (*each.field, *each.extension))]
+
+
+def is_reserved(parent: DescriptorProto | EnumDescriptorProto, number: int) -> bool:
+    """Return whether a number is unavailable for a field or an enum value."""
+    if isinstance(parent, EnumDescriptorProto):
+        return any(each.start <= number <= each.end for each in parent.reserved_range)
+    reserved = any(each.start <= number < each.end for each in parent.reserved_range)
+    return reserved or any(each.start <= number < each.end for each in parent.extension_range)
+
+
 def services_of(files: FileDescriptorSet) -> frozenset[str]:
-    """Full names of all services in these files.
-
-    Raises:
-        DescriptorError: they aren't readable.
-    """
-    require_readable(files)
-    return frozenset(
-        f"{file.package}.{service.name}" if file.package else service.name
-        for file in files.file
-        for service in file.service
-    )
-
-
-def conflicts(announced_by_others: Mapping[str, Fingerprints], new: Fingerprints) -> list[str]:
-    """What a newly announced schema contradicts: a file or full name that another participant holds with other content.
-
-    Args:
-        announced_by_others: what the other participants hold, by the participants' names.
-        new: what is announced.
-
-    Returns:
-        One sentence for each contradiction; empty: none.
-    """
-    found: list[str] = []
-    for participant, held in sorted(announced_by_others.items()):
-        clashing = {name for name, digest in new.files.items() if held.files.get(name, digest) != digest}
-        found += (
-            f"file {quote(name)} has other content at participant {quote(participant)}" for name in sorted(clashing)
-        )
-        found += (
-            f"{quote(name)} is defined otherwise at participant {quote(participant)}"
-            for name, (digest, file) in sorted(new.symbols.items())
-            if file not in clashing and held.symbols.get(name, (digest, file))[0] != digest
-        )
-    return found
-
-
-def fingerprints_of(files: FileDescriptorSet) -> Fingerprints:
-    """What a participant holds. Large files take a tenth of a second, so whoever compares more than once keeps it.
-
-    Raises:
-        DescriptorError: they aren't readable.
-    """
-    require_readable(files)
-    of_files: dict[str, bytes] = {}
-    of_symbols: dict[str, tuple[bytes, str]] = {}
-    for file in files.file:
-        if is_of_a_library(file.name):
-            continue
-        canonical = comparable_file(file)
-        of_files[file.name] = hashlib.sha256(_bytes(canonical)).digest()
-        for full_name, symbol in symbols_of(canonical):
-            of_symbols[full_name] = (hashlib.sha256(_bytes(symbol)).digest(), file.name)
-    return Fingerprints(of_files, of_symbols)
+    """Return the full names of all services, or raise `DescriptorError` if a file is unreadable."""
+    for index, file in enumerate(files.file):
+        if not is_readable(file):
+            raise DescriptorError(f"file {index} contains invalid UTF-8; regenerate it with protoc")
+    return frozenset(qualified_name(file, service.name) for file in files.file for service in file.service)
 
 
 def _file(name: str, wanted_by: str, files: Mapping[str, FileDescriptorProto]) -> FileDescriptorProto:
@@ -239,22 +194,7 @@ def _file(name: str, wanted_by: str, files: Mapping[str, FileDescriptorProto]) -
     return file
 
 
-def _canonicalise_message(message: DescriptorProto) -> None:
-    pending = [message]
-    while pending:
-        current = pending.pop()
-        _clear_json_names(current.field)
-        _clear_json_names(current.extension)
-        pending += current.nested_type
-
-
-def _clear_json_names(fields: Iterable[FieldDescriptorProto]) -> None:
-    for field in fields:
-        if field.json_name == _default_json_name(field.name):
-            field.ClearField("json_name")
-
-
-def _default_json_name(name: str) -> str:
+def default_json_name(name: str) -> str:
     """What protobuf makes of a field's name: underscores go, the letter behind each is upper case."""
     first, *others = name.split("_")
     return first + "".join(part[:1].upper() + part[1:] for part in others)
@@ -272,36 +212,29 @@ def _bytes(message: Message) -> bytes:
     return message.SerializeToString(deterministic=True)
 
 
-# Any: the stubs know message classes, but not what makes them.
-_MAKE: Any = type(FileDescriptorProto)
-"""What makes message classes; each is then found at its descriptor."""
-
-
 def message_class(descriptor: Descriptor) -> type[Message]:
-    """The class of a message: the same whenever it is asked for."""
-    if _has_class(descriptor):
+    """Return a message's class, however long the chain of types in its fields is."""
+    with suppress(RecursionError):
         return GetMessageClass(descriptor)
+    # protobuf recurses into every field type, and large schemas chain hundreds. It keeps the classes that it made
+    # before the error, so asking for each type in turn completes the chain.
+    for inner in reachable_types(descriptor):
+        with suppress(RecursionError):
+            GetMessageClass(inner)
+    return GetMessageClass(descriptor)
+
+
+def reachable_types(descriptor: Descriptor) -> Iterator[Descriptor]:
+    """Yield a message type and every message type nested in its fields, once each."""
     reached = {descriptor.full_name}
     pending = [descriptor]
     while pending:
         current = pending.pop()
-        _MAKE(current.name, (Message,), {"DESCRIPTOR": current, "__module__": None})
-        for inner in _used_by(current):
-            if inner.full_name not in reached and not _has_class(inner):
-                reached.add(inner.full_name)
-                pending.append(inner)
-    return GetMessageClass(descriptor)
-
-
-def _used_by(message: Descriptor) -> Iterator[Descriptor]:
-    """The messages in a message's fields, and those that the extensions in its scope are of and belong to."""
-    yield from (field.message_type for field in message.fields if field.message_type is not None)
-    for extension in message.extensions:
-        yield from (each for each in (extension.containing_type, extension.message_type) if each is not None)
-
-
-def _has_class(descriptor: Descriptor) -> bool:
-    return getattr(descriptor, "_concrete_class", None) is not None
+        yield current
+        for field in current.fields:
+            if field.message_type is not None and field.message_type.full_name not in reached:
+                reached.add(field.message_type.full_name)
+                pending.append(field.message_type)
 
 
 _FILE_OF_FEW_OPTIONS = _files_of_few_options()

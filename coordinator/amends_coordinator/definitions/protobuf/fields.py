@@ -85,11 +85,19 @@ def mismatch(source: Shape, target: Shape) -> str | None:
 
 
 def is_repeated(field: FieldDescriptor) -> bool:
-    """Whether the field holds a list or a map."""
-    try:
-        return field.is_repeated
-    except AttributeError:  # protobuf before 6.31 knows only the label, which later ones deprecate
-        return bool(getattr(field, "label") == FieldDescriptor.LABEL_REPEATED)  # noqa: B009  # the stubs have no label
+    """Return whether a field is a list or a map."""
+    return _has_label(field, "is_repeated", FieldDescriptor.LABEL_REPEATED)
+
+
+def is_required(field: FieldDescriptor) -> bool:
+    """Return whether a field is `required`."""
+    return _has_label(field, "is_required", FieldDescriptor.LABEL_REQUIRED)
+
+
+def _has_label(field: FieldDescriptor, attribute: str, label: int) -> bool:
+    # protobuf before 6.31 has only `label`, which later releases deprecate.
+    found = getattr(field, attribute, None)
+    return bool(getattr(field, "label", None) == label if found is None else found)
 
 
 def is_map(field: FieldDescriptor) -> bool:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor, MethodDescriptor, ServiceDescriptor
 
 KNOWN_EVERYWHERE = {
-    module.DESCRIPTOR.name: module.DESCRIPTOR
+    module.DESCRIPTOR.name: FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb)
     for module in (
         any_pb2,
         descriptor_pb2,
@@ -50,19 +50,13 @@ class Schema:
     def __init__(self, *sets: FileDescriptorSet) -> None:
         self._files: dict[str, FileDescriptorProto] = {}
         self._file_of: dict[str, str] = {}
-        self._pool = DescriptorPool()
+        self.pool = DescriptorPool()
         self._loaded: dict[str, None] = {}
         for files in sets:
             for file in files.file:
                 self._index(file)
-        for name, known in KNOWN_EVERYWHERE.items():
-            if name not in self._files:
-                self._index(FileDescriptorProto.FromString(known.serialized_pb))
-
-    @property
-    def pool(self) -> DescriptorPool:
-        """The descriptors that were needed so far."""
-        return self._pool
+        for file in KNOWN_EVERYWHERE.values():
+            self._index(file)
 
     def message(self, full_name: str) -> Descriptor:
         """The message of this name.
@@ -72,7 +66,7 @@ class Schema:
         """
         self._load(full_name, what="message type")
         try:
-            return self._pool.FindMessageTypeByName(full_name)
+            return self.pool.FindMessageTypeByName(full_name)
         except KeyError as error:
             raise DescriptorError(f"{quote(full_name)} is no message type; give the full name of one") from error
 
@@ -101,7 +95,7 @@ class Schema:
         """
         self._load(full_name, what="service")
         try:
-            return self._pool.FindServiceByName(full_name)
+            return self.pool.FindServiceByName(full_name)
         except KeyError as error:
             raise DescriptorError(f"{quote(full_name)} is no service; give the full name of one") from error
 
@@ -140,9 +134,6 @@ class Schema:
         if file_name is None:
             nowhere = f"no {what} {quote(full_name)} in the descriptors or at any participant"
             raise DescriptorError(f"{nowhere}{self._instead(full_name)}")
-        if file_name in self._loaded:
-            return
-        for name in closure((file_name,), self._files):
-            if name not in self._loaded:
-                add_file(self._pool, self._files[name])
-                self._loaded[name] = None
+        for name in closure((file_name,), self._files, skip=self._loaded):
+            add_file(self.pool, self._files[name])
+            self._loaded[name] = None

@@ -1,215 +1,238 @@
-"""Finds files of descriptors by what is in them: by name, by symbol, by extension. What server reflection answers from.
+"""Merges descriptor sets from several sources into files that load together in one descriptor pool.
 
-It works on the files as values and never builds a descriptor pool, which holds one file of a name for ever: here each
-name has the file of the first source that brings it, so that whoever asks never gets two contents under one name, and a
-source that comes later only adds what is missing; what a file of one name has lost since stands in a file beside it.
+A pool, like a reflection client, holds one file per name and one declaration per symbol. The sources do not: they have
+several versions of a shared file, types that moved, and unrelated files with the same name. Therefore:
+
+* The first source to declare a symbol owns it. Later versions only add the fields, values and methods that it lacks.
+* New symbols join the file of the same name. If that file is unrelated or frozen, they get a prefixed file name.
+* protobuf checks every change. A file that cannot be loaded is left out.
 """
 
 from __future__ import annotations
 
-from hashlib import sha256
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any
 
-from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto
+from google.protobuf.descriptor_pb2 import (
+    DescriptorProto,
+    EnumDescriptorProto,
+    FieldDescriptorProto,
+    FileDescriptorProto,
+    ServiceDescriptorProto,
+)
+from google.protobuf.descriptor_pool import DescriptorPool
 
-from amends_coordinator.definitions.protobuf.descriptors import is_readable
+from amends_coordinator.definitions.errors import DescriptorError
+from amends_coordinator.definitions.protobuf.descriptors import (
+    add_file,
+    closure,
+    default_json_name,
+    fields_of,
+    file_digest,
+    is_library_file,
+    is_readable,
+    is_reserved,
+    messages_of,
+    qualified_name,
+    symbols_of,
+)
+from amends_coordinator.definitions.protobuf.schema import KNOWN_EVERYWHERE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator
 
-    from google.protobuf.descriptor_pb2 import EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet
-
-
-class FileIndex:
-    """What is in the files of one source. Files whose text is no text are left out.
-
-    Args:
-        files: in any order.
-    """
-
-    def __init__(self, files: Iterable[FileDescriptorProto]) -> None:
-        self.files: dict[str, FileDescriptorProto] = {}
-        self.file_of_symbol: dict[str, str] = {}
-        self.extensions: dict[str, dict[int, str]] = {}
-        self._serialised: dict[str, bytes] = {}
-        for file in files:
-            if file.name not in self.files and is_readable(file):
-                self._add(file)
-
-    @classmethod
-    def of(cls, files: FileDescriptorSet) -> FileIndex:
-        """The index of a set of files."""
-        return cls(files.file)
-
-    def serialised(self, name: str) -> bytes:
-        """A file of this source as readers are sent it, with its JSON names; made once, as it is asked for again and
-        again and takes milliseconds where it is large.
-        """
-        if name not in self._serialised:
-            self._serialised[name] = with_json_names(self.files[name]).SerializeToString()
-        return self._serialised[name]
-
-    def add_beside(self, lost: FileDescriptorProto) -> FileDescriptorProto:
-        """Keep what another source's file of this name hasn't, under a name that says what is in it."""
-        name = f"{lost.name}.{sha256(lost.SerializeToString(deterministic=True)).hexdigest()[:16]}"
-        if name not in self.files:
-            lost.name = name
-            self.files[name] = lost
-        return self.files[name]
-
-    def _add(self, file: FileDescriptorProto) -> None:
-        self.files[file.name] = file
-        for name in _symbols(file):
-            self.file_of_symbol.setdefault(name, file.name)
-        for extension in _extensions(file):
-            numbers = self.extensions.setdefault(extension.extendee.lstrip("."), {})
-            numbers.setdefault(extension.number, file.name)
+_DECLARATIONS = ("message_type", "enum_type", "service", "extension")
 
 
 class TypeIndex:
-    """Several sources, looked through in order.
+    """Merged files, indexed by name, symbol and extension. Building one is CPU-bound; afterwards it is read-only.
 
     Args:
-        sources: those that come first win where two have a file of one name.
+        frozen: Files that no other source may extend.
+        *sources: The files of each other source, highest priority first.
     """
 
-    def __init__(self, sources: Sequence[FileIndex]) -> None:
-        self._sources = sources
+    def __init__(self, frozen: Iterable[FileDescriptorProto], *sources: Iterable[FileDescriptorProto]) -> None:
+        self.files: dict[str, FileDescriptorProto] = {}
+        self.extensions: dict[tuple[str, int], str] = {}
+        self._owners: dict[str, str] = {}
+        self._merged_as: dict[bytes, str] = {}
+        self._serialized: dict[str, bytes] = {}
+        self._pool = DescriptorPool()
+        self._frozen: set[str] = set()
+        self._add_source(frozen)
+        self._frozen.update(self.files)
+        for source in sources:
+            self._add_source(source)
 
-    def file(self, name: str) -> FileDescriptorProto | None:
-        """The file of this name."""
-        return next((source.files[name] for source in self._sources if name in source.files), None)
+    def file_of_symbol(self, symbol: str) -> str | None:
+        """Return the name of the file that declares a type, service or extension, or a member of one."""
+        return self._owners.get(symbol.lstrip("."))
 
-    def serialised(self, file: FileDescriptorProto) -> bytes:
-        """One of the files that the other methods answer, as readers are sent it."""
-        return next(source.serialised(file.name) for source in self._sources if file.name in source.files)
+    def serialized(self, name: str) -> bytes:
+        """Return a file with its JSON names. Generated code omits them, and clients would then mix two spellings."""
+        if name not in self._serialized:
+            file = deepcopy(self.files[name])
+            for field in fields_of(file):
+                field.json_name = field.json_name or default_json_name(field.name)
+            self._serialized[name] = file.SerializeToString()
+        return self._serialized[name]
 
-    def file_of_symbol(self, symbol: str) -> FileDescriptorProto | None:
-        """The file that defines a message, enum, service, extension, or a method, field or value of one.
+    def _add_source(self, source: Iterable[FileDescriptorProto]) -> None:
+        own = {file.name: file for file in source}
+        files = KNOWN_EVERYWHERE | own
+        names: dict[str, str] = {}
+        for root in own:
+            # TypeError: a file name that is not UTF-8 is `bytes`.
+            with suppress(DescriptorError, TypeError):
+                for name in closure([root], files, skip=names):
+                    content = files[name].SerializeToString()
+                    if content not in self._merged_as:
+                        self._merged_as[content] = self._add(files[name], names)
+                    names[name] = self._merged_as[content]
 
-        Where the file of that name comes from an earlier source and hasn't this symbol any more, the answer is a file
-        beside it with what it has lost: a saga of last year is read with types that its service has long dropped.
-        """
-        symbol = symbol.lstrip(".")
-        return self._served_with(symbol) or next(filter(None, self._lost_files(symbol)), None)
+    def _add(self, original: FileDescriptorProto, names: dict[str, str]) -> str:
+        """Merge a file whose imports were merged under `names`, and return its own name in the index."""
+        if not is_readable(original):
+            raise DescriptorError("the file contains invalid UTF-8")
+        if is_library_file(original.name) and original.name in self.files:
+            return original.name
+        file = deepcopy(original)
+        file.dependency[:] = [names[name] for name in file.dependency]
+        changed = self._extract_known(file)
+        for name in (file.name, f"{file.package or '_'}/{file.name}"):
+            if name not in self.files:
+                changed[name] = deepcopy(file)
+                changed[name].name = name
+            elif not file.public_dependency and not any(symbols_of(file)):
+                pass
+            elif self._can_extend(name, file):
+                target = changed.setdefault(name, deepcopy(self.files[name]))
+                for kind in _DECLARATIONS:
+                    getattr(target, kind).extend(getattr(file, kind))
+            else:
+                continue
+            with suppress(DescriptorError):
+                self._commit(changed)
+                return name
+            break
+        # Extending files can create an import cycle. A new file that only imports existing ones cannot.
+        file.name = f"{file_digest(original)[:16]}/{file.name}"
+        if file.name not in self.files:
+            self._commit({file.name: file})
+        return file.name
 
-    def _served_with(self, symbol: str) -> FileDescriptorProto | None:
-        for source in self._sources:
-            name = source.file_of_symbol.get(symbol)
-            found = None if name is None else self.file(name)
-            if found is not None and (found is source.files[name or ""] or symbol in set(_symbols(found))):
-                return found
-        return None
+    def _extract_known(self, file: FileDescriptorProto) -> dict[str, FileDescriptorProto]:
+        """Remove already declared symbols from `file`. Return copies of their files with the new members added."""
+        changed: dict[str, FileDescriptorProto] = {}
+        for kind in _DECLARATIONS:
+            for symbol in list(getattr(file, kind)):
+                owner = self._owners.get(qualified_name(file, symbol.name))
+                if owner is None:
+                    continue
+                if self._can_extend(owner, file):
+                    if owner not in changed:
+                        changed[owner] = deepcopy(self.files[owner])
+                    _merge_by_name(getattr(changed[owner], kind), [symbol])
+                getattr(file, kind).remove(symbol)
+                file.ClearField("source_code_info")
+        # Unrelated teams often choose the same number for a custom option.
+        for extensions in (file.extension, *(message.extension for message in messages_of(file))):
+            for taken in [each for each in extensions if (each.extendee.lstrip("."), each.number) in self.extensions]:
+                extensions.remove(taken)
+        return changed
 
-    def _lost_files(self, symbol: str) -> Iterator[FileDescriptorProto | None]:
-        for source in self._sources:
-            name = source.file_of_symbol.get(symbol)
-            if name is not None:
-                lost = self._lost(source.files[name])
-                if symbol in set(_symbols(lost)):
-                    yield source.add_beside(lost)
+    def _can_extend(self, name: str, other: FileDescriptorProto) -> bool:
+        ours, theirs = (
+            (file.package, file.syntax or "proto2", file.edition, file.options.features)
+            for file in (self.files[name], other)
+        )
+        return name not in self._frozen and ours == theirs
 
-    def _lost(self, old: FileDescriptorProto) -> FileDescriptorProto:
-        """What an old file defines at its top and no served file does, as a file that imports the one of its name."""
-        lost = FileDescriptorProto()
-        lost.CopyFrom(old)
-        prefix = f"{old.package}." if old.package else ""
-        for each in (lost.message_type, lost.enum_type, lost.service):
-            for index in reversed(range(len(each))):
-                if self._served_with(f"{prefix}{each[index].name}") is not None:
-                    del each[index]
-        for field in ("extension", "public_dependency", "weak_dependency", "source_code_info"):
-            lost.ClearField(field)
-        if old.name not in lost.dependency:
-            lost.dependency.append(old.name)
-        return lost
-
-    def file_of_extension(self, extendee: str, number: int) -> FileDescriptorProto | None:
-        """The file that defines the extension of a message with this field number."""
-        extendee = extendee.lstrip(".")
-        for source in self._sources:
-            name = source.extensions.get(extendee, {}).get(number)
-            found = None if name is None else self.file(name)
-            # As above: the file of this name may come from an earlier source that hasn't this extension.
-            if found is not None and any(
-                (each.extendee.lstrip("."), each.number) == (extendee, number) for each in _extensions(found)
-            ):
-                return found
-        return None
-
-    def extension_numbers(self, extendee: str) -> list[int]:
-        """The field numbers of all extensions of a message that are known, in order; empty for a message without."""
-        numbers = {number for source in self._sources for number in source.extensions.get(extendee.lstrip("."), ())}
-        return sorted(number for number in numbers if self.file_of_extension(extendee, number) is not None)
-
-    def with_imports(self, file: FileDescriptorProto) -> list[FileDescriptorProto]:
-        """A file and all that it imports, as far as they are known, each after its imports."""
-        ordered: dict[str, FileDescriptorProto] = {}
-        entered = {file.name}
-        stack: list[tuple[FileDescriptorProto, Iterator[str]]] = [(file, iter(file.dependency))]
-        while stack:
-            current, imports = stack[-1]
-            name = next(imports, None)
-            if name is None:
-                ordered[current.name] = current
-                stack.pop()
-            elif name not in entered and (imported := self.file(name)) is not None:
-                entered.add(name)
-                stack.append((imported, iter(imported.dependency)))
-        return list(ordered.values())
-
-
-def with_json_names(file: FileDescriptorProto) -> FileDescriptorProto:
-    """A copy in which every field has its JSON name: generated code leaves it out, and readers would then show our
-    fields in another spelling than those of others.
-    """
-    copy = FileDescriptorProto()
-    copy.CopyFrom(file)
-    fields = [field for message in _messages(copy) for field in (*message.field, *message.extension)]
-    for field in (*fields, *copy.extension):
-        if not field.HasField("json_name"):
-            first, *others = field.name.split("_")
-            field.json_name = first + "".join(part[:1].upper() + part[1:] for part in others)
-    return copy
+    def _commit(self, files: dict[str, FileDescriptorProto]) -> None:
+        """Add or replace files, or raise `DescriptorError` and change nothing."""
+        changed = {name: file for name, file in files.items() if name not in self.files or file != self.files[name]}
+        owners = {symbol: name for name, file in changed.items() for symbol in member_names(file)}
+        merged = self.files | changed
+        for name, file in changed.items():
+            needed = {owners.get(each) or self._owners.get(each, name) for each in _references(file)}
+            file.dependency.extend(sorted(needed - _visible_files(file, merged)))
+        only_new = self.files.keys().isdisjoint(changed)
+        pool = self._pool if only_new else DescriptorPool()
+        for name in closure(changed, merged, skip=self.files) if only_new else closure(merged, merged):
+            add_file(pool, merged[name])
+        self.files, self._pool = merged, pool
+        self._owners |= owners
+        for name, file in changed.items():
+            self.extensions |= {(f.extendee.lstrip("."), f.number): name for f in fields_of(file) if f.extendee}
 
 
-def _symbols(file: FileDescriptorProto) -> Iterator[str]:
-    prefix = f"{file.package}." if file.package else ""
-    yield from (f"{prefix}{extension.name}" for extension in file.extension)
-    for enum in file.enum_type:
-        yield from _symbols_of_enum(prefix, enum)
-    for service in file.service:
-        yield f"{prefix}{service.name}"
-        yield from (f"{prefix}{service.name}.{method.name}" for method in service.method)
-    pending = [(prefix, message) for message in file.message_type]
+def member_names(file: FileDescriptorProto) -> Iterator[str]:
+    """Yield the full name of every symbol in a file and of its fields, oneofs, values and methods."""
+    for name, symbol in symbols_of(file):
+        yield name
+        for kind in ("field", "extension", "oneof_decl", "method", "value"):
+            yield from (f"{name}.{member.name}" for member in getattr(symbol, kind, ()))
+        if isinstance(symbol, EnumDescriptorProto):  # protobuf scopes a value beside its enum, not inside it.
+            yield from (name.removesuffix(symbol.name) + value.name for value in symbol.value)
+
+
+def _references(file: FileDescriptorProto) -> set[str]:
+    names = [name for field in fields_of(file) for name in (field.type_name, field.extendee)]
+    names += (name for service in file.service for rpc in service.method for name in (rpc.input_type, rpc.output_type))
+    return {name[1:] for name in names if name.startswith(".")}
+
+
+def _visible_files(file: FileDescriptorProto, files: dict[str, FileDescriptorProto]) -> set[str]:
+    visible, pending = {file.name}, list(file.dependency)
     while pending:
-        scope, message = pending.pop()
-        inner = f"{scope}{message.name}."
-        yield inner[:-1]
-        yield from (f"{inner}{field.name}" for field in (*message.field, *message.extension))
-        yield from (f"{inner}{oneof.name}" for oneof in message.oneof_decl)
-        for enum in message.enum_type:
-            yield from _symbols_of_enum(inner, enum)
-        pending += ((inner, nested) for nested in message.nested_type)
+        imported = files[pending.pop()]
+        if imported.name not in visible:
+            visible.add(imported.name)
+            pending += (name for index, name in enumerate(imported.dependency) if index in imported.public_dependency)
+    return visible
 
 
-def _symbols_of_enum(scope: str, enum: EnumDescriptorProto) -> Iterator[str]:
-    """An enum and its values, which protobuf names beside the enum; people also write them below it."""
-    yield f"{scope}{enum.name}"
-    for value in enum.value:
-        yield f"{scope}{value.name}"
-        yield f"{scope}{enum.name}.{value.name}"
+def _merge_by_name(declared: Any, others: Iterable[Any]) -> None:  # Any: repeated fields of any declaration type
+    for other in others:
+        kept = next((each for each in declared if each.name == other.name), None)
+        if kept is None:
+            declared.append(other)
+        elif isinstance(kept, ServiceDescriptorProto):
+            _merge_by_name(kept.method, other.method)
+        elif isinstance(kept, EnumDescriptorProto):
+            kept.value.extend(_new_members(kept, kept.value, other.value))
+        elif isinstance(kept, DescriptorProto):
+            _merge_by_name(kept.nested_type, other.nested_type)
+            _merge_by_name(kept.enum_type, other.enum_type)
+            _merge_fields(kept, other)
 
 
-def _extensions(file: FileDescriptorProto) -> Iterator[FieldDescriptorProto]:
-    yield from file.extension
-    for message in _messages(file):
-        yield from message.extension
+def _new_members(
+    parent: DescriptorProto | EnumDescriptorProto, kept: Iterable[Any], others: Iterable[Any]
+) -> list[Any]:
+    taken = {*parent.reserved_name, *(key for each in kept for key in (each.name, each.number))}
+    new = {each.number: each for each in others if taken.isdisjoint((each.name, each.number))}
+    return [each for number, each in new.items() if not is_reserved(parent, number)]
 
 
-def _messages(file: FileDescriptorProto) -> Iterator[DescriptorProto]:
-    pending = list(file.message_type)
-    while pending:
-        message = pending.pop()
-        yield message
-        pending += message.nested_type
+def _merge_fields(kept: DescriptorProto, other: DescriptorProto) -> None:
+    optional = [field for field in other.field if field.label != FieldDescriptorProto.LABEL_REQUIRED]
+    new = _new_members(kept, kept.field, optional)
+    if not new:
+        return
+    oneofs: dict[str, list[FieldDescriptorProto]] = {}
+    for message, fields in ((kept, list(kept.field)), (other, new)):
+        names = {index: oneof.name for index, oneof in enumerate(message.oneof_decl)}
+        for field in fields:
+            name = names.get(field.oneof_index, "") if field.HasField("oneof_index") else ""
+            oneofs.setdefault(name, []).append(deepcopy(field))
+    del kept.field[:], kept.oneof_decl[:]
+    kept.field.extend(oneofs.pop("", []))
+    # Strict clients require consecutive oneof members, and the synthetic oneofs of `optional` fields last.
+    for name, members in sorted(oneofs.items(), key=lambda item: item[1][0].proto3_optional):
+        for field in members:
+            field.oneof_index = len(kept.oneof_decl)
+        kept.field.extend(members)
+        kept.oneof_decl.add(name=name)

@@ -12,23 +12,28 @@ from __future__ import annotations
 
 import hashlib
 import re
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import check_chosen
 from amends_coordinator.definitions.bindings.sources import Scope, StepTypes, resolve_by_name
 from amends_coordinator.definitions.errors import DescriptorError, Fault, FaultList, InvalidDefinitionError, quote
 from amends_coordinator.definitions.protobuf.descriptors import (
+    closure,
     file_digest,
-    is_of_a_library,
+    is_library_file,
     is_readable,
     readable_files,
+    symbols_of,
 )
 from amends_coordinator.definitions.protobuf.fields import is_repeated
-from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.protobuf.schema import KNOWN_EVERYWHERE, Schema
+from amends_coordinator.definitions.protobuf.type_index import TypeIndex, member_names
 from amends_coordinator.definitions.validation.durations import (
     DAY_US,
     PATIENT,
@@ -80,7 +85,7 @@ def resolve(definition: pb.SagaDefinition, *, announced: Sequence[FileDescriptor
     resolved.ClearField("version")
     resolved.ClearField("create_time")
     faults = FaultList()
-    schema = Schema(*(readable_files(files) for files in (resolved.descriptors, *announced)))
+    schema = _schema_for(resolved, [readable_files(files) for files in (resolved.descriptors, *announced)])
     check_files(resolved.descriptors, faults)
     check_unknown_fields(resolved, "", faults)
     _Resolution(resolved, schema, faults).run()
@@ -98,9 +103,40 @@ def version_of(resolved: pb.SagaDefinition) -> str:
         content.ClearField(field)
     digest = hashlib.sha256(content.SerializeToString(deterministic=True))
     for file in sorted(resolved.descriptors.file, key=lambda file: file.name):
-        if not is_of_a_library(file.name):
+        if not is_library_file(file.name):
             digest.update(file_digest(file).encode())
     return digest.hexdigest()[:16]
+
+
+def _schema_for(definition: pb.SagaDefinition, sets: Sequence[FileDescriptorSet]) -> Schema:
+    """Merge the definition's own files (the first set) with the participants' files that it uses.
+
+    Participants that the definition does not use stay out of the merge, so they cannot change its version.
+    """
+    declared = {name: (files, file) for files in reversed(sets) for file in files.file for name in member_names(file)}
+    steps = (*definition.steps, *definition.on_compensated)
+    wanted = [call.method for step in steps for call in (step.action, step.compensation, step.lookup)]
+    for step in steps:
+        service_name, _, name = step.action.method.partition("/")
+        if found := declared.get(f"{service_name}.{name}"):
+            for method in getattr(dict(symbols_of(found[1])).get(service_name), "method", ()):
+                if method.name == name:
+                    options = method.options.Extensions[annotations_pb2.step]
+                    wanted += (each for each in (options.compensation, options.lookup) if isinstance(each, str))
+    wanted += (definition.input_type, definition.output_type)
+    sources: list[list[FileDescriptorProto]] = []
+    provided: set[str] = set()
+    for name in dict.fromkeys(wanted):
+        # An input type from a shared file comes from a participant that the steps call, if one has it.
+        if name in provided:
+            continue
+        if (found := declared.get(name.replace("/", "."))) and found[0] is not sets[0]:
+            by_name = KNOWN_EVERYWHERE | {file.name: file for file in found[0].file}
+            with suppress(DescriptorError):  # `Schema` reports it where the definition uses the name.
+                sources.append([by_name[each] for each in closure([found[1].name], by_name)])
+                provided.update(symbol for file in sources[-1] for symbol, _ in symbols_of(file))
+    merged = FileDescriptorSet(file=TypeIndex(sets[0].file, *sources).files.values() if sources else ())
+    return Schema(sets[0], merged, *sets[1:])
 
 
 class _Resolution:

@@ -44,7 +44,7 @@ class DescriptorConflictError(RegistryError):
 
     def __init__(self, contradictions: list[str]) -> None:
         found = "; ".join(contradictions)
-        super().__init__(f"{found}; announce the same file as that one, or rename the package of yours")
+        super().__init__(f"{found}; make the change wire-compatible, or rename the package")
         self.contradictions = tuple(contradictions)
 
 

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.definitions.protobuf.descriptors import Fingerprints, fingerprints_of
+from amends_coordinator.definitions.protobuf.compatibility import Symbols, participant_symbols
 from amends_coordinator.engine.registry.announcements import Announced, StaticParticipant
 from amends_coordinator.engine.registry.connections import connection_from_bytes
 from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
@@ -35,7 +34,7 @@ class KnownParticipants:
         self._by_service: dict[str, tuple[InstanceRow, ...]] = {}
         self._by_participant: dict[tuple[str, str], tuple[InstanceRow, ...]] = {}
         self._schemas: dict[str, FileDescriptorSet] = {}
-        self._fingerprints: dict[str, Fingerprints] = {}
+        self._symbols: dict[str, Symbols] = {}
 
     def get(self, name: str) -> ParticipantRow | None:
         """The participant of this name."""
@@ -50,15 +49,15 @@ class KnownParticipants:
         ordered = sorted(self._schemas, key=lambda name: (not self.lives(name, now), name))
         return {name: self._schemas[name] for name in ordered}
 
-    def living_fingerprints(self, now: Instant) -> dict[str, Fingerprints]:
+    def live_symbols(self, now: Instant) -> dict[str, Symbols]:
         """What every participant with a living instance holds, by its name. Made once, or the announcements that come
         together after a stop would take a time that grows with the square of their number.
         """
         living = [name for name in self._schemas if self.lives(name, now)]
         for name in living:
-            if name not in self._fingerprints:
-                self._fingerprints[name] = _fingerprints(self._schemas[name])
-        return {name: self._fingerprints[name] for name in living}
+            if name not in self._symbols:
+                self._symbols[name] = participant_symbols(self._schemas[name])
+        return {name: self._symbols[name] for name in living}
 
     def instance(self, name: str, instance_id: str) -> InstanceRow | None:
         """One instance of a participant."""
@@ -123,7 +122,7 @@ class KnownParticipants:
         known = self._participants.get(participant.name)
         if known is None or known.descriptors != participant.descriptors:
             self._schemas[participant.name] = FileDescriptorSet.FromString(participant.descriptors)
-            self._fingerprints.pop(participant.name, None)
+            self._symbols.pop(participant.name, None)
         self._participants[participant.name] = participant
         if how is not None:
             instance = _static_instance(participant.name, how)
@@ -146,7 +145,7 @@ class KnownParticipants:
         """Forget a participant."""
         for instance_id in self._instances.pop(name, {}):
             self._served_by_instance.pop((name, instance_id), None)
-        self._fingerprints.pop(name, None)
+        self._symbols.pop(name, None)
         del self._participants[name], self._schemas[name]
 
     def index(self) -> None:
@@ -161,13 +160,6 @@ class KnownParticipants:
                     by_participant.setdefault((name, service), []).append(row)
         self._by_service = {service: tuple(rows) for service, rows in by_service.items()}
         self._by_participant = {place: tuple(rows) for place, rows in by_participant.items()}
-
-
-def _fingerprints(schema: FileDescriptorSet) -> Fingerprints:
-    try:
-        return fingerprints_of(schema)
-    except DescriptorError:  # what was announced was readable; somebody has damaged its row, and that is nobody else's
-        return Fingerprints({}, {})
 
 
 def _static_instance(name: str, connection: StaticConnection) -> InstanceRow:

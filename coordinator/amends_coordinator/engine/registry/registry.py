@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError
 
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.definitions.protobuf.descriptors import conflicts, fingerprints_of
+from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.engine.registry.announcements import load_services, steps_services
 from amends_coordinator.engine.registry.connections import connection_to_bytes
 from amends_coordinator.engine.registry.errors import (
@@ -241,8 +241,8 @@ class Registry:
 
     def _refuse_conflicts(self, name: str, schema: FileDescriptorSet, now: Instant) -> None:
         """Only participants with a living instance count: one that is gone for good must not stand in the way."""
-        others = {other: held for other, held in self._known.living_fingerprints(now).items() if other != name}
-        if contradictions := conflicts(others, fingerprints_of(schema)):
+        others = {other: held for other, held in self._known.live_symbols(now).items() if other != name}
+        if contradictions := conflicts(others, participant_symbols(schema)):
             raise DescriptorConflictError(contradictions)
 
     def _must_store(self, participant: ParticipantRow, instance: InstanceRow, now: Instant) -> bool:

@@ -8,15 +8,16 @@ found too. The ledger's definitions are read when something isn't found elsewher
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from cachetools import FIFOCache
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from amends_coordinator.definitions.compiled import parse_definition
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.protobuf.descriptors import set_digest
-from amends_coordinator.definitions.protobuf.type_index import FileIndex, TypeIndex
+from amends_coordinator.definitions.protobuf.type_index import TypeIndex
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DefinitionVersion
@@ -41,37 +42,36 @@ class KnownTypes:
         capacity: how many different sets of descriptors of definitions are kept.
     """
 
-    def __init__(self, own: FileIndex, *, registry: Registry, ledger: Ledger, capacity: int = CAPACITY) -> None:
+    def __init__(
+        self, own: Sequence[FileDescriptorProto], *, registry: Registry, ledger: Ledger, capacity: int = CAPACITY
+    ) -> None:
         self._own, self._registry, self._ledger, self._capacity = own, registry, ledger, capacity
-        self._of_participants: dict[str, tuple[FileDescriptorSet, FileIndex]] = {}
-        self._of_definitions: OrderedDict[str, FileIndex] = OrderedDict()
+        # FIFO order is registration order, which decides both eviction and merge priority.
+        self._definitions: FIFOCache[str, FileDescriptorSet] = FIFOCache(capacity)
         self._read: set[tuple[str, DefinitionVersion]] = set()
-        self._reading = asyncio.Lock()
+        self._merged: tuple[list[FileDescriptorSet], TypeIndex] | None = None
+        self._reading, self._merging = asyncio.Lock(), asyncio.Lock()
 
-    def at_hand(self) -> TypeIndex:
-        """What is known without asking anybody."""
-        schemas = self._registry.schemas()
-        self._of_participants = {name: (schema, self._index_of(name, schema)) for name, schema in schemas.items()}
-        participants = (index for _, index in self._of_participants.values())
-        return TypeIndex((self._own, *participants, *reversed(self._of_definitions.values())))
+    def is_own(self, file_name: str | None) -> bool:
+        """Return whether a file belongs to the coordinator, so that no definition can change it."""
+        return any(file.name == file_name for file in self._own)
 
-    async def with_definitions(self) -> TypeIndex:
-        """The same, after definitions that came since the last time have been read.
+    async def index(self) -> TypeIndex:
+        """Return the types known so far, merging them again if a source has changed."""
+        async with self._merging:
+            sources = [*self._registry.schemas().values(), *reversed(list(self._definitions.values()))]
+            if self._merged is None or list(map(id, self._merged[0])) != list(map(id, sources)):
+                self._merged = sources, await asyncio.to_thread(TypeIndex, self._own, *(each.file for each in sources))
+            return self._merged[1]
 
-        Raises:
-            LedgerUnavailableError: they can't be read.
-        """
+    async def read_definitions(self) -> None:
+        """Read the definitions registered since the last call, or raise `LedgerUnavailableError`."""
         async with self._reading:
-            # One by one, and each is told as read only then: whoever asked may hang up in between.
+            # Mark each one as read only after it is cached, because the caller may be cancelled at any await.
             for stored in reversed(await self._unread()):
-                digest, index = await asyncio.to_thread(_indexed, stored)
-                self._keep(digest, index)
+                digest, files = await asyncio.to_thread(_descriptors, stored)
+                self._definitions[digest] = self._definitions.pop(digest, files)
                 self._read.add((stored.name, stored.version))
-        return self.at_hand()
-
-    def _index_of(self, participant: str, schema: FileDescriptorSet) -> FileIndex:
-        kept = self._of_participants.get(participant)
-        return kept[1] if kept is not None and kept[0] is schema else FileIndex.of(schema)
 
     async def _unread(self) -> list[StoredDefinition]:
         """The newest definitions that haven't been read, at most as many as are kept; newest first."""
@@ -88,17 +88,11 @@ class KnownTypes:
                 break
         return unread
 
-    def _keep(self, digest: str, index: FileIndex) -> None:
-        self._of_definitions.setdefault(digest, index)
-        self._of_definitions.move_to_end(digest)
-        if len(self._of_definitions) > self._capacity:
-            self._of_definitions.popitem(last=False)
 
-
-def _indexed(stored: StoredDefinition) -> tuple[str, FileIndex]:
+def _descriptors(stored: StoredDefinition) -> tuple[str, FileDescriptorSet]:
     """The types of a definition and their fingerprint. One that is damaged has none: who asks for it itself is told."""
     try:
         descriptors = parse_definition(stored).descriptors
     except DescriptorError:
         descriptors = FileDescriptorSet()
-    return set_digest(descriptors), FileIndex.of(descriptors)
+    return set_digest(descriptors), descriptors

@@ -18,7 +18,7 @@ import grpc
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError
 
-from amends_coordinator.definitions.protobuf.type_index import FileIndex
+from amends_coordinator.definitions.protobuf.descriptors import closure
 from amends_coordinator.ports.ledger import LedgerError
 
 if TYPE_CHECKING:
@@ -35,17 +35,20 @@ if TYPE_CHECKING:
 # Any: grpcio-reflection ships no types.
 _messages: Any = importlib.import_module("grpc_reflection.v1alpha.reflection_pb2")
 
+RESPONSE_LIMIT_BYTES = 3 << 20
+"""Keeps a response under a default client's 4 MiB. The client requests omitted imports by name."""
+
 VERSIONS = ("v1", "v1alpha")
 SERVICES = tuple(f"grpc.reflection.{version}.ServerReflection" for version in VERSIONS)
 
 
-def own_files(modules: Iterable[FileDescriptor]) -> FileIndex:
+def own_files(modules: Iterable[FileDescriptor]) -> list[FileDescriptorProto]:
     """The files of this process that are served: these, what they import, and reflection's own in both versions."""
     alpha = FileDescriptorProto.FromString(_messages.DESCRIPTOR.serialized_pb)
     found: dict[str, FileDescriptorProto] = {}
     for module in modules:
         _collect(module, found)
-    return FileIndex((*found.values(), alpha, _first_version(alpha)))
+    return [*found.values(), alpha, _first_version(alpha)]
 
 
 class Reflection:
@@ -78,47 +81,50 @@ class Reflection:
             answer = await self._answer(asked)
             yield answer.SerializeToString()
 
-    async def _answer(self, asked: Any) -> Any:  # Any: messages without types, see above
-        answer = _messages.ServerReflectionResponse(valid_host=asked.host, original_request=asked)
-        kind = asked.WhichOneof("message_request")
-        if kind == "list_services":
-            answer.list_services_response.SetInParent()
-            for name in self._services:
-                answer.list_services_response.service.add(name=name)
-            return answer
+    async def _answer(self, request: Any) -> Any:
+        response = _messages.ServerReflectionResponse(valid_host=request.host, original_request=request)
+        kind = request.WhichOneof("message_request")
         if kind is None:
-            return _refused(
-                answer, grpc.StatusCode.INVALID_ARGUMENT, "ask for a file, a symbol, an extension or a list"
-            )
-        try:
-            found = self._look(asked, kind, self._types.at_hand(), answer)
-            if not found:
-                found = self._look(asked, kind, await self._types.with_definitions(), answer)
-        except LedgerError as error:
-            return _refused(answer, grpc.StatusCode.UNAVAILABLE, f"the definitions can't be read just now: {error}")
-        if not found:
-            return _refused(answer, grpc.StatusCode.NOT_FOUND, f"nothing that is known here is the {kind} asked for")
-        return answer
-
-    def _look(self, asked: Any, kind: str, types: TypeIndex, answer: Any) -> bool:  # Any: as above
-        """Fill in the answer; whether there is one."""
+            return _refused(response, grpc.StatusCode.INVALID_ARGUMENT, "message_request is required")
+        if kind == "list_services":
+            for service in self._services:
+                response.list_services_response.service.add(name=service)
+            return response
+        types = await self._types.index()
+        failure = grpc.StatusCode.NOT_FOUND, f"{kind}: not found"
+        # Clients cache files by name, so the first copy must already have the types of old definitions.
+        if not self._types.is_own(_find_file(request, kind, types)):
+            try:
+                await self._types.read_definitions()
+            except LedgerError as error:
+                failure = grpc.StatusCode.UNAVAILABLE, f"cannot read the definitions: {error}"
+            types = await self._types.index()
+        name = _find_file(request, kind, types)
+        if name is None:
+            return _refused(response, *failure)
         if kind == "all_extension_numbers_of_type":
-            extendee = asked.all_extension_numbers_of_type
-            answer.all_extension_numbers_response.base_type_name = extendee
-            # Empty is an answer for a type that is known: readers that got an error took the type itself for unknown.
-            answer.all_extension_numbers_response.extension_number[:] = types.extension_numbers(extendee)
-            return types.file_of_symbol(extendee) is not None
-        if kind == "file_by_filename":
-            file = types.file(asked.file_by_filename)
-        elif kind == "file_containing_symbol":
-            file = types.file_of_symbol(asked.file_containing_symbol)
-        else:
-            wanted = asked.file_containing_extension
-            file = types.file_of_extension(wanted.containing_type, wanted.extension_number)
-        if file is None:
-            return False
-        answer.file_descriptor_response.file_descriptor_proto.extend(map(types.serialised, types.with_imports(file)))
-        return True
+            # Return an empty list for a type without extensions: clients take an error to mean an unknown type.
+            numbers = response.all_extension_numbers_response
+            numbers.base_type_name = request.all_extension_numbers_of_type
+            wanted = numbers.base_type_name.lstrip(".")
+            numbers.extension_number[:] = sorted(number for extendee, number in types.extensions if extendee == wanted)
+            return response
+        size = 0
+        # Clients take the first file to be the requested one.
+        for each in reversed(closure([name], types.files)):
+            size += len(types.serialized(each))
+            if each == name or size <= RESPONSE_LIMIT_BYTES:
+                response.file_descriptor_response.file_descriptor_proto.append(types.serialized(each))
+        return response
+
+
+def _find_file(request: Any, kind: str, types: TypeIndex) -> str | None:
+    wanted = getattr(request, kind)
+    if kind == "file_by_filename":
+        return str(wanted) if wanted in types.files else None
+    if kind == "file_containing_extension":
+        return types.extensions.get((wanted.containing_type.lstrip("."), wanted.extension_number))
+    return types.file_of_symbol(wanted)
 
 
 def _refused(answer: Any, code: grpc.StatusCode, text: str) -> Any:  # Any: messages without types, see above
@@ -137,10 +143,12 @@ def _first_version(alpha: FileDescriptorProto) -> FileDescriptorProto:
     """The file of v1, which the library doesn't ship: v1alpha's under another package."""
     file = FileDescriptorProto()
     file.CopyFrom(alpha)
+    file.ClearField("options")
     file.name, file.package = alpha.name.replace("v1alpha", "v1"), "grpc.reflection.v1"
     for message in file.message_type:
         for field in message.field:
-            field.type_name = field.type_name.replace(alpha.package, file.package)
+            if field.type_name:  # Strict clients reject a scalar field with a type name, even an empty one.
+                field.type_name = field.type_name.replace(alpha.package, file.package)
     for service in file.service:
         for method in service.method:
             method.input_type = method.input_type.replace(alpha.package, file.package)

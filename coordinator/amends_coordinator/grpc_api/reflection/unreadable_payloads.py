@@ -27,11 +27,11 @@ from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
 from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
@@ -84,7 +84,7 @@ def _reader(type_name: str, schema: Schema) -> _Reader:
     found = known.get(type_name)
     if found is None:
         descriptor = schema.message(type_name)
-        may_defy_json = any(map(_is_delicate, _with_inner_types(descriptor)))
+        may_defy_json = any(map(_is_delicate, reachable_types(descriptor)))
         found = known[type_name] = _Reader(message_class(descriptor).FromString, may_defy_json)
     return found
 
@@ -96,18 +96,6 @@ def _can_be_shown(payload: AnyMessage, schema: Schema) -> bool:
     except (DecodeError, DescriptorError):
         return False
     return not reader.may_defy_json or _fits_json(message, schema)
-
-
-def _with_inner_types(descriptor: Descriptor) -> Iterator[Descriptor]:
-    reached = {descriptor.full_name}
-    pending = [descriptor]
-    while pending:
-        current = pending.pop()
-        yield current
-        for field in current.fields:
-            if field.message_type is not None and field.message_type.full_name not in reached:
-                reached.add(field.message_type.full_name)
-                pending.append(field.message_type)
 
 
 def _is_delicate(descriptor: Descriptor) -> bool:

@@ -1,0 +1,132 @@
+"""Finds wire incompatibilities between two participants' versions of the same protobuf types.
+
+Types are matched by full name, because file names never reach the wire. Adding, removing or renaming a field, enum
+value, type or method is compatible, so services that share a file can be deployed one at a time.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeAlias
+
+from google.protobuf.descriptor_pb2 import DescriptorProto, EnumDescriptorProto, ServiceDescriptorProto
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
+
+from amends_coordinator.definitions.errors import quote
+from amends_coordinator.definitions.protobuf.descriptors import is_library_file, is_reserved, readable_files, symbols_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from google.protobuf.descriptor_pb2 import FileDescriptorSet
+    from google.protobuf.message import Message
+
+Symbols: TypeAlias = "Mapping[str, Message]"
+
+_INTERCHANGEABLE = (
+    {Field.TYPE_INT32, Field.TYPE_UINT32, Field.TYPE_INT64, Field.TYPE_UINT64, Field.TYPE_BOOL, Field.TYPE_ENUM},
+    {Field.TYPE_SINT32, Field.TYPE_SINT64},
+    {Field.TYPE_FIXED32, Field.TYPE_SFIXED32},
+    {Field.TYPE_FIXED64, Field.TYPE_SFIXED64},
+    {Field.TYPE_STRING, Field.TYPE_BYTES},
+    {Field.TYPE_MESSAGE, Field.TYPE_BYTES},
+)
+_NEVER_PACKED = (Field.TYPE_STRING, Field.TYPE_BYTES, Field.TYPE_MESSAGE, Field.TYPE_GROUP)
+
+
+def participant_symbols(files: FileDescriptorSet) -> Symbols:
+    """Return a participant's own types and services by full name. Large files take about 0.1 s: cache the result."""
+    own = (file for file in readable_files(files).file if not is_library_file(file.name))
+    return {name: symbol for file in own for name, symbol in symbols_of(file)}
+
+
+def conflicts(others: Mapping[str, Symbols], new: Symbols) -> list[str]:
+    """Describe each incompatibility between `new` and the symbols of other participants, keyed by participant."""
+    return [
+        f"{quote(name)} is incompatible with participant {quote(participant)}: {reason}"
+        for participant, theirs in sorted(others.items())
+        for name, reason in _Comparison(new, theirs).run()
+    ]
+
+
+class _Comparison:
+    def __init__(self, ours: Symbols, theirs: Symbols) -> None:
+        self._ours, self._theirs = ours, theirs
+        self._pairs = [(name, name) for name in sorted(ours.keys() & theirs.keys())]
+        self._seen = set(self._pairs)
+
+    def run(self) -> Iterator[tuple[str, str]]:
+        for name, other in self._pairs:  # The list grows when a renamed type is found.
+            yield from ((name, reason) for reason in self._compare(self._ours[name], self._theirs[other]))
+
+    def _compare(self, ours: Message, theirs: Message) -> Iterator[str]:
+        if type(ours) is not type(theirs):
+            yield "the name belongs to another kind of declaration there"
+        elif ours == theirs:
+            return
+        elif isinstance(ours, DescriptorProto) and isinstance(theirs, DescriptorProto):
+            yield from self._fields(ours, theirs)
+            yield from _renumbered(ours, theirs)
+        elif isinstance(ours, EnumDescriptorProto) and isinstance(theirs, EnumDescriptorProto):
+            yield from _renumbered(ours, theirs)
+        elif isinstance(ours, Field) and isinstance(theirs, Field):
+            yield from self._field(ours, theirs)
+        elif isinstance(ours, ServiceDescriptorProto) and isinstance(theirs, ServiceDescriptorProto):
+            methods = {method.name: method for method in theirs.method}
+            for method in ours.method:
+                other = methods.get(method.name, method)
+                if not (
+                    method.client_streaming == other.client_streaming
+                    and method.server_streaming == other.server_streaming
+                    and self._comparable(method.input_type, other.input_type)
+                    and self._comparable(method.output_type, other.output_type)
+                ):
+                    yield f"method {quote(method.name)} has a different signature"
+
+    def _fields(self, ours: DescriptorProto, theirs: DescriptorProto) -> Iterator[str]:
+        here, there = ({field.number: field for field in message.field} for message in (ours, theirs))
+        for number, field in sorted((there | here).items()):
+            if number in here and number in there:
+                yield from self._field(field, there[number])
+            elif field.label == Field.LABEL_REQUIRED:
+                yield f"required field {number} exists on one side only"
+
+    def _field(self, ours: Field, theirs: Field) -> Iterator[str]:
+        if ours.type == theirs.type:
+            fits = self._comparable(ours.type_name, theirs.type_name)
+        else:
+            fits = any({ours.type, theirs.type} <= group for group in _INTERCHANGEABLE)
+        one_repeated = (ours.label == Field.LABEL_REPEATED) != (theirs.label == Field.LABEL_REPEATED)
+        if not fits or (one_repeated and ours.type not in _NEVER_PACKED):
+            yield f"field {ours.number} is {_type_text(ours)} here and {_type_text(theirs)} there"
+
+    def _comparable(self, ours: str, theirs: str) -> bool:
+        """Return whether two type references may agree. A renamed type is queued to be compared by structure."""
+        pair = ours.lstrip("."), theirs.lstrip(".")
+        known = pair[0] in self._ours and pair[1] in self._theirs
+        if known and pair not in self._seen:
+            self._seen.add(pair)
+            self._pairs.append(pair)
+        return known or pair[0] == pair[1] or "google.protobuf.Empty" in pair
+
+
+def _renumbered(
+    ours: DescriptorProto | EnumDescriptorProto, theirs: DescriptorProto | EnumDescriptorProto
+) -> Iterator[str]:
+    """Report names whose number changed, unless the old number was retired: reserved, or kept under a new name."""
+    here, there = (
+        {each.name: each.number for each in (side.field if isinstance(side, DescriptorProto) else side.value)}
+        for side in (ours, theirs)
+    )
+    only_here = {here[name] for name in here.keys() - there.keys()}
+    only_there = {there[name] for name in there.keys() - here.keys()}
+    used_on_both = set(here.values()) & set(there.values())
+    for name, number in here.items():
+        other = there.get(name, number)
+        kept = (other in only_here or number in only_there) and not {number, other} <= used_on_both
+        if number != other and not (kept or is_reserved(ours, other) or is_reserved(theirs, number)):
+            yield f"{quote(name)} has number {number} here and {other} there"
+
+
+def _type_text(field: Field) -> str:
+    name = field.type_name.lstrip(".") or Field.Type.Name(field.type).removeprefix("TYPE_").lower()
+    return quote(f"repeated {name}" if field.label == Field.LABEL_REPEATED else name)
