@@ -57,7 +57,7 @@ async def send(
         limit_bytes: the maximum response size.
         secret: extra headers for this participant. Their values are redacted from errors.
     """
-    metadata = grpc.aio.Metadata(*_metadata(request, ledger_name), *secret)
+    metadata = grpc.aio.Metadata(*_metadata(request, ledger_name, secret))
     started_s = asyncio.get_running_loop().time()
     try:
         # No serializers: the stored bytes are sent unchanged, and the coordinator parses the response itself.
@@ -97,7 +97,7 @@ def redact(text: str, secret: Iterable[tuple[str, str]]) -> str:
     return text
 
 
-def _metadata(request: CallRequest, ledger_name: str) -> list[tuple[str, str]]:
+def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
     """Build the request metadata. The patterns for ids, names and keys guarantee ASCII values."""
     step_time = EPOCH + timedelta(microseconds=request.step_time)
     pairs: list[tuple[str, str]] = [
@@ -117,7 +117,10 @@ def _metadata(request: CallRequest, ledger_name: str) -> list[tuple[str, str]]:
     if request.action_participant is not None:
         # An unknown participant ("") counts as "other", so the compensation runs instead of being skipped.
         pairs.append(("amends-action-target", "same" if request.participant == request.action_participant else "other"))
-    trace_context = (("traceparent", request.traceparent), ("tracestate", request.tracestate))
+    pairs += [pair for pair in extra if pair[0] != "baggage"]
+    # Many servers read only one baggage header, so a configured one is merged with the saga's.
+    baggage = ",".join(value for key, value in (("baggage", request.baggage), *extra) if key == "baggage" and value)
+    trace_context = (("traceparent", request.traceparent), ("tracestate", request.tracestate), ("baggage", baggage))
     return pairs + [pair for pair in trace_context if pair[1]]
 
 

@@ -68,9 +68,12 @@ class DescriptorSource(Protocol):
         """
         ...
 
-    async def describe(self, connection: StaticConnection, services: Sequence[str]) -> FileDescriptorSet:
-        """The files of these services, and all that they import; of all services but health and reflection if none is
-        named.
+    async def describe(
+        self, connection: StaticConnection, services: Sequence[str]
+    ) -> tuple[tuple[str, ...], FileDescriptorSet]:
+        """Return the services, and their files with all imports.
+
+        Empty `services` means those the server lists, except health and reflection. Their files may define others.
 
         Raises:
             NotDescribedError: the target can't be reached, has no reflection, or tells too much or nothing of use.

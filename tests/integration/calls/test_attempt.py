@@ -171,3 +171,10 @@ async def test_invalid_metadata_fails_one_call_and_leaks_no_secret(channel):
 )
 def test_only_remote_targets_use_http_proxy(host, proxied):
     assert dict(channel_options(f"{host}:7101", 1))["grpc.enable_http_proxy"] == proxied
+
+
+async def test_baggage_is_merged_with_a_configured_header(channel, handler):
+    await attempt(channel)
+    assert "baggage" not in handler.metadata
+    await attempt(channel, baggage="tenant=acme", secret=(("baggage", "region=eu"),))
+    assert handler.metadata["baggage"] == "tenant=acme,region=eu"

@@ -50,13 +50,13 @@ class StaticParticipants:
         self._registry.require_name_for_static(request.participant)
         if faults := await asyncio.to_thread(self._describing.faults, request.connection):
             raise UnusableConnectionError(faults)
-        descriptors = request.descriptors
+        services, descriptors = request.services, request.descriptors
         if descriptors is None:
-            descriptors = await self._describing.describe(request.connection, request.services)
+            services, descriptors = await self._describing.describe(request.connection, services)
         return await self._registry.put_static(
             StaticParticipant(
                 participant=request.participant,
-                services=request.services,
+                services=services,
                 descriptors=descriptors,
                 connection=request.connection,
             )
