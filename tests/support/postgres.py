@@ -68,20 +68,20 @@ class PostgresServer:
 
     def __init__(self, package: Path) -> None:
         self._account = pwd.getpwnam(UNPRIVILEGED) if os.geteuid() == 0 else None
-        self._folder = Path(tempfile.mkdtemp(prefix="amends-postgres-"))
+        self.folder = Path(tempfile.mkdtemp(prefix="amends-postgres-"))
         if self._account is not None:
-            os.chown(self._folder, self._account.pw_uid, self._account.pw_gid)
-        self._binaries = self._within_reach(package) / "pginstall" / "bin"
+            os.chown(self.folder, self._account.pw_uid, self._account.pw_gid)
+        self._binaries = self._readable_copy(package) / "pginstall" / "bin"
         self._process: subprocess.Popen[bytes] | None = None
         self._numbers = itertools.count(1)
         self.port = 0
         self._initialize()
         for _ in range(PORTS_TRIED):
-            self.port = _free_port()
+            self.port = free_port()
             self.start()
             if self.runs:
                 return
-        raise AssertionError(f"PostgreSQL did not start: {self._said()}")
+        raise AssertionError(f"PostgreSQL did not start: {self.log()}")
 
     @property
     def runs(self) -> bool:
@@ -108,9 +108,9 @@ class PostgresServer:
 
     def start(self) -> None:
         """Start the server and wait until it answers (or has ended: see `runs`)."""
-        command = ["postgres", "-D", str(self._folder / "data"), "-p", str(self.port)]
-        self._process = self._spawn(command)
-        eventually_blocking(self._answers_or_ended, what="PostgreSQL answers", bound_s=START_BOUND_S)
+        command = ["postgres", "-D", str(self.folder / "data"), "-p", str(self.port)]
+        self._process = self.spawn(command)
+        eventually_blocking(self._is_ready_or_exited, what="PostgreSQL answers", bound_s=START_BOUND_S)
 
     def kill(self) -> None:
         """End the server as a crash does: no session is asked, nothing is written down first."""
@@ -133,20 +133,20 @@ class PostgresServer:
     def stop(self) -> None:
         """End the server and remove its data."""
         self._end(signal.SIGINT)
-        shutil.rmtree(self._folder)
+        shutil.rmtree(self.folder)
 
     def _administer(self, statement: str) -> None:
         with closing(self.connect("postgres")) as connection:
             connection.execute(statement.encode())
 
     def _initialize(self) -> None:
-        data = self._folder / "data"
+        data = self.folder / "data"
         options = ["-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
-        initializing = self._spawn(["initdb", "-D", str(data), *options])
-        assert initializing.wait(START_BOUND_S) == 0, self._said()
+        initializing = self.spawn(["initdb", "-D", str(data), *options])
+        assert initializing.wait(START_BOUND_S) == 0, self.log()
         (data / "postgresql.auto.conf").write_text(CONFIGURATION)
 
-    def _answers_or_ended(self) -> bool:
+    def _is_ready_or_exited(self) -> bool:
         if not self.runs:
             return True
         try:
@@ -166,17 +166,17 @@ class PostgresServer:
             process.kill()
             process.wait(STOP_BOUND_S)
 
-    def _said(self) -> str:
-        return (self._folder / "said.log").read_text(errors="replace")
+    def log(self) -> str:
+        return (self.folder / "server.log").read_text(errors="replace")
 
-    def _spawn(self, command: list[str]) -> subprocess.Popen[bytes]:
-        with (self._folder / "said.log").open("ab") as said:
+    def spawn(self, command: list[str]) -> subprocess.Popen[bytes]:
+        with (self.folder / "server.log").open("ab") as output:
             return subprocess.Popen(
                 [str(self._binaries / command[0]), *command[1:]],
                 stdin=subprocess.DEVNULL,
-                stdout=said,
-                stderr=said,
-                cwd=self._folder,
+                stdout=output,
+                stderr=output,
+                cwd=self.folder,
                 env={"LC_ALL": "C", "TZ": "UTC"},
                 start_new_session=True,
                 preexec_fn=_EndWithParent(),  # noqa: PLW1509 - one system call, looked up before the fork
@@ -185,15 +185,15 @@ class PostgresServer:
                 extra_groups=None if self._account is None else [],
             )
 
-    def _within_reach(self, package: Path) -> Path:
+    def _readable_copy(self, package: Path) -> Path:
         """The package, copied where the unprivileged user can't reach it: a checkout in somebody's home."""
         if self._account is None or all(parent.stat().st_mode & 0o001 for parent in package.resolve().parents):
             return package
         libraries = package.with_name(f"{package.name}.libs")  # beside the package, where its binaries look for them
         for folder in (package, libraries):
             if folder.is_dir():
-                shutil.copytree(folder, self._folder / folder.name, symlinks=True)
-        return self._folder / package.name
+                shutil.copytree(folder, self.folder / folder.name, symlinks=True)
+        return self.folder / package.name
 
 
 class _EndWithParent:
@@ -247,6 +247,6 @@ def _children_of(process_id: int) -> list[int]:
     return [int(child) for child in listed.split()]
 
 
-def _free_port() -> int:
+def free_port() -> int:
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         return int(listener.getsockname()[1])

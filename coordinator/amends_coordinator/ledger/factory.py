@@ -1,117 +1,84 @@
-"""Which adapter a ledger URL means."""
+"""Selects the ledger adapter for a URL. The SQL adapter is imported only when it is needed.
+
+Every function raises `LedgerError` for an invalid URL. The message never contains the password.
+"""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
-
-from sqlalchemy.engine import make_url
-from sqlalchemy.exc import ArgumentError
 
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from pathlib import Path
-
-    from sqlalchemy.engine import URL
 
     from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ports.ledger import Ledger, LettersOpened
 
 MEMORY_URL = "memory:"
-
 DEFAULT_LEASE_S = 10.0
-
-_FORMS = "memory:, sqlite:///path or postgresql://user:password@host:port/database"
-_POSTGRESQL = frozenset({"postgresql", "postgres", "postgresql+psycopg"})
 
 
 def open_ledger(
     url: str,
     *,
+    schema: str = "",
     lease_s: float = DEFAULT_LEASE_S,
     batch_written: Callable[[int, float], None] | None = None,
     letters_opened: LettersOpened | None = None,
 ) -> Ledger:
-    """The adapter that a URL means; it isn't opened yet.
+    """Create the adapter for a URL. The caller then calls its `open` method.
 
     Args:
-        url: `memory:`, `sqlite:///relative/path`, `sqlite:////absolute/path`, or `postgresql://…` with whatever libpq
-            takes as its query, for example `?sslmode=verify-full`.
-        lease_s: how long a node that shows no sign of life keeps its rights.
-        batch_written: is told, in another thread, how many decisions were committed together, and in how many seconds.
-        letters_opened: is told of dead letters that aren't part of a decision: for what reason, and how many.
-
-    Raises:
-        LedgerError: the URL names no adapter. The message never contains a password.
+        url: `memory:`, `sqlite:///relative/path`, `sqlite:////absolute/path`, or `postgresql://…` with libpq options.
+        schema: The PostgreSQL schema of the ledger. Empty follows the role's `search_path`.
+        lease_s: How long a node keeps its sagas after its last heartbeat.
+        batch_written: Called in the writer thread with the size and duration (seconds) of each committed batch.
+        letters_opened: Called with the reason and count of dead letters opened outside a decision.
     """
     if url == MEMORY_URL:
         return MemoryLedger(letters_opened=letters_opened)
     from amends_coordinator.ledger.sql.ledger import SqlLedger
 
-    return SqlLedger(dialect_of(url, lease_s=lease_s), batch_written=batch_written, letters_opened=letters_opened)
+    dialect = dialect_of(url, schema=schema, lease_s=lease_s)
+    return SqlLedger(dialect, batch_written=batch_written, letters_opened=letters_opened)
 
 
-def dialect_of(url: str, *, lease_s: float = DEFAULT_LEASE_S) -> SqlDialect:
-    """The dialect of a SQL database.
+def upgrade(url: str, *, schema: str = "") -> None:
+    """Create the ledger or upgrade it to this release's revision. Safe to repeat.
 
     Raises:
-        LedgerError: the URL names none. The message never contains a password.
+        LedgerLockedError: A coordinator is using the ledger.
+        LedgerSchemaError: The ledger is newer than this release, or the database cannot hold a ledger.
+        LedgerUnavailableError: The database cannot be created or reached.
     """
+    if url != MEMORY_URL:
+        from amends_coordinator.ledger.sql.migrate import upgrade_database
+
+        upgrade_database(dialect_of(url, schema=schema))
+
+
+def dialect_of(url: str, *, schema: str = "", lease_s: float = DEFAULT_LEASE_S) -> SqlDialect:
+    from amends_coordinator.ledger.sql import urls
     from amends_coordinator.ledger.sql.postgresql.dialect import PostgresqlDialect
     from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 
-    parsed = _parsed(url)
-    if parsed.drivername in _POSTGRESQL:
-        return PostgresqlDialect(parsed.set(drivername="postgresql+psycopg"), lease_s=lease_s)
-    if parsed.get_backend_name() != "sqlite":
-        raise LedgerError(f"there is no ledger adapter for {parsed.drivername}: write {_FORMS}")
-    if parsed.database in (None, "", ":memory:"):
-        raise LedgerError("the ledger's URL names no file: write sqlite:///path, or memory: for one that is not kept")
+    parsed = urls.parse(url)
+    if parsed.drivername != "sqlite":
+        return PostgresqlDialect(parsed, schema=schema, lease_s=lease_s)
+    if schema:
+        raise LedgerError("SQLite has no schemas: unset AMENDS_LEDGER_SCHEMA or use a PostgreSQL ledger")
     return SqliteDialect(parsed)
 
 
 def sqlite_file(url: str) -> Path | None:
-    """The file of a SQLite ledger; None for any other ledger.
-
-    Raises:
-        LedgerError: as `dialect_of`.
-    """
-    from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
-
+    """Return the file of a SQLite ledger, or None for any other ledger."""
     dialect = None if url == MEMORY_URL else dialect_of(url)
-    return dialect.path if isinstance(dialect, SqliteDialect) else None
+    return Path(dialect.place) if dialect is not None and dialect.noun == "file" else None
 
 
 def place_of(url: str) -> str:
-    """Where the ledger of a URL is, for messages; never a password.
-
-    Raises:
-        LedgerError: as `dialect_of`.
-    """
+    """Return the ledger's location without credentials, for messages."""
     return "memory" if url == MEMORY_URL else dialect_of(url).place
-
-
-def _parsed(url: str) -> URL:
-    try:
-        return make_url(url)
-    except (ArgumentError, ValueError):  # a port that is no number is a ValueError
-        raise LedgerError(f"the ledger's URL can't be read: write {_FORMS}") from None
-
-
-def upgrade(url: str) -> None:
-    """Bring a ledger's schema to the newest that this release knows, making the database if there is none.
-
-    Repeating it changes nothing. It takes the ledger's lock, so no coordinator runs meanwhile.
-
-    Raises:
-        LedgerLockedError: a process uses the ledger.
-        LedgerSchemaError: the schema is newer than this release, or what is there is no database.
-        LedgerUnavailableError: the database can't be made or reached.
-    """
-    from amends_coordinator.ledger.sql.migrate import upgrade_database
-
-    if url == MEMORY_URL:
-        return
-    upgrade_database(dialect_of(url))

@@ -8,7 +8,7 @@ from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger, Room
 from tests.support.ledger.rigs import Rig, opened
-from tests.support.ledger.sagas import advanced, after, new, saga, write
+from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
 from tests.support.ledger.verbs import cause, entry
 
 
@@ -89,3 +89,11 @@ async def test_an_abort_is_heard_of_whatever_the_saga_waits_for(ledger: Ledger) 
     await _waiting(ledger, "", "bank")
     await ledger.request_abort(SagaId("order-1"), failure=cause(), audit=entry("order-1"))
     assert await _claimed(ledger, room=Room(each=9, left={"bank": 0})) == ["order-1"]
+
+
+async def test_sagas_written_in_the_future_are_rescheduled(ledger: Ledger) -> None:
+    """L1: a clock that was set back strands no saga, and an ordinary backoff is kept."""
+    for name, updated, owner in (("future", 50, None), ("backoff", 1, None), ("owned", 50, NODE)):
+        await ledger.start(new(replace(saga(name), updated_time=after(updated), due_time=after(60)), owner=owner))
+    await ledger.reschedule_future(after(5))
+    assert [each.saga.id for each in await ledger.claim(now=after(5), limit=5, held=frozenset())] == ["future"]

@@ -184,6 +184,6 @@ async def test_a_definition_that_gives_no_plan(rig: Rig) -> None:
 
 
 async def test_heartbeats_are_written(ledger: Ledger) -> None:
-    """A node that is alive can say so again and again."""
-    await ledger.heartbeat(after(1))
-    await ledger.heartbeat(after(2))
+    for time in (after(1), after(2)):
+        await ledger.heartbeat(time)
+        assert [(node.node_id, node.heartbeat_time) for node in await ledger.list_nodes()] == [(NODE, time)]

@@ -25,6 +25,7 @@ def ended(saga_id: str, *, time: Instant, state: SagaState = SagaState.COMMITTED
         begun,
         state=state,
         labels=MappingProxyType({"team": "shop"}),
+        baggage="tenant=acme",
         output=b"\x00output",
         intents=(succeeded(begun.intents[0], time=time),),
         due_time=None,
@@ -35,7 +36,7 @@ def ended(saga_id: str, *, time: Instant, state: SagaState = SagaState.COMMITTED
 
 async def put(ledger: Ledger, value: Saga) -> None:
     """Store a saga as a start and a decision leave it."""
-    begun = replace(saga(value.id), labels=value.labels)
+    begun = replace(saga(value.id), labels=value.labels, baggage=value.baggage)
     await ledger.start(replace(new(begun), participants=("carrier",)))
     await ledger.append(replace(write(value, 1), dead_letters=value.dead_letters))
 
@@ -63,6 +64,7 @@ async def test_an_emptied_saga_keeps_its_row(rig: Rig) -> None:
     left = replace(
         whole,
         input=b"",
+        baggage="",
         output=None,
         labels=MappingProxyType({}),
         intents=(),

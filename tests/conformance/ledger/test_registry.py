@@ -49,6 +49,18 @@ async def test_the_version_that_was_stored_last_is_the_newest(ledger: Ledger) ->
     assert await ledger.get_definition("order", None) == stored
 
 
+async def test_make_default_selects_a_known_version(ledger: Ledger) -> None:
+    """F19: the selected version stays the default until another is selected or a new one is stored."""
+    second = await ledger.put_definition(replace(DEFINITION, version="2"), make_default=True)
+    assert await ledger.put_definition(DEFINITION, make_default=True) == DEFINITION
+    await ledger.put_definition(second)
+    assert await ledger.get_definition("order", None) == DEFINITION
+    third = await ledger.put_definition(replace(DEFINITION, version="0"))
+    assert await ledger.get_definition("order", None) == third
+    await ledger.put_definition(second, make_default=True)
+    assert await ledger.get_definition("order", None) == second
+
+
 async def test_unknown_definitions(ledger: Ledger) -> None:
     """What isn't there is None."""
     assert await ledger.get_definition("nothing", None) is None

@@ -139,7 +139,7 @@ def test_an_unknown_schema(tmp_path: Path) -> None:
     assert "has the schema of this release" in migrate(url)
     assert "has the schema of this release" in migrate(url)
     with sqlite3.connect(tmp_path / "amends.db") as database:
-        database.execute("UPDATE alembic_version SET version_num = '9999'")
+        database.execute("UPDATE amends_version SET version_num = '9999'")
     database.close()
     with process(tmp_path) as running:
         (line,) = complaint(running)

@@ -22,8 +22,8 @@ from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.memory.ledger import MemoryLedger, MemoryStore
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
-from amends_coordinator.ports.ledger import Ledger
-from tests.support.ledger.sagas import DEFINITION, NODE, plan_of
+from amends_coordinator.ports.ledger import Ledger, Write
+from tests.support.ledger.sagas import DEFINITION, NODE, full, new, plan_of
 
 
 class Rig(Protocol):
@@ -159,3 +159,12 @@ async def opened(rig: Rig, node: NodeId = NODE, *, plans: Callable[[StoredDefini
     await ledger.open(node, plans=plans)
     await ledger.put_definition(DEFINITION)
     return ledger
+
+
+async def assert_round_trip(ledger: Ledger, saga_id: str = "order-1", *, owner: NodeId = NODE) -> None:
+    """Check that a definition and a saga with every field set are read back unchanged."""
+    assert await ledger.put_definition(DEFINITION) == DEFINITION
+    value = full(saga_id)
+    await ledger.start(new(value, owner=owner))
+    await ledger.append(Write(saga=value, seen_version=1, intents=value.intents, dead_letters=value.dead_letters))
+    assert (await ledger.load(value.id)).saga == value

@@ -158,6 +158,7 @@ def full(saga_id: str) -> Saga:
         ended_time=after(10),
         traceparent="00-0123-4567-01",
         tracestate="a=b",
+        baggage="tenant=acme",
     )
 
 

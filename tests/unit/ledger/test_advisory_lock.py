@@ -84,7 +84,7 @@ async def test_who_starts_right_after_another_waits_for_its_session_to_end(postg
     ledger = SqlLedger(FaultyDialect(postgres_ledger))
     opening = asyncio.create_task(ledger.open(NEXT, plans=plan_of))
     tried = (
-        "SELECT pid FROM pg_stat_activity WHERE query ~ 'pg_try_advisory_lock' AND pid <> pg_backend_pid() AND "
+        "SELECT pid FROM pg_stat_activity WHERE query ~ 'pg_try_advisory_xact_lock' AND pid <> pg_backend_pid() AND "
         "datname = current_database() AND pid NOT IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted)"
     )
     await eventually(lambda: bool(ask(postgres_ledger, tried)), what="the next one has asked for the lock, too")

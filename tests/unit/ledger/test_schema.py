@@ -28,7 +28,7 @@ from tests.support.ledger.sagas import NODE, plan_of
 
 def shape(path: Path) -> list[tuple[object, ...]]:
     """What SQLite knows of a database, but for Alembic's own table."""
-    rows = query(path, "SELECT type, name, sql FROM sqlite_master WHERE tbl_name <> 'alembic_version' ORDER BY 1, 2")
+    rows = query(path, "SELECT type, name, sql FROM sqlite_master WHERE tbl_name <> 'amends_version' ORDER BY 1, 2")
     return [(kind, name, None if sql is None else normal(str(sql))) for kind, name, sql in rows]
 
 
@@ -63,7 +63,7 @@ def test_migrated_is_what_the_tables_say_with_comments() -> None:
     config.set_main_option("path_separator", "os")
     config.attributes["dialect_name"] = "postgresql"
     command.upgrade(config, "head", sql=True)
-    migrated = [normal(statement) for statement in output.getvalue().split(";\n") if "alembic_version" not in statement]
+    migrated = [normal(statement) for statement in output.getvalue().split(";\n") if "amends_version" not in statement]
     migrated = [re.sub(r"^-- .*?(?=(CREATE|COMMENT|ALTER|DROP|UPDATE))", "", statement) for statement in migrated]
     assert sorted(come_to(statement for statement in migrated if statement.strip(" ("))) == sorted(written)
 
@@ -84,7 +84,7 @@ def come_to(statements: Iterable[str]) -> Iterable[str]:
         elif words[:2] == ["DROP", "INDEX"]:
             made.pop(f"CREATE INDEX {words[2].rstrip(' (')}")
         else:
-            made[statement if words[0] == "COMMENT" else " ".join(words[:3])] = statement
+            made[statement.partition(" IS ")[0] if words[0] == "COMMENT" else " ".join(words[:3])] = statement
     return made.values()
 
 
@@ -100,21 +100,16 @@ def test_this_release_knows_the_newest_revision() -> None:
     assert ScriptDirectory.from_config(migrate.configuration()).get_heads() == [schema.REVISION]
 
 
-def test_upgrade_repeats_and_needs_the_lock(tmp_path: Path) -> None:
-    """Upgrading twice changes nothing; memory needs none."""
-    url = f"sqlite:///{tmp_path / 'ledger.sqlite3'}"
-    upgrade(url)
-    upgrade(url)
-    upgrade("memory:")
-
-
-async def test_upgrade_waits_for_no_running_coordinator(tmp_path: Path) -> None:
-    """A ledger that a coordinator uses is not changed under it."""
+async def test_upgrade_repeats_and_needs_the_lock(tmp_path: Path) -> None:
     path = make_file(tmp_path)
     ledger = await open_file(path)
     with pytest.raises(LedgerLockedError):
         upgrade(f"sqlite:///{path}")
     await ledger.close()
+    before = shape(path), query(path, "SELECT * FROM saga_definition")
+    upgrade(f"sqlite:///{path}")
+    assert (shape(path), query(path, "SELECT * FROM saga_definition")) == before
+    assert query(path, "SELECT * FROM amends_version") == [(schema.REVISION,)]
 
 
 def ledger_of(path: Path) -> SqlLedger:
@@ -148,7 +143,7 @@ async def test_an_unknown_schema_is_refused(tmp_path: Path) -> None:
     """A newer release's schema is neither used nor migrated; afterwards the lock is free."""
     path = make_file(tmp_path)
     with closing(sqlite3.connect(path)) as connection, connection:
-        connection.execute("UPDATE alembic_version SET version_num = '9999'")
+        connection.execute("UPDATE amends_version SET version_num = '9999'")
     with pytest.raises(LedgerSchemaError, match="9999"):
         await ledger_of(path).open(NODE, plans=plan_of)
     with pytest.raises(LedgerSchemaError, match="unknown to this release"):
@@ -170,7 +165,7 @@ async def test_a_file_that_is_no_database(tmp_path: Path) -> None:
     path = tmp_path / "notes.txt"
     path.write_text("these are not the rows you are looking for\n" * 100)
     assert await refusal(path) == (
-        f"the ledger at {path} can't be used: the file is not a SQLite database; name another file, or restore this "
+        f"the ledger at {path} can't be used: the file is not a SQLite database; use another file, or restore this "
         "one from a backup"
     )
 
@@ -180,7 +175,7 @@ async def test_a_directory_is_no_ledger(tmp_path: Path) -> None:
     path = tmp_path / "ledger"
     path.mkdir()
     assert await refusal(path) == (
-        f"the ledger at {path} can't be used: it is a directory, not a file; correct that, or name another file"
+        f"the ledger at {path} can't be used: it is a directory, not a file; fix that or use another file"
     )
     assert files_in(tmp_path) == ["ledger"]
 
@@ -195,8 +190,7 @@ async def test_a_file_that_may_not_be_read(tmp_path: Path, monkeypatch: pytest.M
     # Root may read every file, so the answer of the operating system is planted.
     monkeypatch.setattr("os.access", may_not)
     assert await refusal(path) == (
-        f"the ledger at {path} can't be used: this process may not read and write the file; "
-        "correct that, or name another file"
+        f"the ledger at {path} can't be used: no permission to read and write the file; fix that or use another file"
     )
     assert files_in(tmp_path) == [path.name]
 
@@ -206,7 +200,7 @@ async def test_a_database_that_another_process_keeps(tmp_path: Path) -> None:
     path = tmp_path / "ledger.sqlite3"
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN EXCLUSIVE")
-        with pytest.raises(LedgerUnavailableError, match="keeps writing to the file; correct that and start again"):
+        with pytest.raises(LedgerUnavailableError, match="keeps writing to the file; fix that and start again"):
             migrate.upgrade_database(SqliteDialect(make_url(f"sqlite:///{path}"), busy_timeout_ms=10))
 
 

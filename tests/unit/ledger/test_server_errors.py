@@ -260,6 +260,7 @@ def test_what_sessions_may_do(postgres_ledger: str) -> None:
     dialect = FaultyDialect(postgres_ledger, lease_s=4)
     engine = dialect.writer_engine()
     with engine.connect() as connection:
+        dialect.begin_write(connection)
         found = {
             name: connection.exec_driver_sql(f"SHOW {name}").scalar_one()
             for name in (
@@ -284,8 +285,10 @@ def test_commits_reach_the_disk_whatever_the_server_is_set_to(postgres_ledger: s
     """S11: a server that commits without the disk does not do so for the ledger; a stricter one stays so."""
     for value, expected in (("off", "on"), ("remote_apply", "remote_apply")):
         url = f"{postgres_ledger}?options=-csynchronous_commit%3D{value}"
-        engine = FaultyDialect(url).writer_engine()
+        dialect = FaultyDialect(url)
+        engine = dialect.writer_engine()
         with engine.connect() as connection:
+            dialect.begin_write(connection)
             assert connection.exec_driver_sql("SHOW synchronous_commit").scalar_one() == expected
         engine.dispose()
 

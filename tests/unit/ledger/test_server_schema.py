@@ -22,16 +22,16 @@ SHAPES: tuple[LiteralString, ...] = (
         col_description(attrelid, attnum)
     FROM pg_attribute JOIN pg_class ON attrelid = pg_class.oid LEFT JOIN pg_collation ON attcollation = pg_collation.oid
         LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
-    WHERE relnamespace = 'public'::regnamespace AND relkind = 'r' AND attnum > 0 AND relname <> 'alembic_version'
+    WHERE relnamespace = 'public'::regnamespace AND relkind = 'r' AND attnum > 0 AND relname <> 'amends_version'
     """,
     """
     SELECT conrelid::regclass::text, conname, pg_get_constraintdef(oid) FROM pg_constraint
-    WHERE connamespace = 'public'::regnamespace AND conrelid::regclass::text <> 'alembic_version'
+    WHERE connamespace = 'public'::regnamespace AND conrelid::regclass::text <> 'amends_version'
     """,
-    "SELECT indexname, indexdef FROM pg_indexes WHERE schemaname = 'public' AND tablename <> 'alembic_version'",
+    "SELECT indexname, indexdef FROM pg_indexes WHERE schemaname = 'public' AND tablename <> 'amends_version'",
     """
     SELECT relname, obj_description(oid) FROM pg_class
-    WHERE relnamespace = 'public'::regnamespace AND relkind = 'r' AND relname <> 'alembic_version'
+    WHERE relnamespace = 'public'::regnamespace AND relkind = 'r' AND relname <> 'amends_version'
     """,
 )
 
@@ -85,7 +85,7 @@ async def test_a_database_without_a_ledger(postgres_database: str) -> None:
 async def test_an_unknown_schema(postgres_database: str) -> None:
     """A newer release's schema is neither used nor migrated."""
     upgrade(postgres_database)
-    ask(postgres_database, "UPDATE alembic_version SET version_num = '9999'")
+    ask(postgres_database, "UPDATE amends_version SET version_num = '9999'")
     assert "9999" in await refusal(postgres_database, LedgerSchemaError)
     with pytest.raises(LedgerSchemaError, match="unknown to this release"):
         upgrade(postgres_database)
@@ -96,7 +96,7 @@ async def test_a_database_that_is_not_there(postgres: PostgresServer) -> None:
     url = postgres.url("missing")
     assert await refusal(url, LedgerUnavailableError) == (
         f"the ledger at postgresql://127.0.0.1:{postgres.port}/missing can't be used: there is no such database: make "
-        "it with createdb; correct that and start again, or name another database"
+        "it with createdb; fix that and start again, or use another database"
     )
     with pytest.raises(LedgerUnavailableError, match="make it with createdb"):
         upgrade(url)

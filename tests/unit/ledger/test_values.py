@@ -13,13 +13,9 @@ from sqlalchemy.dialects import postgresql
 from amends_coordinator.core.model.ids import Instant, NodeId
 from amends_coordinator.core.model.saga import Attempt
 from amends_coordinator.core.model.states import Outcome
-from amends_coordinator.ledger import open_ledger
-from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ledger.sql.decode import attempts_from_json
 from amends_coordinator.ledger.sql.encode import attempts_to_json, clean
 from amends_coordinator.ledger.sql.instants import InstantType, instant_to_text, text_to_instant
-from amends_coordinator.ledger.sql.ledger import SqlLedger
-from amends_coordinator.ports.ledger import LedgerError
 
 EARLIEST, LATEST = -62_135_596_800_000_000, 253_402_300_799_999_999
 instants = st.integers(EARLIEST, LATEST).map(Instant)
@@ -89,30 +85,3 @@ def test_cleaned_text_can_be_stored(text: str) -> None:
     assert "\0" not in cleaned
     assert cleaned.encode("utf-8").decode("utf-8") == cleaned
     assert len(cleaned) == len(text)
-
-
-def test_urls() -> None:
-    """Which adapter a URL means."""
-    assert isinstance(open_ledger("memory:"), MemoryLedger)
-    assert isinstance(open_ledger("sqlite:///ledger.sqlite3"), SqlLedger)
-    assert isinstance(open_ledger("postgresql://user:secret@host:5432/name?sslmode=require"), SqlLedger)
-    assert isinstance(open_ledger("postgres:///name"), SqlLedger)
-
-
-@pytest.mark.parametrize(
-    "url",
-    [
-        "",
-        "sqlite://",
-        "sqlite:///:memory:",
-        "redis://user:secret@host/1",
-        "postgresql+asyncpg://user:secret@host/1",
-        "postgresql://user:secret@host:port/1",
-        "://secret@",
-    ],
-)
-def test_urls_that_mean_nothing(url: str) -> None:
-    """They are refused with what to write instead, and without the password."""
-    with pytest.raises(LedgerError, match="memory:") as caught:
-        open_ledger(url)
-    assert "secret" not in str(caught.value)

@@ -156,6 +156,13 @@ class MemoryLedger(MemoryOperatorStore):
             claimed.append(replace(stored, waits_for=record.waits_for))
         return claimed
 
+    async def reschedule_future(self, now: Instant) -> None:
+        await self._writing()
+        for record in self.store.records.values():
+            saga = record.stored.saga
+            if record.stored.owner is None and saga.due_time and min(saga.due_time, saga.updated_time) > now:
+                record.stored = replace(record.stored, saga=replace(saga, due_time=now))
+
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
         """See the port."""
         await self._writing()
@@ -208,21 +215,22 @@ class MemoryLedger(MemoryOperatorStore):
         await self._reading()
         return measures_of(list(self.store.records.values()), now)
 
-    async def put_definition(self, definition: StoredDefinition) -> StoredDefinition:
+    async def put_definition(self, definition: StoredDefinition, *, make_default: bool = False) -> StoredDefinition:
         """See the port."""
         await self._writing()
         times = [each.created_time for each in self.store.definitions.values() if each.name == definition.name]
         created_time = max([definition.created_time, *(Instant(time + 1) for time in times)])
         newest = dataclasses.replace(definition, created_time=created_time)
-        return self.store.definitions.setdefault((definition.name, definition.version), newest)
+        stored = self.store.definitions.setdefault((definition.name, definition.version), newest)
+        if make_default or stored is newest:
+            self.store.default_versions[stored.name] = stored.version
+        return stored
 
     async def get_definition(self, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:
         """See the port."""
         await self._reading()
-        if version is not None:
-            return self.store.definitions.get((name, version))
-        found = [definition for definition in self.store.definitions.values() if definition.name == name]
-        return max(found, key=lambda definition: (definition.created_time, definition.version), default=None)
+        version = version or self.store.default_versions.get(name)
+        return None if version is None else self.store.definitions.get((name, version))
 
     async def list_definitions(
         self, *, limit: int, before: tuple[Instant, str, DefinitionVersion] | None

@@ -64,6 +64,7 @@ class MemoryStore:
     definitions: dict[tuple[str, DefinitionVersion], StoredDefinition] = field(
         default_factory=dict[tuple[str, DefinitionVersion], StoredDefinition]
     )
+    default_versions: dict[str, DefinitionVersion] = field(default_factory=dict[str, DefinitionVersion])
     participants: dict[str, ParticipantRow] = field(default_factory=dict[str, ParticipantRow])
     instances: dict[tuple[str, str], InstanceRow] = field(default_factory=dict[tuple[str, str], InstanceRow])
     nodes: dict[NodeId, Node] = field(default_factory=dict[NodeId, Node])
@@ -133,7 +134,14 @@ def emptied(record: Record) -> StoredSaga:
     failure = None if saga.failure is None else replace(saga.failure, message="")
     letters = tuple(replace(letter, last_error="") for letter in saga.dead_letters)
     left = replace(
-        saga, input=b"", output=None, labels=MappingProxyType({}), intents=(), failure=failure, dead_letters=letters
+        saga,
+        input=b"",
+        output=None,
+        labels=MappingProxyType({}),
+        baggage="",
+        intents=(),
+        failure=failure,
+        dead_letters=letters,
     )
     return replace(record.stored, saga=left, version=record.stored.version + 1, purged=record.input_hash)
 
@@ -158,6 +166,7 @@ def merged(old: Saga, write: Write) -> Saga:
         created_time=old.created_time,
         traceparent=old.traceparent,
         tracestate=old.tracestate,
+        baggage=old.baggage,
         intents=tuple(intents[intent.key] for intent in new.intents if intent.key in intents),
         dead_letters=tuple(letters[letter.id] for letter in new.dead_letters if letter.id in letters),
     )

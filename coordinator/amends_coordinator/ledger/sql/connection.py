@@ -8,12 +8,12 @@ import structlog
 from sqlalchemy.exc import DBAPIError
 
 from amends_coordinator.ledger.sql.dialect import Fault
-from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError
+from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError, LedgerUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import Connection, Engine
+    from sqlalchemy import Connection
     from sqlalchemy.engine import Dialect
 
     from amends_coordinator.ledger.sql.dialect import SqlDialect
@@ -37,9 +37,9 @@ class LockWaitError(Exception):
 class WriteConnection:
     """Belongs to one thread."""
 
-    def __init__(self, dialect: SqlDialect, engine: Engine | None = None) -> None:
+    def __init__(self, dialect: SqlDialect) -> None:
         self._dialect = dialect
-        self._engine = engine or dialect.writer_engine()
+        self._engine = dialect.writer_engine()
         self._connection: Connection | None = None
         self._cut: Callable[[], None] | None = None
 
@@ -145,3 +145,11 @@ def unavailable(dialect: SqlDialect, error: DBAPIError) -> LedgerUnavailableErro
         f"the ledger at {dialect.place} can't be used: {dialect.explain(error)}; it is tried again by itself, "
         "and this call may be repeated"
     )
+
+
+def startup_error(dialect: SqlDialect, error: DBAPIError) -> LedgerError:
+    """Translate a driver error during startup or migration, when nothing retries automatically."""
+    problem = f"the ledger at {dialect.place} can't be used: {dialect.explain(error)}"
+    if dialect.is_foreign(error):
+        return LedgerSchemaError(f"{problem}; use another {dialect.noun}, or restore this one from a backup")
+    return LedgerUnavailableError(f"{problem}; fix that and start again, or use another {dialect.noun}")

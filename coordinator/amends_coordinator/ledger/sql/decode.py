@@ -81,6 +81,7 @@ def stored_saga(
         deadline_time=row["deadline_time"],
         traceparent=row["traceparent"],
         tracestate=row["tracestate"],
+        baggage=row["baggage"],
     )
     owner = row["owner"]
     return StoredSaga(

@@ -125,48 +125,28 @@ class ManyRows(Protocol):
 class SqlDialect(Protocol):
     """One kind of database at one place."""
 
-    @property
-    def place(self) -> str:
-        """Where the database is, for messages; never a password."""
-        ...
-
-    @property
-    def noun(self) -> str:
-        """What is at the place: a file, a database."""
-        ...
-
-    @property
-    def quarantine_s(self) -> float:
-        """For how long the lock has to be held before older incarnations may be fenced: until then one of them may
-        live on that lost the lock without having noticed.
-        """
-        ...
-
-    @property
-    def answer_bound_s(self) -> float:
-        """For how long a connection may say nothing before it counts as one that leads nowhere."""
-        ...
+    place: str
+    """The database's location without credentials, for messages."""
+    noun: str
+    """What messages call the location: "file" or "database"."""
+    quarantine_s: float
+    """How long to hold the lock before fencing older nodes, which may not have noticed yet that they lost it."""
+    answer_bound_s: float
+    """How long to wait for a response before treating the connection as dead."""
+    is_cheap_by_column: bool
+    """Whether writing fewer columns is cheaper. Otherwise one statement writes all rows in full."""
+    upgrades_on_open: bool
+    """Whether opening an older ledger upgrades it. Otherwise an operator runs `amends migrate`."""
 
     def cutter(self, connection: Connection) -> Callable[[], None]:
         """What ends the connection from any thread, so that whoever waits for its answer meets an error."""
         ...
 
-    @property
-    def is_cheap_by_column(self) -> bool:
-        """Whether a row costs less to write the fewer of its columns are; else one statement for all is best."""
-        ...
+    def check_location(self, *, must_exist: bool) -> None:
+        """Raise `LedgerSchemaError` for problems that are visible without connecting."""
 
-    def exists(self) -> bool:
-        """Whether there is a database to connect to (True where only connecting can tell)."""
-        ...
-
-    def obstacle(self) -> str | None:
-        """Why what is at the place can't be used as a database, where that can be seen without connecting."""
-        ...
-
-    def unsuitable(self, connection: Connection) -> str | None:
-        """Why a ledger can't be kept in this database, whatever it holds."""
-        ...
+    def prepare_database(self, connection: Connection, *, create: bool) -> None:
+        """Raise `LedgerSchemaError` if the database cannot hold a ledger. With `create`, set up for migrations."""
 
     def lock(self) -> Lock:
         """The lock of the whole ledger."""
@@ -174,10 +154,6 @@ class SqlDialect(Protocol):
 
     def writer_engine(self) -> Engine:
         """Makes the writer's connections: new ones each time, never shared."""
-        ...
-
-    def migration_engine(self) -> Engine:
-        """The same for changes of the schema, which may take long."""
         ...
 
     def reader_engine(self, connections: int) -> Engine:

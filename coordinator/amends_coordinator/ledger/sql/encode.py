@@ -41,7 +41,7 @@ SAGA_MOVES = ("version", "written_by", "due_time", "waits_for", "updated_time", 
 
 SAGA_COLUMNS = (
     *SAGA_CHANGES, "id", "owner", "definition_name", "definition_version", "input", "created_time", "traceparent",
-    "tracestate", "start_token", "input_hash", "input_hash_recipe", "format",
+    "tracestate", "baggage", "start_token", "input_hash", "input_hash_recipe", "format",
 )  # fmt: skip
 
 INTENT_KEY = ("saga_id", "step", "direction")
@@ -126,6 +126,7 @@ def saga_insert(new: NewSaga, written_by: str, instant: EncodeInstant) -> Row:
         instant(saga.created_time),
         clean(saga.traceparent),
         clean(saga.tracestate),
+        clean(saga.baggage),
         new.start_token,
         new.input_hash,
         new.input_hash_recipe,

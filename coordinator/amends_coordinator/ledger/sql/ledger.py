@@ -135,10 +135,10 @@ class SqlLedger:
     async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan]) -> None:
         """See the port."""
         lock = self._dialect.lock()
-        await asyncio.to_thread(migrate.require_database, self._dialect)
+        await asyncio.to_thread(self._dialect.check_location, must_exist=True)
         await asyncio.to_thread(lock.acquire)
         try:
-            await asyncio.to_thread(migrate.check_schema, self._dialect)
+            await asyncio.to_thread(migrate.require_schema, self._dialect)
         except BaseException:
             lock.release()
             raise
@@ -253,6 +253,9 @@ class SqlLedger:
         loaded = (found.get(saga_id) for saga_id in ids)
         return [stored for stored in loaded if isinstance(stored, StoredSaga)]
 
+    async def reschedule_future(self, now: Instant) -> None:
+        await self._opened().writer.run(lambda connection: tasks.reschedule_future(connection, now))
+
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
         """See the port."""
         return await self._opened().writer.run(
@@ -278,10 +281,10 @@ class SqlLedger:
         """See the port."""
         return await self._opened().pool.run(lambda connection: reads.measure(connection, now))
 
-    async def put_definition(self, definition: StoredDefinition) -> StoredDefinition:
+    async def put_definition(self, definition: StoredDefinition, *, make_default: bool = False) -> StoredDefinition:
         """See the port."""
         return await self._opened().writer.run(
-            lambda connection: tasks.put_definition(connection, self._dialect, definition)
+            lambda connection: tasks.put_definition(connection, self._dialect, definition, make_default=make_default)
         )
 
     async def get_definition(self, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:

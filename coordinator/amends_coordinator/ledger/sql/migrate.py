@@ -1,121 +1,132 @@
-"""Making and checking the schema. The migrations are in the package, so an installed wheel needs no other file."""
+"""Creates, upgrades and checks the ledger's tables. The migrations ship inside the package.
+
+The revision is stored in `amends_version`. Ledgers up to revision 0004 used `alembic_version`, which an application in
+the same database may own. Such a ledger is therefore recognised by its columns, and adopted when it is upgraded.
+"""
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from alembic import command
 from alembic.config import Config
-from alembic.util import CommandError
-from sqlalchemy import inspect, text
+from alembic.runtime.migration import MigrationContext
+from alembic.script import ScriptDirectory
+from sqlalchemy import inspect
 from sqlalchemy.exc import DBAPIError
 
-from amends_coordinator.ledger.sql.connection import WriteConnection
-from amends_coordinator.ledger.sql.schema import REVISION
-from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError, LedgerUnavailableError
+from amends_coordinator.ledger.sql.connection import DataRefusedError, LockWaitError, WriteConnection, startup_error
+from amends_coordinator.ledger.sql.schema import REVISION, VERSION_TABLE, metadata
+from amends_coordinator.ports.ledger import LedgerSchemaError, LedgerUnavailableError
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
     from amends_coordinator.ledger.sql.dialect import SqlDialect
 
+_SHARED_VERSION_TABLE = "alembic_version"
+
 
 def upgrade_database(dialect: SqlDialect) -> None:
-    """The same, for a database that is known already."""
-    _refuse_obstacle(dialect)
+    """Create or upgrade the ledger while holding its lock."""
+    dialect.check_location(must_exist=False)
     lock = dialect.lock()
     lock.acquire()
-    connection = WriteConnection(dialect, dialect.migration_engine())
     try:
-        connection.transact(lambda transaction: _migrate(transaction, dialect))
-    except CommandError as error:
-        raise LedgerSchemaError(
-            f"the schema of the ledger at {dialect.place} is unknown to this release ({error}): run a newer one"
-        ) from error
-    except LedgerUnavailableError as error:
-        if isinstance(error.__cause__, DBAPIError):
-            raise _can_not_begin(dialect, error.__cause__) from error
-        raise
+        _upgrade(dialect)
     finally:
-        connection.close()
         lock.release()
 
 
 def configuration() -> Config:
-    """Alembic's configuration, without a file."""
     config = Config()
-    folder = str(Path(__file__).parent / "migrations")
-    config.set_main_option("script_location", folder.replace("%", "%%"))
+    config.set_main_option("script_location", str(Path(__file__).parent / "migrations").replace("%", "%%"))
     config.set_main_option("path_separator", "os")
     return config
 
 
-def require_database(dialect: SqlDialect) -> None:
-    """Raise LedgerSchemaError where there is no database at all, or what can be none."""
-    _refuse_obstacle(dialect)
-    if not dialect.exists():
-        raise LedgerSchemaError(f"there is no ledger at {dialect.place}: run `amends migrate` to make one")
-
-
-def check_schema(dialect: SqlDialect) -> None:
-    """See that the schema is the one that this release knows.
+def require_schema(dialect: SqlDialect) -> None:
+    """Check the ledger's revision, and upgrade an older one if the dialect allows it. The caller holds the lock.
 
     Raises:
-        LedgerSchemaError: it is missing or another one, or what is there is no database.
-        LedgerUnavailableError: the database can't be read.
+        LedgerSchemaError: The ledger is missing, corrupt or at another revision.
+        LedgerUnavailableError: The database cannot be read.
     """
     engine = dialect.reader_engine(1)
     try:
         with engine.connect() as connection:
-            _require_suitable(connection, dialect)
-            found = _revision(connection)
+            dialect.begin_read(connection)
+            dialect.prepare_database(connection, create=False)
+            found = _revision(connection, dialect) or _legacy_revision(connection)
     except DBAPIError as error:
-        raise _can_not_begin(dialect, error) from error
+        raise startup_error(dialect, error) from error
     finally:
         engine.dispose()
     if found is None:
-        raise LedgerSchemaError(
-            f"the database at {dialect.place} has no ledger in it: run `amends migrate` to make one"
-        )
+        raise LedgerSchemaError(f"the database at {dialect.place} has no ledger in it: run `amends migrate`")
     if found != REVISION:
-        raise LedgerSchemaError(
-            f"the ledger at {dialect.place} has schema {found}, but this release knows {REVISION}: "
-            "run `amends migrate` if the release is newer, or run the release that made the schema"
-        )
+        if not dialect.upgrades_on_open:
+            raise LedgerSchemaError(
+                f"the ledger at {dialect.place} has revision {found}, but this release needs {REVISION}: "
+                "run `amends migrate`"
+            )
+        _upgrade(dialect)
 
 
-def _refuse_obstacle(dialect: SqlDialect) -> None:
-    obstacle = dialect.obstacle()
-    if obstacle is not None:
-        raise LedgerSchemaError(
-            f"the ledger at {dialect.place} can't be used: {obstacle}; correct that, or name another {dialect.noun}"
-        )
-
-
-def _can_not_begin(dialect: SqlDialect, error: DBAPIError) -> LedgerError:
-    """Nothing runs yet that could try again by itself, so what is said differs from what a running ledger says."""
-    why = f"the ledger at {dialect.place} can't be used: {dialect.explain(error)}"
-    if dialect.is_foreign(error):
-        return LedgerSchemaError(f"{why}; name another {dialect.noun}, or restore this one from a backup")
-    return LedgerUnavailableError(f"{why}; correct that and start again, or name another {dialect.noun}")
-
-
-def _revision(connection: Connection) -> str | None:
-    if not inspect(connection).has_table("alembic_version"):
-        return None
-    revision: str | None = connection.execute(text("SELECT version_num FROM alembic_version")).scalar()
-    return revision
-
-
-def _require_suitable(connection: Connection, dialect: SqlDialect) -> None:
-    why = dialect.unsuitable(connection)
-    if why is not None:
-        raise LedgerSchemaError(f"the {dialect.noun} at {dialect.place} can't hold a ledger: {why}")
+def _upgrade(dialect: SqlDialect) -> None:
+    try:
+        with closing(WriteConnection(dialect)) as writer:
+            writer.transact(lambda connection: _migrate(connection, dialect))
+    except (DataRefusedError, LockWaitError, LedgerUnavailableError) as error:
+        if isinstance(error.__cause__, DBAPIError):
+            raise startup_error(dialect, error.__cause__) from error
+        raise
 
 
 def _migrate(connection: Connection, dialect: SqlDialect) -> None:
-    _require_suitable(connection, dialect)
+    dialect.prepare_database(connection, create=True)
     config = configuration()
     config.attributes["connection"] = connection
+    if _revision(connection, dialect) is None:
+        tables = set(inspect(connection).get_table_names())
+        if legacy := _legacy_revision(connection):
+            command.stamp(config, legacy)
+            # If there are other tables, an application with the same revision number may rely on the row.
+            is_dedicated = tables - set(metadata.tables) == {_SHARED_VERSION_TABLE}
+            if is_dedicated and _versions(connection, _SHARED_VERSION_TABLE) == (legacy,):
+                connection.exec_driver_sql(f"DROP TABLE {_SHARED_VERSION_TABLE}")
+        elif taken := tables & set(metadata.tables):
+            raise LedgerSchemaError(
+                f"the database at {dialect.place} already has tables named {', '.join(sorted(taken))}: "
+                "use another database, or set AMENDS_LEDGER_SCHEMA on PostgreSQL"
+            )
     command.upgrade(config, "head")
+
+
+def _versions(connection: Connection, table: str) -> tuple[str, ...]:
+    return MigrationContext.configure(connection, opts={"version_table": table}).get_current_heads()
+
+
+def _revision(connection: Connection, dialect: SqlDialect) -> str | None:
+    found = ", ".join(_versions(connection, VERSION_TABLE))
+    if found not in ("", REVISION):
+        scripts = ScriptDirectory.from_config(configuration()).walk_revisions()
+        if all(script.revision != found for script in scripts):
+            raise LedgerSchemaError(
+                f"the ledger at {dialect.place} has revision {found}, which is unknown to this release: upgrade amends"
+            )
+    return found or None
+
+
+def _legacy_revision(connection: Connection) -> str | None:
+    inspector = inspect(connection)
+    tables = filter(inspector.has_table, ("saga", "intent"))
+    columns = {column["name"] for table in tables for column in inspector.get_columns(table)}
+    if "input_hash_recipe" not in columns:
+        return None
+    if "purged" not in columns:
+        return "0002" if "key_forced" in columns else "0001"
+    # Revision 0004 only rebuilds an index, so it is safe to run again when in doubt.
+    return "0004" if "0004" in _versions(connection, _SHARED_VERSION_TABLE) else "0003"

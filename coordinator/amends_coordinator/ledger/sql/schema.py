@@ -30,7 +30,9 @@ from amends_coordinator.ledger.sql.instants import InstantType
 if TYPE_CHECKING:
     from typing import Any
 
-REVISION = "0004"
+VERSION_TABLE = "amends_version"
+
+REVISION = "0005"
 """The schema that this release knows: the newest revision in `migrations`."""
 
 FORMAT = 1
@@ -116,8 +118,8 @@ node = Table(
     metadata,
     Column("node_id", String(64), primary_key=True, comment="One incarnation: one start of a coordinator process."),
     _instant("started_time", "When it took the ledger, by its own clock (UTC)."),
-    _instant("heartbeat_time", "Its last sign of life (UTC); null: none yet.", nullable=True),
-    _flag("fenced", "Whether it was shut out: nothing that it writes is applied any more."),
+    _instant("heartbeat_time", "The last heartbeat (UTC); null: none yet.", nullable=True),
+    _flag("fenced", "Whether the node is fenced, so that its writes are rejected."),
     _count("format", "The newest format of saga rows that it knows."),
     comment="The incarnations of coordinator processes that ever held this ledger.",
 )
@@ -128,7 +130,14 @@ saga_definition = Table(
     Column("name", String(128), primary_key=True, comment="The definition's name."),
     Column("version", String(64), primary_key=True, comment="Computed from its content: 16 hexadecimal digits."),
     Column("content", LargeBinary(), nullable=False, comment="The serialised amends.v1.SagaDefinition."),
-    _instant("created_time", "When it was registered (UTC). Sagas started by name run the newest."),
+    _instant("created_time", "When the version was first registered (UTC)."),
+    Column(
+        "default_rank",
+        Integer(),
+        nullable=False,
+        server_default="0",
+        comment="The default version of a name has the highest rank; the newest wins a tie.",
+    ),
     comment="Registered saga definitions. They never change and are kept as long as a saga names them.",
 )
 
@@ -147,12 +156,7 @@ saga = Table(
     Column(
         "owner", String(64), nullable=True, comment="The node_id of the node that drives it; null: whoever claims it."
     ),
-    Column(
-        "version",
-        BigInteger(),
-        nullable=False,
-        comment="Counts its writes, from 1. Every write demands the one it saw.",
-    ),
+    Column("version", BigInteger(), nullable=False, comment="The write count, from 1. Used for optimistic locking."),
     Column("written_by", String(96), nullable=False, comment="node_id:batch of the last decision of an owner."),
     _instant("due_time", "When something is to be done next, without being asked (UTC); null: never.", nullable=True),
     Column(
@@ -188,9 +192,7 @@ saga = Table(
     _instant("deadline_time", "When its timeout is over (UTC)."),
     _text("traceparent", "The starter's trace context."),
     _text("tracestate", "The starter's trace state."),
-    Column(
-        "start_token", String(64), nullable=False, comment="The request that started it; others with its id compare."
-    ),
+    Column("start_token", String(64), nullable=False, comment="Identifies the request that started the saga."),
     Column("input_hash", LargeBinary(), nullable=False, comment="Hash of the input, kept when the input is removed."),
     Column("input_hash_recipe", String(64), nullable=False, comment="How the hash was made."),
     _count("format", "The format of the saga's rows."),
@@ -205,6 +207,7 @@ saga = Table(
         server_default=false(),
         comment="Whether retention has emptied it: only this row is left.",
     ),
+    Column("baggage", Text(), nullable=False, server_default="", comment="The starter's W3C baggage."),
     ForeignKeyConstraint(
         ["definition_name", "definition_version"], ["saga_definition.name", "saga_definition.version"]
     ),
@@ -305,7 +308,7 @@ dead_letter = Table(
     Column(
         "direction", String(16), nullable=True, comment="ACTION, COMPENSATION or LOOKUP; null: the saga as a whole."
     ),
-    Column("reason", String(32), nullable=False, comment="Why only a person can go on."),
+    Column("reason", String(32), nullable=False, comment="Why an operator must intervene."),
     _text("last_error", "What happened last."),
     _instant("opened_time", "When it was opened (UTC)."),
     _instant("closed_time", "When it was closed (UTC); null: it is open.", nullable=True),
@@ -317,9 +320,7 @@ dead_letter = Table(
 audit_entry = Table(
     "audit_entry",
     metadata,
-    Column(
-        "id", String(64), primary_key=True, comment="Made by the requester's node: a verb sent again finds its own."
-    ),
+    Column("id", String(64), primary_key=True, comment="Deduplicates a retried command."),
     _saga_id(),
     Column("dead_letter_id", String(256), nullable=True, comment="The dead letter that it settled; null: none."),
     Column("verb", String(64), nullable=False, comment="What was done, for example RetryDeadLetter."),

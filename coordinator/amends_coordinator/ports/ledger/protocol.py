@@ -197,6 +197,10 @@ class Ledger(OperatorStore, Protocol):
         """
         ...
 
+    async def reschedule_future(self, now: Instant) -> None:
+        """Make unowned sagas due now if they were last written after `now`, because the clock was set back."""
+        ...
+
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
         """Empty up to `limit` sagas that ended before an instant, the ones first that ended first; answers how many
         were emptied (fewer than `limit`: there are no more just now).
@@ -234,7 +238,7 @@ class Ledger(OperatorStore, Protocol):
         """What stands just now. Never looks at sagas that have ended, however many there are."""
         ...
 
-    async def put_definition(self, definition: StoredDefinition) -> StoredDefinition:
+    async def put_definition(self, definition: StoredDefinition, *, make_default: bool = False) -> StoredDefinition:
         """Store a definition unless its name and version exist; answers what is stored. A new version counts as created
         later than every other of its name, whatever its clock says: that decides with which one new sagas begin.
         """

@@ -1,13 +1,10 @@
-"""Run by Alembic. The connection, and the transaction on it, are those of `migrate`, which commits."""
+"""Alembic's entry point. `migrate` supplies the connection and commits the transaction."""
 
 from __future__ import annotations
 
 from alembic import context
 
-from amends_coordinator.ledger.sql.schema import metadata
+from amends_coordinator.ledger.sql.schema import VERSION_TABLE, metadata
 
-if context.is_offline_mode():
-    context.configure(dialect_name=context.config.attributes["dialect_name"], target_metadata=metadata)
-else:
-    context.configure(connection=context.config.attributes["connection"], target_metadata=metadata)
+context.configure(target_metadata=metadata, version_table=VERSION_TABLE, **context.config.attributes)
 context.run_migrations()

@@ -22,12 +22,13 @@ import structlog
 from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
+from amends_coordinator.ledger.sql.connection import startup_error
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerUnavailableError, NodeFencedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import Connection, Engine
+    from sqlalchemy import Connection
 
     from amends_coordinator.ledger.sql.dialect import SqlDialect
 
@@ -38,8 +39,8 @@ that instead of being refused."""
 LOOK_AGAIN_S = 0.05
 
 # The schema is part of the key: two ledgers may share a database.
-_KEY = "hashtextextended('amends ledger in ' || coalesce(current_schema(), ''), 0)"
-_TAKE = text(f"SELECT pg_try_advisory_lock({_KEY})")
+_KEY = "hashtextextended('amends ledger in ' || :schema, 0)"
+_TAKE = text(f"SELECT pg_try_advisory_xact_lock({_KEY})")
 _HOLDER = text(f"""
 SELECT session.pid, session.application_name, coalesce(host(session.client_addr), 'a local socket')
 FROM pg_locks JOIN pg_stat_activity AS session USING (pid)
@@ -60,9 +61,10 @@ class AdvisoryLock:
         ping_interval_s: how often a connection that says nothing is asked whether it still leads to the server.
     """
 
-    def __init__(self, dialect: SqlDialect, engine: Engine, *, ping_interval_s: float) -> None:
+    def __init__(self, dialect: SqlDialect, begin: Callable[[Connection], str], *, ping_interval_s: float) -> None:
         self._dialect = dialect
-        self._engine = engine
+        self._begin = begin
+        self._engine = dialect.writer_engine()
         self._ping_interval_s = ping_interval_s
         self._connection: Connection | None = None
         self._watching: threading.Thread | None = None
@@ -74,32 +76,32 @@ class AdvisoryLock:
 
     def acquire(self) -> None:
         """See the protocol."""
-        connection = self._engine_connection()
         try:
-            if not self._taken(connection):
-                raise LedgerLockedError(
-                    f"the ledger is in use: {_holder(connection)} holds the lock of {self._dialect.place}. "
-                    "Stop that process, or give this one another ledger"
-                )
+            connection = self._connection = self._engine.connect()
+            self._take(connection)
         except DBAPIError as error:
-            connection.close()
-            raise self._unusable(error) from error
+            self.release()
+            raise startup_error(self._dialect, error) from error
         except LedgerLockedError:
-            connection.close()
+            self.release()
             raise
-        self._connection = connection
         self._cut = self._dialect.cutter(connection)
         self._wake, woken = socket.socketpair()
         self._watching = threading.Thread(target=self._watch, args=(connection, woken), name="ledger-lock", daemon=True)
         self._watching.start()
 
-    def _taken(self, connection: Connection) -> bool:
-        """Take the lock, as soon as it is free."""
+    def _take(self, connection: Connection) -> None:
+        key = {"schema": self._begin(connection)}
         end_s = time.monotonic() + ENDING_S
-        while not connection.execute(_TAKE).scalar_one():
+        while not connection.execute(_TAKE, key).scalar_one():
             if time.monotonic() > end_s or self._stopped.wait(LOOK_AGAIN_S):
-                return False
-        return True
+                row = connection.execute(_HOLDER, key).first()
+                holder = "another session" if row is None else f"session {row[0]} ({row[1] or 'unnamed'}) from {row[2]}"
+                raise LedgerLockedError(
+                    f"the ledger is in use: {holder} holds the lock of {self._dialect.place}. "
+                    "Stop that process, or give this one another ledger"
+                )
+        connection.execute(_PING)  # A statement with parameters keeps its snapshot until the next statement.
 
     def require_held(self) -> None:
         """See the protocol."""
@@ -129,18 +131,6 @@ class AdvisoryLock:
             _end(connection)
         self._engine.dispose()
 
-    def _engine_connection(self) -> Connection:
-        try:
-            return self._engine.connect()
-        except DBAPIError as error:
-            raise self._unusable(error) from error
-
-    def _unusable(self, error: DBAPIError) -> LedgerUnavailableError:
-        return LedgerUnavailableError(
-            f"the ledger at {self._dialect.place} can't be used: {self._dialect.explain(error)}; correct that and "
-            "start again, or name another database"
-        )
-
     # ---- everything below runs in the thread ----
 
     def _watch(self, connection: Connection, woken: socket.socket) -> None:
@@ -163,19 +153,17 @@ class AdvisoryLock:
         pause_s = LONGEST_RETRY_PAUSE_S / 16
         while not self._stopped.is_set():
             try:
-                self._engine.connect().close()
+                with self._engine.connect() as connection:
+                    self._cut = self._dialect.cutter(connection)
+                    if self._stopped.is_set():
+                        return
+                    connection.execute(_PING)  # A pooler accepts connections while the server is down.
             except DBAPIError:
                 self._stopped.wait(pause_s)
                 pause_s = min(2 * pause_s, LONGEST_RETRY_PAUSE_S)
             else:
                 self._server_is_back = True
                 return
-
-
-def _holder(connection: Connection) -> str:
-    """Who holds the lock, as the server knows it."""
-    found = connection.execute(_HOLDER).first()
-    return "another session" if found is None else f"session {found[0]} ({found[1] or 'unnamed'}) from {found[2]}"
 
 
 def _end(connection: Connection) -> None:

@@ -19,18 +19,22 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import psycopg
-from sqlalchemy import create_engine, event
+from psycopg import sql
+from sqlalchemy import create_engine, text
 from sqlalchemy.dialects.postgresql import insert as postgresql_insert
 from sqlalchemy.exc import DataError, DBAPIError, NotSupportedError, OperationalError, ProgrammingError
 from sqlalchemy.pool import NullPool, QueuePool
+from sqlalchemy.schema import CreateSchema
 
 from amends_coordinator.ledger.sql.dialect import Fault
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.postgresql.advisory_lock import AdvisoryLock
 from amends_coordinator.ledger.sql.postgresql.arrays import Arrays
+from amends_coordinator.ledger.sql.urls import without_credentials
+from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from sqlalchemy import Connection, Engine, Insert, Table
     from sqlalchemy.engine import URL, Dialect
@@ -56,13 +60,27 @@ _REASONS = {
     "28000": "the server refuses this user",
     "28P01": "the server refuses the user or the password",
     "3D000": "there is no such database: make it with createdb",
-    "42501": "this user has too few rights in it",
     "53100": "the server's disk is full",
     "53300": "the server has too many connections",
     "57P01": "the server ended the session: an administrator did, or it is shutting down",
     "57P02": "the server crashed",
     "57P03": "the server is starting up",
 }
+
+_MAY_IDLE = "SET LOCAL idle_in_transaction_session_timeout = 0"
+_DURABLE_COMMIT = (
+    "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
+)
+_SCHEMA_IS_USABLE = text("SELECT has_schema_privilege(oid, 'USAGE') FROM pg_namespace WHERE nspname = :schema")
+# The first schema on the search path that holds a ledger, or else the schema in which the role creates tables.
+_FIND_SCHEMA = text("""
+SELECT coalesce((
+    SELECT nspname FROM pg_namespace
+    JOIN pg_class ON relnamespace = pg_namespace.oid JOIN pg_attribute ON attrelid = pg_class.oid
+    WHERE nspname = ANY(current_schemas(false)) AND relname = 'saga' AND attname = 'input_hash_recipe'
+    ORDER BY array_position(current_schemas(false), nspname) LIMIT 1
+), current_schema())
+""")
 
 
 class PostgresqlDialect:
@@ -73,31 +91,23 @@ class PostgresqlDialect:
         lease_s: how long a node that shows no sign of life keeps its rights.
     """
 
-    def __init__(self, url: URL, *, lease_s: float = 10.0) -> None:
+    noun = "database"
+    is_cheap_by_column = False  # An update rewrites the row and all its indexes, and each statement is a round trip.
+    upgrades_on_open = False
+
+    def __init__(self, url: URL, *, schema: str = "", lease_s: float = 10.0) -> None:
+        # PostgreSQL would silently truncate a longer name.
+        if not schema.isprintable() or len(schema.encode()) > 63 or schema.startswith(("pg_", "$")):
+            raise LedgerError(
+                f"invalid AMENDS_LEDGER_SCHEMA {schema!r}: use up to 63 bytes of printable text, no pg_ or $ prefix"
+            )
         self._url = url
+        self._schema = schema
         self._lease_s = lease_s
-
-    @property
-    def place(self) -> str:
-        """Server and database; no user, no password."""
-        host = self._url.host or ",".join(_texts(self._url.query.get("host"))) or "the default server"
-        port = "" if self._url.port is None else f":{self._url.port}"
-        return f"postgresql://{host}{port}/{self._url.database or ''}"
-
-    @property
-    def noun(self) -> str:
-        """See the protocol."""
-        return "database"
-
-    @property
-    def quarantine_s(self) -> float:
-        """A whole lease: the lock goes with its connection, which may be lost while its process lives."""
-        return self._lease_s
-
-    @property
-    def answer_bound_s(self) -> float:
-        """A little longer than the server lets a statement take: one that answers at all answers by then."""
-        return self._lease_s + ANSWER_SLACK_S
+        self._set_local = ""
+        self.place = without_credentials(url) + (f" (schema {schema})" if schema else "")
+        self.quarantine_s = lease_s  # A live process can lose the connection that holds the lock.
+        self.answer_bound_s = lease_s + ANSWER_SLACK_S
 
     def cutter(self, connection: Connection) -> Callable[[], None]:
         """See the protocol. A server that is frozen keeps its connections open, so nobody else ends the wait."""
@@ -109,50 +119,42 @@ class PostgresqlDialect:
 
         return cut
 
-    @property
-    def is_cheap_by_column(self) -> bool:
-        """A row that changes is written anew, with all its indexes; and a statement is a round trip."""
-        return False
+    def check_location(self, *, must_exist: bool) -> None:
+        """A server can only be checked by connecting."""
 
-    def exists(self) -> bool:
-        """Only connecting can tell."""
-        return True
-
-    def obstacle(self) -> str | None:
-        """Only connecting can tell."""
-        return None
-
-    def unsuitable(self, connection: Connection) -> str | None:
-        """See the protocol."""
+    def prepare_database(self, connection: Connection, *, create: bool) -> None:
         encoding = connection.exec_driver_sql("SHOW server_encoding").scalar_one()
-        if encoding == "UTF8":
-            return None
-        return f"its encoding is {encoding}, which can't hold every text: make one with createdb --encoding=UTF8"
+        if encoding != "UTF8":
+            raise LedgerSchemaError(
+                f"the database at {self.place} can't hold a ledger: its encoding is {encoding}; "
+                "create one with createdb --encoding=UTF8"
+            )
+        usable = connection.execute(_SCHEMA_IS_USABLE, {"schema": self._schema}).scalar()
+        if usable is False or not self._schema:
+            raise LedgerSchemaError(
+                f"the role has no usable schema at {self.place}: grant it USAGE, or change AMENDS_LEDGER_SCHEMA"
+            )
+        if create:
+            connection.exec_driver_sql(f"SET LOCAL statement_timeout = 0; {_MAY_IDLE}")
+            if usable is None:  # IF NOT EXISTS needs the CREATE privilege even when the schema exists.
+                connection.execute(CreateSchema(self._schema))
 
     def lock(self) -> Lock:
-        """An advisory lock, on a connection of its own."""
-        return AdvisoryLock(self, self._engine({"idle_session_timeout": "0"}), ping_interval_s=self._lease_s / 4)
+        return AdvisoryLock(self, self._begin_lock, ping_interval_s=self._lease_s / 4)
 
     def writer_engine(self) -> Engine:
-        """See the protocol."""
-        return self._engine({"statement_timeout": _milliseconds(self._lease_s)})
-
-    def migration_engine(self) -> Engine:
-        """Where a statement may take as long as it takes."""
-        return self._engine({"statement_timeout": "0", "idle_in_transaction_session_timeout": "0"})
+        return self._engine(poolclass=NullPool)
 
     def reader_engine(self, connections: int) -> Engine:
-        """See the protocol."""
-        settings = {"statement_timeout": _milliseconds(self._lease_s), "default_transaction_read_only": "on"}
-        return self._engine(settings, poolclass=QueuePool, pool_size=connections, max_overflow=0)
+        return self._engine(poolclass=QueuePool, pool_size=connections, max_overflow=0)
 
     def begin_write(self, connection: Connection) -> None:
         """See the protocol."""
-        connection.exec_driver_sql("BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE")
+        self._begin(connection, "READ COMMITTED READ WRITE")
 
     def begin_read(self, connection: Connection) -> None:
         """See the protocol."""
-        connection.exec_driver_sql("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+        self._begin(connection, "REPEATABLE READ READ ONLY")
 
     def wait_briefly(self, connection: Connection) -> None:
         """See the protocol."""
@@ -211,7 +213,7 @@ class PostgresqlDialect:
             return _REASONS[state]
         diagnosis = getattr(error.orig, "diag", None)
         said = getattr(diagnosis, "message_primary", None) or " ".join(str(error.orig).split())
-        for secret in (self._url.password, *_texts(self._url.query.get("password"))):
+        for secret in (self._url.password, *self._url.normalized_query.get("password", ())):
             said = said.replace(str(secret), "***") if secret else said
         return f"PostgreSQL says: {said}" + ("" if state is None else f" (SQLSTATE {state})")
 
@@ -220,22 +222,37 @@ class PostgresqlDialect:
         del error
         return False
 
-    def _engine(self, settings: Mapping[str, str], **options: Any) -> Engine:  # Any: arguments of create_engine
-        engine = create_engine(
+    def _begin(self, connection: Connection, mode: str) -> None:
+        """Begin a transaction and apply the settings, in one round trip."""
+        self._set_local = self._set_local or self._inspect_server(connection)
+        statement = f"BEGIN ISOLATION LEVEL {mode}; {self._set_local}"
+        connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+
+    def _begin_lock(self, connection: Connection) -> str:
+        self._begin(connection, "READ COMMITTED READ ONLY")
+        connection.exec_driver_sql(_MAY_IDLE)
+        return self._schema
+
+    def _inspect_server(self, connection: Connection) -> str:
+        """Find the ledger's schema, and return a statement that applies the settings which this server supports."""
+        self._schema = self._schema or connection.execute(_FIND_SCHEMA).scalar() or ""
+        supported = set(connection.exec_driver_sql("SELECT name FROM pg_settings").scalars())
+        calls = [
+            f"set_config('{name}', {sql.quote(value)}, true)"
+            for name, value in self._settings().items()
+            if name in supported
+        ]
+        return f"SELECT {', '.join(calls)}, {_DURABLE_COMMIT}"
+
+    def _engine(self, **pool_options: Any) -> Engine:
+        return create_engine(
             self._url,
             isolation_level="AUTOCOMMIT",
             hide_parameters=True,
             use_native_hstore=False,
             connect_args=self._connect_arguments(),
-            **({"poolclass": NullPool} | options),
+            **pool_options,
         )
-        wanted = {**self._session_settings(), **settings}
-
-        def prepare(connection: psycopg.Connection[Any], record: object) -> None:  # Any: rows of any kind
-            _prepare(connection, wanted)
-
-        event.listen(engine, "connect", prepare)
-        return engine
 
     def _connect_arguments(self) -> dict[str, Any]:  # Any: libpq takes text and numbers
         """How a connection that leads nowhere is noticed; what the URL says itself stays."""
@@ -249,14 +266,22 @@ class PostgresqlDialect:
             "keepalives_count": 2,
             "tcp_user_timeout": round(self._lease_s * 1_000),
         }
-        return {name: value for name, value in wanted.items() if name not in self._url.query}
+        defaults = {name: value for name, value in wanted.items() if name not in self._url.query}
+        # Prepared statements are connection-level state.
+        return {**defaults, "client_encoding": "UTF8", "prepare_threshold": None}
 
-    def _session_settings(self) -> dict[str, str]:
+    def _settings(self) -> dict[str, str]:
         """What the server itself ends in time, see the module."""
         idle_s = max(1, round(self._lease_s / 4))
         return {
             "TimeZone": "UTC",
-            "client_encoding": "UTF8",
+            "DateStyle": "ISO, MDY",  # psycopg parses timestamps in ISO style only.
+            "array_nulls": "on",
+            "standard_conforming_strings": "on",  # Otherwise psycopg escapes bytea arrays twice, corrupting payloads.
+            # Unless pg_temp is listed last, another pool client's temporary tables would shadow ours.
+            "search_path": f"{sql.Identifier(self._schema).as_string()}, pg_temp",
+            "transaction_timeout": "0",
+            "statement_timeout": _milliseconds(self._lease_s),
             "lock_timeout": _milliseconds(min(LONGEST_LOCK_WAIT_S, self._lease_s * 0.4)),
             "idle_in_transaction_session_timeout": _milliseconds(self._lease_s / 2),
             "tcp_keepalives_idle": str(idle_s),
@@ -273,22 +298,6 @@ class NotCommittedError(Exception):
         super().__init__(f"COMMIT was answered with {answer}: nothing was committed")
 
 
-_SET_WHAT_THERE_IS = """
-SELECT set_config(wanted.name, wanted.value, false)
-FROM unnest(%s::text[], %s::text[]) AS wanted(name, value) JOIN pg_settings ON pg_settings.name = wanted.name
-"""
-_COMMITS_REACH_THE_DISK = """
-SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'
-"""
-
-
-def _prepare(connection: psycopg.Connection[Any], settings: Mapping[str, str]) -> None:
-    """Set what this server knows of the settings; older ones and relatives don't know all of them."""
-    connection.execute(_SET_WHAT_THERE_IS, [list(settings), list(settings.values())])
-    connection.execute(_COMMITS_REACH_THE_DISK)
-    connection.commit()
-
-
 def _sqlstate(error: DBAPIError) -> str | None:
     state: str | None = getattr(error.orig, "sqlstate", None)
     if state is None and _NO_DATABASE.search(str(error.orig)):
@@ -298,10 +307,3 @@ def _sqlstate(error: DBAPIError) -> str | None:
 
 def _milliseconds(seconds: float) -> str:
     return str(max(1, round(seconds * 1_000)))
-
-
-def _texts(value: str | tuple[str, ...] | None) -> tuple[str, ...]:
-    """The values of a part of a URL's query, which may be there several times."""
-    if value is None:
-        return ()
-    return (value,) if isinstance(value, str) else tuple(value)

@@ -210,9 +210,9 @@ def get_definition(connection: Connection, name: str, version: DefinitionVersion
     statement = select(table).where(table.c.name == name)
     if version is not None:
         statement = statement.where(table.c.version == version)
-    newest_first = statement.order_by(table.c.created_time.desc(), table.c.version.desc()).limit(1)
+    statement = statement.order_by(table.c.default_rank.desc(), table.c.created_time.desc(), table.c.version.desc())
     try:
-        row = connection.execute(newest_first).mappings().first()
+        row = connection.execute(statement.limit(1)).mappings().first()
         if row is not None:
             require_kinds(table, (row,))
         return None if row is None else values.definition(row)

@@ -8,6 +8,7 @@ import contextlib
 import fcntl
 import os
 import sqlite3
+import stat
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -22,7 +23,7 @@ from amends_coordinator.ledger.sql.dialect import Fault
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.sqlite import direct
 from amends_coordinator.ledger.sql.sqlite.direct import RowByRow
-from amends_coordinator.ports.ledger import LedgerLockedError, LedgerUnavailableError
+from amends_coordinator.ports.ledger import LedgerLockedError, LedgerSchemaError, LedgerUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -68,6 +69,12 @@ class SqliteDialect:
         connect_arguments: given to `sqlite3.connect` as they are.
     """
 
+    noun = "file"
+    quarantine_s = 0.0  # Only a dead process loses a file lock.
+    answer_bound_s = float("inf")  # There is no network, and lock waits time out.
+    is_cheap_by_column = True  # SQLite updates only the indexes of the columns that a statement writes.
+    upgrades_on_open = True  # The coordinator creates the file, so its users never have to run `amends migrate`.
+
     def __init__(
         self, url: URL, *, busy_timeout_ms: int = 2_000, connect_arguments: Mapping[str, object] | None = None
     ) -> None:
@@ -75,57 +82,34 @@ class SqliteDialect:
         self._busy_timeout_ms = busy_timeout_ms
         self._connect_arguments = dict(connect_arguments or {})
         self.path = Path(url.database or "")
-
-    @property
-    def place(self) -> str:
-        """The file."""
-        return str(self.path)
-
-    @property
-    def noun(self) -> str:
-        """See the protocol."""
-        return "file"
-
-    @property
-    def quarantine_s(self) -> float:
-        """None: the operating system takes the lock from a dead process, and from no other."""
-        return 0.0
-
-    @property
-    def answer_bound_s(self) -> float:
-        """None: what takes long works, and what waits for a lock ends by itself."""
-        return float("inf")
+        self.place = str(self.path)
 
     def cutter(self, connection: Connection) -> Callable[[], None]:
         """Nothing leads anywhere."""
         del connection
         return lambda: None
 
-    @property
-    def is_cheap_by_column(self) -> bool:
-        """An index is touched if one of its columns is among those written, and there are many."""
-        return True
+    def check_location(self, *, must_exist: bool) -> None:
+        try:
+            is_directory = stat.S_ISDIR(self.path.stat().st_mode)
+        except FileNotFoundError:
+            if must_exist:  # Connecting would create an empty file.
+                raise LedgerSchemaError(f"there is no ledger at {self.place}: run `amends migrate`") from None
+            return
+        except OSError as error:
+            problem = error.strerror
+        else:
+            if not is_directory and os.access(self.path, os.R_OK | os.W_OK):
+                return
+            problem = "it is a directory, not a file" if is_directory else "no permission to read and write the file"
+        raise LedgerSchemaError(f"the ledger at {self.place} can't be used: {problem}; fix that or use another file")
 
-    def exists(self) -> bool:
-        """Whether the file is there: connecting would make an empty one."""
-        return self.path.exists()
-
-    def obstacle(self) -> str | None:
-        """See the protocol."""
-        if self.path.is_dir():
-            return "it is a directory, not a file"
-        if self.path.exists() and not os.access(self.path, os.R_OK | os.W_OK):
-            return "this process may not read and write the file"
-        return None
-
-    def unsuitable(self, connection: Connection) -> str | None:
-        """Every SQLite file is as good as another."""
-        del connection
-        return None
+    def prepare_database(self, connection: Connection, *, create: bool) -> None:
+        """Any SQLite file can hold a ledger."""
 
     def lock(self) -> Lock:
-        """A lock on a file beside the database."""
-        return FileLock(self.path.with_name(self.path.name + ".lock"))
+        """Lock a file beside the database. All symbolic links to the database share that lock."""
+        return FileLock(Path(f"{os.path.realpath(self.path)}.lock"))
 
     def writer_engine(self) -> Engine:
         """See the protocol."""
@@ -134,10 +118,6 @@ class SqliteDialect:
         )
         event.listen(engine, "connect", self._prepare_writer)
         return engine
-
-    def migration_engine(self) -> Engine:
-        """See the protocol."""
-        return self.writer_engine()
 
     def reader_engine(self, connections: int) -> Engine:
         """See the protocol."""

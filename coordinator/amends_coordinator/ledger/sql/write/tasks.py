@@ -183,7 +183,18 @@ def postpone(connection: Connection, ids: Sequence[SagaId], due_time: Instant) -
     connection.execute(update(saga).where(saga.c.id == bindparam("row_id")).values(due_time=due_time), rows)
 
 
-def put_definition(connection: Connection, dialect: SqlDialect, definition: StoredDefinition) -> StoredDefinition:
+def reschedule_future(connection: Connection, now: Instant) -> None:
+    saga = schema.saga
+    future = select(saga.c.id).where(
+        text(schema.ACTIVE), saga.c.owner.is_(None), saga.c.due_time > now, saga.c.updated_time > now
+    )
+    if ids := connection.execute(future.with_for_update(key_share=True, skip_locked=True)).scalars().all():
+        postpone(connection, ids, now)
+
+
+def put_definition(
+    connection: Connection, dialect: SqlDialect, definition: StoredDefinition, *, make_default: bool = False
+) -> StoredDefinition:
     """Store a definition unless it exists, as the newest of its name; answers what is stored.
 
     Raises:
@@ -197,7 +208,13 @@ def put_definition(connection: Connection, dialect: SqlDialect, definition: Stor
         "content": definition.content,
         "created_time": definition.created_time if newest is None else max(definition.created_time, newest + 1),
     }
-    connection.execute(dialect.insert_new(table), row)
+    same_name = table.c.name == definition.name
+    ranks = select(func.coalesce(func.max(table.c.default_rank), 0)).where(same_name)
+    top_rank = ranks.correlate(None).scalar_subquery()
+    connection.execute(dialect.insert_new(table).values(default_rank=top_rank), row)
+    if make_default:
+        chosen = update(table).where(same_name, table.c.version == definition.version)
+        connection.execute(chosen.values(default_rank=top_rank + 1))
     stored = reads.get_definition(connection, definition.name, definition.version)
     if stored is None:
         raise LookupError(f"definition {definition.name} {definition.version} was stored and isn't there")
@@ -281,6 +298,7 @@ def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
         "input": b"",
         "output": None,
         "failure_message": "",
+        "baggage": "",
         "version": saga.c.version + 1,
     }
     connection.execute(update(saga).where(saga.c.id.in_(ids)).values(row))

@@ -1,0 +1,99 @@
+"""Parses ledger URLs. A URL may contain a password, so no error quotes it."""
+
+from __future__ import annotations
+
+import os
+import re
+from itertools import zip_longest
+from urllib.parse import quote, unquote
+
+from psycopg.pq import Conninfo
+from sqlalchemy.engine import URL, make_url
+from sqlalchemy.exc import ArgumentError
+
+from amends_coordinator.ports.ledger import LedgerError
+
+_SCHEME = re.compile(r"(\w+)(?:\+\w+)?://(.*)", re.DOTALL)
+_HOST = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]\s]*))(?::([0-9]{0,5}))?")
+_OPTION = re.compile(f"[?&](ssl|{'|'.join(option.keyword.decode() for option in Conninfo.get_defaults())})=")
+
+
+def parse(url: str) -> URL:
+    """Return the SQLAlchemy URL for our own driver. A driver name such as `+asyncpg` is ignored.
+
+    Raises:
+        LedgerError: The URL is invalid.
+    """
+    match = _SCHEME.fullmatch(url.strip())
+    if match is None:
+        raise _invalid("it has no scheme")
+    if re.search("[\0\ud800-\udfff]", unquote(url)):
+        raise _invalid("it contains a NUL character or invalid UTF-8")
+    scheme, rest = match[1].lower(), match[2]
+    if scheme not in ("sqlite", "postgresql", "postgres"):
+        raise _invalid(f"{scheme} is not supported")
+    try:
+        parsed = _sqlite(rest) if scheme == "sqlite" else _postgresql(rest)
+        parsed.get_dialect()().create_connect_args(parsed)
+    except (ArgumentError, TypeError, ValueError):
+        raise _invalid("a host, port or query parameter is malformed") from None
+    return parsed
+
+
+def without_credentials(url: URL) -> str:
+    """Format the hosts and database of a PostgreSQL URL, in a form that `parse` accepts."""
+    options = url.get_dialect()().create_connect_args(url)[1]
+    hosts, ports = (str(options.get(name) or "").split(",") for name in ("host", "port"))
+    addresses = (
+        (f"[{host}]" if ":" in host else quote(host, safe="")) + (f":{port}" if port else "")
+        for host, port in zip_longest(hosts, ports, fillvalue="")
+    )
+    return f"postgresql://{','.join(addresses)}/{quote(options.get('dbname', ''))}"
+
+
+def _sqlite(rest: str) -> URL:
+    url = make_url(f"sqlite://{rest}")
+    if not rest.startswith("/") or not url.database or url.database == ":memory:":
+        raise _invalid("SQLite needs three slashes and a file path")
+    return url.set(database=os.path.expanduser(url.database))  # noqa: PTH111 - Path raises for an unknown user
+
+
+def _postgresql(rest: str) -> URL:
+    # People paste passwords unescaped, so the credentials end at the last "@" before the connection options.
+    credentials, at, _ = _OPTION.split(rest)[0].rpartition("@")
+    user, _, password = credentials.partition(":")
+    if "/" in user:  # The "@" belongs to the database name.
+        credentials = at = user = password = ""
+    if "/" in password.partition("@")[2]:
+        raise _invalid('the end of the password is ambiguous (write "@" in a password or database name as %40)')
+    location, mark, query = rest.removeprefix(credentials + at).partition("?")
+    authority, _, database = location.partition("/")
+    url = make_url(f"postgresql+psycopg:///{database}{mark}{query}")
+    url = url.set(username=unquote(user) or None, password=unquote(password) or None)
+    hosts, ports = zip(*map(_address, authority.split(",")), strict=True)
+    if len(hosts) == 1:
+        url = url.set(host=hosts[0] or None, port=int(ports[0]) if ports[0] else None)
+    else:
+        # By default libpq takes the first host that responds, even a standby.
+        defaults = {"host": ",".join(hosts), "port": ",".join(ports), "target_session_attrs": "primary"}
+        url = url.set(query={**defaults, **url.query})
+    if isinstance(ssl := url.query.get("ssl"), str):  # asyncpg's name for sslmode
+        mode = {"true": "require", "false": "disable"}.get(ssl.lower(), ssl)
+        url = url.set(query={"sslmode": mode, **url.query}).difference_update_query(["ssl"])
+    return url
+
+
+def _address(text: str) -> tuple[str, str]:
+    match = _HOST.fullmatch(text)
+    if match is None or not 0 < int(match[3] or 1) < 65_536:
+        raise _invalid("each server must be HOST or HOST:PORT, with a port from 1 to 65535")
+    host = unquote(match[1] or match[2])
+    if not host.startswith("/"):
+        host.encode("idna")  # Raises ValueError here instead of inside the resolver.
+    return host, match[3] or ""
+
+
+def _invalid(reason: str) -> LedgerError:
+    return LedgerError(
+        f"invalid ledger URL: {reason}; expected memory:, sqlite:///path or postgresql://user:password@host:port/database"
+    )
