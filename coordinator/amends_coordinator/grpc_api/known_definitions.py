@@ -1,13 +1,15 @@
-"""Definitions by name and version as requests ask for them, without a look into the ledger for each.
+"""Caches saga definitions by name and version.
 
-A version never changes, so it can't go stale. Which version is the default one changes only when another is registered;
-one process holds the ledger, so every registration passes through here.
+A version is immutable, so it cannot go stale. The default version changes only on registration. One process holds the
+ledger, so every registration passes through this cache and invalidates it.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
+import asyncio
 from typing import TYPE_CHECKING
+
+from cachetools import LRUCache
 
 from amends_coordinator.core.model.ids import DefinitionVersion
 from amends_coordinator.definitions.errors import DescriptorError
@@ -24,76 +26,59 @@ CAPACITY = 1_000
 
 
 class KnownDefinitions:
-    """The most recently used definitions and default versions, each within a bound."""
+    """An LRU cache in front of the ledger. An empty version means the default version."""
 
     def __init__(self, *, ledger: Ledger, catalog: Catalog, capacity: int = CAPACITY) -> None:
         self._ledger = ledger
         self._catalog = catalog
-        self._capacity = capacity
-        self._versions: OrderedDict[tuple[str, str], StoredDefinition] = OrderedDict()
-        self._defaults: OrderedDict[str, StoredDefinition] = OrderedDict()
+        self._cache: LRUCache[tuple[str, str], StoredDefinition] = LRUCache(capacity)
+        self._generation = 0
 
     def known(self, name: str, version: str) -> StoredDefinition | None:
-        """A definition as of `get`, if it is known here: then it has a name and a version as they have to be."""
-        return self._versions.get((name, version)) if version else self._defaults.get(name)
+        """Return a cached definition. A hit also proves that the name and version are valid."""
+        return self._cache.get((name, version))
 
     async def get(self, name: str, version: str) -> StoredDefinition:
-        """A definition; without a version the default one, which is the newest created.
+        """Return a definition from the cache or the ledger.
 
         Raises:
-            DefinitionNotFoundError: there is none.
-            UnreadableDefinitionError: it is damaged.
-            LedgerUnavailableError: it isn't known here, and the ledger can't be asked.
+            DefinitionNotFoundError: The definition does not exist.
+            UnreadableDefinitionError: Its row is corrupt.
         """
-        known = self.known(name, version)
-        if known is not None:
+        if known := self.known(name, version):
             return known
+        generation = self._generation
         stored = await self._ledger.get_definition(name, DefinitionVersion(version) if version else None)
         if stored is None:
             raise DefinitionNotFoundError(name, version)
-        return self._keep_version(stored) if version else self._keep_default(stored)
+        if version or generation == self._generation:  # A concurrent registration may have changed the default.
+            self._cache[name, version] = stored
+        return stored
 
     async def of(self, saga: StoredSaga) -> CompiledDefinition:
-        """The compiled definition that a saga began with. Raises what `get` raises."""
+        """Return the compiled definition that a saga started with."""
         return self.compiled(await self.get(saga.saga.plan.name, saga.saga.plan.version))
 
     def compiled(self, stored: StoredDefinition) -> CompiledDefinition:
-        """A definition ready to run.
-
-        Raises:
-            UnreadableDefinitionError: it is damaged.
-        """
+        """Compile a definition, or raise `UnreadableDefinitionError`."""
         try:
             return self._catalog.compiled(stored)
         except DescriptorError as error:
             raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
 
-    async def registered(self, stored: StoredDefinition) -> None:
-        """Tell that a definition is in the ledger; registering known content again moves nothing.
+    async def register(self, definition: StoredDefinition, *, make_default: bool) -> StoredDefinition:
+        """Store a definition as `Ledger.put_definition` does."""
 
-        Raises:
-            LedgerUnavailableError: whether it is the newest one isn't known here, and the ledger can't be asked.
-        """
-        self._keep_version(stored)
-        newest = stored
-        if stored.name not in self._defaults:
-            # It may be an old one: this process hasn't seen those that were registered before it began.
-            newest = await self._ledger.get_definition(stored.name, None) or stored
-        self._keep_default(newest)
+        async def store() -> StoredDefinition:
+            try:
+                return await self._ledger.put_definition(definition, make_default=make_default)
+            finally:  # A write that reports an error may still have committed.
+                await self.registered(definition)
 
-    def _keep_version(self, stored: StoredDefinition) -> StoredDefinition:
-        self._versions[stored.name, stored.version] = stored
-        self._versions.move_to_end((stored.name, stored.version))
-        if len(self._versions) > self._capacity:
-            self._versions.popitem(last=False)
+        stored = await asyncio.shield(store())  # The write continues if the client cancels.
+        self._cache[stored.name, stored.version] = stored
         return stored
 
-    def _keep_default(self, stored: StoredDefinition) -> StoredDefinition:
-        """Keep the newer one: an answer of the ledger may be older than a registration that came in between."""
-        known = self._defaults.get(stored.name)
-        if known is None or stored.created_time >= known.created_time:
-            self._defaults[stored.name] = known = stored
-        self._defaults.move_to_end(stored.name)
-        if len(self._defaults) > self._capacity:
-            self._defaults.popitem(last=False)
-        return known
+    async def registered(self, definition: StoredDefinition) -> None:
+        self._generation += 1
+        self._cache.pop((definition.name, ""), None)

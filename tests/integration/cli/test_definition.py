@@ -58,7 +58,7 @@ async def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator
 
 
 async def test_applied_changed_and_applied_again(tmp_path: Path, run: Run) -> None:
-    """F19: known content moves nothing; a change makes a new version, with which new sagas begin."""
+    """F19: the version applied last is the default, even if it was stored before."""
     (tmp_path / "one.py").write_text(MODULE.format(minutes=1))
     (tmp_path / "two.py").write_text(MODULE.format(minutes=2))
     said = [(await run("apply", name)).stdout for name in ("one.py", "one.py", "two.py", "one.py")]
@@ -67,16 +67,16 @@ async def test_applied_changed_and_applied_again(tmp_path: Path, run: Run) -> No
         "new\n",
         "unchanged\n",
         f"changed, new sagas begin with it (before: {versions[0]})\n",
-        f"known already; new sagas still begin with the newer {versions[2]}\n",
+        f"changed, new sagas begin with it (before: {versions[2]})\n",
     ]
     assert versions[0] == versions[1] == versions[3] != versions[2]
     head, newest, oldest = (await run("list")).stdout.splitlines()
     assert head.split() == ["DEFINITION", "VERSION", "STEPS", "REGISTERED"]
     assert newest.split()[:3] == ["errand", versions[2], "1"]
-    assert newest.endswith("  default")
-    assert (oldest.split()[1], oldest.endswith("default")) == (versions[0], False)
+    assert not newest.endswith("  default")
+    assert (oldest.split()[1], oldest.endswith("default")) == (versions[0], True)
     shown = json.loads((await run("list", "--json", "--limit", "1")).stdout)["definitions"]
-    assert [(each["version"], each["default"]) for each in shown] == [(versions[2], True)]
+    assert [(each["version"], each["default"]) for each in shown] == [(versions[2], False)]
     nothing = await run("list", "--name", "nobody")
     assert (nothing.stdout, nothing.stderr) == ("", "no definition is called nobody\n")
 

@@ -12,7 +12,7 @@ import typer
 from google.protobuf.json_format import MessageToDict, MessageToJson
 from rich.text import Text
 
-from amends._formats import LONGEST_NAME, cut, instant, micros
+from amends._formats import LONGEST_NAME, cut, instant
 from amends.cli.commands.check import Targets, checked, checked_definition
 from amends.cli.connection import CALL_TIMEOUT_S, DEFAULT_COORDINATOR, Coordinator, reason_of, sagas_at
 from amends.cli.definition_files import Descriptors, Includes, Protos, described_types
@@ -47,7 +47,7 @@ def apply(
     include: Includes = None,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Register definitions; safe to repeat. All are checked first, and with a fault in one none is registered."""
+    """Register definitions and make them the default versions. If one is invalid, none is registered."""
     found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include))]
     faulty = [each for each in found if each.faults]
     for each in faulty:
@@ -78,7 +78,7 @@ async def _register(found: Sequence[Checked], coordinator: str) -> None:
         for each in found:
             assert each.definition is not None  # else it would be faulty
             before = await _default_version(sagas, each.definition.name)
-            request = RegisterSagaDefinitionRequest(definition=each.definition)
+            request = RegisterSagaDefinitionRequest(definition=each.definition, make_default=True)
             stored = (await sagas.RegisterSagaDefinition(request, timeout=CALL_TIMEOUT_S)).definition
             typer.echo(f"{cut(stored.name)} {stored.version}: {_change(before, stored)}")
 
@@ -88,7 +88,7 @@ async def _default_version(sagas: SagaServiceStub, name: str) -> SagaDefinition 
     try:
         return (await sagas.GetSagaDefinition(GetSagaDefinitionRequest(name=name), timeout=CALL_TIMEOUT_S)).definition
     except grpc.aio.AioRpcError as error:
-        if reason_of(error) != "DEFINITION_NOT_FOUND":
+        if reason_of(error) != "DEFINITION_NOT_FOUND" and error.code() is not grpc.StatusCode.DATA_LOSS:
             raise
         return None
 
@@ -99,8 +99,6 @@ def _change(before: SagaDefinition | None, stored: SagaDefinition) -> str:
         return "new"
     if before.version == stored.version:
         return "unchanged"
-    if micros(stored.create_time) < micros(before.create_time):
-        return f"known already; new sagas still begin with the newer {before.version}"
     return f"changed, new sagas begin with it (before: {before.version})"
 
 
@@ -111,16 +109,16 @@ def list_definitions(
     as_data: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """List definitions, newest first, one line per version; new sagas begin with the newest of its name."""
+    """List definitions, newest first, one line per version, and mark the default versions."""
 
     async def fetch() -> list[tuple[SagaDefinition, bool]]:
         async with sagas_at(coordinator) as sagas:
-            known: set[str] = set()
+            defaults: dict[str, SagaDefinition | None] = {}
             found: list[tuple[SagaDefinition, bool]] = []
             async for each in _listed(sagas):
                 if name in ("", each.name):
-                    found.append((each, each.name not in known))
-                    known.add(each.name)
+                    default = defaults[each.name] = defaults.get(each.name) or await _default_version(sagas, each.name)
+                    found.append((each, default is not None and default.version == each.version))
                 if len(found) > limit:
                     break
             return found
@@ -166,7 +164,7 @@ def _cells(definition: SagaDefinition, is_default: bool) -> list[Text]:
 @definition_commands.command()
 def get(
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the definition.", show_default=False)],
-    version: Annotated[str, typer.Option(help="Its version.  [default: the newest]")] = "",
+    version: Annotated[str, typer.Option(help="Its version.  [default: the default version]")] = "",
     as_data: Annotated[
         bool, typer.Option("--json", help="Print the definition as JSON, as `check` and `definition apply` take it.")
     ] = False,
