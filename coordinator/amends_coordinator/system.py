@@ -16,12 +16,30 @@ _COUNTER_BITS = 18
 counting up, so the random part leaves the highest bit free for that."""
 
 
+_SLEW_RATE = 0.99
+"""Speed of `SystemClock` while it is ahead of the wall clock."""
+
+
 class SystemClock:
-    """The machine's clock and Python's random numbers."""
+    """The wall clock, except that it never steps back.
+
+    A backward step would delay every retry and stretch idempotency windows. After one, this clock runs slightly slow
+    until the wall clock catches up. Forward steps are followed: after a virtual machine resumes, that time has really
+    passed for the participants.
+    """
+
+    def __init__(self) -> None:
+        self._anchor = (0, self.elapsed_s())
 
     def now(self) -> Instant:
-        """The time, in microseconds since 1970-01-01T00:00:00Z."""
-        return Instant(time.time_ns() // 1_000)
+        anchor_us, anchor_s = self._anchor
+        # Read the wall clock first. In the other order a pause between the reads would be counted twice.
+        wall_us, elapsed_s = time.time_ns() // 1_000, self.elapsed_s()
+        floor_us = anchor_us + int((elapsed_s - anchor_s) * _SLEW_RATE * 1e6)
+        if wall_us < floor_us:
+            return Instant(floor_us)
+        self._anchor = (wall_us, elapsed_s)
+        return Instant(wall_us)
 
     def elapsed_s(self) -> float:
         """Seconds by a clock that nobody sets and that counts sleep, where the machine has one (Linux)."""

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import time
+from types import SimpleNamespace
 from uuid import UUID
 
+import pytest
+
+from amends_coordinator import system
 from amends_coordinator.system import SystemClock, SystemIds
 
 
@@ -32,3 +36,19 @@ def test_clock() -> None:
     clock = SystemClock()
     assert abs(clock.now() - time.time() * 1e6) < 60e6
     assert all(0 <= clock.fraction() < 1 for _ in range(100))
+
+
+def test_clock_slews_back_and_steps_forward(monkeypatch):
+    machine = SimpleNamespace(wall_s=5000, elapsed_s=0)
+    fake = SimpleNamespace(time_ns=lambda: machine.wall_s * 10**9, clock_gettime=lambda _: machine.elapsed_s)
+    monkeypatch.setattr(system, "time", fake)
+    clock = SystemClock()
+    for wall_s, elapsed_s, expected_s in [
+        (5000, 0, 5000),
+        (4990, 0, 5000),  # set back by 10 s
+        (5090, 100, 5099),
+        (6990, 2000, 6990),  # caught up
+        (9000, 2000, 9000),  # set forward
+    ]:
+        machine.wall_s, machine.elapsed_s = wall_s, elapsed_s
+        assert clock.now() / 1e6 == pytest.approx(expected_s)

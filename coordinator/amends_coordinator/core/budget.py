@@ -17,7 +17,7 @@ from amends_coordinator.core.model.states import Outcome
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
-    from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.events import EventContext
     from amends_coordinator.core.model.plan import RetryPlan
     from amends_coordinator.core.model.saga import Intent
 
@@ -43,17 +43,17 @@ def backoff_us(retry: RetryPlan, attempt: int, fraction: float) -> int:
     return half + int((delay - half) * fraction)
 
 
-def charge(intent: Intent, retry: RetryPlan, answer: Answer, now: Instant, fraction: float) -> Charge:
+def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext) -> Charge:
     """Charge an attempt that did not settle its call to the call's budget."""
-    delay = backoff_us(retry, max(intent.attempt, 1), fraction)
+    delay = backoff_us(retry, max(intent.attempt, 1), at.fraction)
     if answer.retry_delay_us is not None:
         delay = max(delay, min(answer.retry_delay_us, retry.maximum_delay_us))
-    took = max(0, now - intent.attempt_start_time)
+    cost_us = 0 if at.interrupted else max(0, at.now - intent.attempt_start_time) + delay
     if answer.outcome is Outcome.NOT_SENT:
-        unsent = intent.unsent_us + took + delay
+        unsent = intent.unsent_us + cost_us
         return Charge(intent.refusals, intent.spent_us, unsent, delay, spent=False)
     refusals = intent.refusals + (answer.outcome in REFUSALS)
-    spent_us = intent.spent_us + took + delay
+    spent_us = intent.spent_us + cost_us
     spent = spent_us >= retry.total_timeout_us or refusals >= retry.maximum_refusals
     return Charge(refusals, spent_us, 0, delay, spent=spent)
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from amends_coordinator.core import guards
 from amends_coordinator.core.backward import go_backward, grace_end, roll_back
 from amends_coordinator.core.draft import Draft
@@ -25,7 +27,15 @@ from amends_coordinator.core.model.events import (
 )
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Failure
-from amends_coordinator.core.model.states import ACTION, RUNNING, DeadLetterReason, Direction, Outcome, SagaState
+from amends_coordinator.core.model.states import (
+    ACTION,
+    RUNNING,
+    DeadLetterReason,
+    Direction,
+    IntentState,
+    Outcome,
+    SagaState,
+)
 from amends_coordinator.core.settle import (
     give_up_action,
     give_up_lookup,
@@ -75,6 +85,7 @@ def decide(saga: Saga, event: Event) -> Decision:
         case BindingFailed():
             _fail_binding(draft, event)
         case Adopted():
+            _clamp_future_times(draft)
             _apply_abort(draft)
             _apply_timeout(draft)
             _report_timeout(draft)
@@ -193,6 +204,25 @@ def _give_up_forgotten(draft: Draft) -> None:
             draft.park(told, DeadLetterReason.BUDGET_SPENT)
         else:
             _roll_back_for(draft, give_up_action(draft, step, told, Answer(outcome=Outcome.UNKNOWN)))
+
+
+def _clamp_future_times(draft: Draft) -> None:
+    """Correct times stored by a clock that was ahead of ours. They would delay retries and the timeout (L1)."""
+    now = draft.at.now
+    if draft.saga.deadline_time > now + draft.plan.timeout_us:
+        draft.change(deadline_time=Instant(now + draft.plan.timeout_us))
+    for found in draft.intents:
+        if found.updated_time <= now or found.state not in (IntentState.PENDING, IntentState.UNKNOWN):
+            continue
+        intent = draft.put(found, next_attempt_time=now) if found.waiting else found
+        if not intent.attempts or intent.attempt_start_time <= now:
+            continue
+        *earlier, last = intent.attempts
+        last = replace(last, start_time=now, end_time=None if last.end_time is None else now)
+        draft.put(intent, attempts=(*earlier, last))
+        has_window = draft.plan.by_name[intent.step].call(intent.direction).idempotency_window_us > 0
+        if has_window and (intent.unsettled or intent.in_flight):
+            draft.change(unproven=True)  # the key's age is unknown, so it may have expired
 
 
 def _settle_orphans(draft: Draft, found: Saga) -> None:

@@ -70,6 +70,7 @@ class SagaChanges(TypedDict, total=False):
     point_of_no_return_passed: bool
     unproven: bool
     compensations_owed: int
+    deadline_time: Instant
 
 
 class Draft:
@@ -218,7 +219,8 @@ class Draft:
 
     def finished(self, due_time: Instant | None) -> Decision:
         """The decision, with the saga's next due time."""
-        before, saga, now = self._before, self.saga, self.at.now
+        before, saga = self._before, self.saga
+        now = max(self.at.now, saga.created_time)  # list queries and durations rely on this order
         rows_changed = self._changed or self._letters_changed or saga != before
         if not rows_changed and due_time == before.due_time:
             return Decision(before, Records(), tuple(self._effects), changed=False)

@@ -51,7 +51,7 @@ def repeat_due_attempts(draft: Draft) -> None:
         if not _is_due(intent, draft) or waits_for_calls(draft, intent):
             continue
         step = draft.plan.by_name[intent.step]
-        if guards.may_double(step, intent):
+        if guards.may_double(step, intent, draft.at.static_participants):
             draft.change(unproven=True)
         draft.announce(intent, deadline_of(draft, step, intent.direction))
 

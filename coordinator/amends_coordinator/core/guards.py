@@ -148,10 +148,15 @@ def rests_on_assumption(step: StepPlan, action: Intent) -> bool:
     return action.unsettled and step.kind is not StepKind.READ_ONLY and step.guarantee is not Guarantee.BARRIER
 
 
-def may_double(step: StepPlan, intent: Intent) -> bool:
-    """Whether repeating a call may have doubled its effect, whatever it will answer."""
-    changes_something = intent.direction is not Direction.LOOKUP and step.kind is not StepKind.READ_ONLY
-    return intent.unsettled and step.guarantee is Guarantee.NONE and changes_something
+def may_double(step: StepPlan, intent: Intent, static_participants: frozenset[str]) -> bool:
+    """Whether a retry may duplicate the call's effect, whatever it returns.
+
+    A static participant may know nothing of idempotency keys, so only a declared guarantee counts for it.
+    """
+    if not intent.unsettled or intent.direction is Direction.LOOKUP or step.kind is StepKind.READ_ONLY:
+        return False
+    assumed = intent.participant in static_participants and not step.call(intent.direction).guarantee_declared
+    return assumed or step.guarantee is Guarantee.NONE
 
 
 def may_have_been_sent(intent: Intent) -> bool:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 from amends_coordinator.core import guards
 from amends_coordinator.core.budget import Charge, backoff_us, charge
 from amends_coordinator.core.model.ids import Instant
@@ -33,7 +35,7 @@ def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) 
     if guards.may_be_rejected(draft.plan, step) and guards.is_proof(intent, answer.outcome):
         draft.move(intent, IntentMove.REFUSED_FOR_GOOD, unsettled=False)
         return failure_of(draft, intent, answer)
-    charged = charge(intent, step.action.retry, answer, draft.at.now, draft.at.fraction)
+    charged = charge(intent, step.action.retry, answer, draft.at)
     intent = _charged(draft, intent, answer, charged)
     if draft.saga.state in guards.ROLLING_BACK and not intent.unsettled:
         draft.move(intent, IntentMove.NOT_WANTED)
@@ -89,7 +91,7 @@ def settle_lookup(draft: Draft, step: StepPlan, lookup: Intent, answer: Answer) 
         if answer.outcome is Outcome.REJECTED_SEALED and not guards.seal_counts(lookup, action):
             answer = replace(answer, outcome=Outcome.REJECTED)
         return _settle_not_found(draft, step, lookup, action, answer)
-    charged = charge(lookup, step.call(Direction.LOOKUP).retry, answer, draft.at.now, draft.at.fraction)
+    charged = charge(lookup, step.call(Direction.LOOKUP).retry, answer, draft.at)
     lookup = _charged(draft, lookup, answer, charged)
     if not charged.spent:
         repeat_later(draft, lookup, charged.delay_us)
@@ -115,7 +117,7 @@ def settle_compensation(draft: Draft, step: StepPlan, intent: Intent, answer: An
         draft.move(intent, IntentMove.FOUND_NOTHING)
         return
     call = step.call(Direction.COMPENSATION)
-    charged = charge(intent, call.retry, answer, draft.at.now, draft.at.fraction)
+    charged = charge(intent, call.retry, answer, draft.at)
     intent = _charged(draft, intent, answer, charged)
     if charged.spent or guards.key_expired(call, intent, draft.at.now):
         draft.park(intent, reason_to_park(answer))
@@ -214,7 +216,9 @@ def _is_asked_later(draft: Draft, step: StepPlan, action: Intent) -> bool:
 
 def _repeat_refused_action(draft: Draft, step: StepPlan, action: Intent, answer: Answer) -> Failure | None:
     """A step that is never rejected found something there, and it was not ours: that was a refusal."""
-    charged = charge(action, step.action.retry, answer, draft.at.now, draft.at.fraction)
+    # The coordinator may have been down or paused since the action ended, so only the attempt itself is charged.
+    end_time = min(draft.at.now, action.attempt_start_time + step.action.timeout_us)
+    charged = charge(action, step.action.retry, answer, structs.replace(draft.at, now=end_time))
     action = draft.put(action, refusals=charged.refusals, spent_us=charged.spent_us)
     if action.state is IntentState.UNKNOWN and not charged.spent:
         repeat_later(draft, draft.move(action, IntentMove.CALL_AGAIN), charged.delay_us)

@@ -33,7 +33,7 @@ class Trace:
     sampled: bool
 
 
-def trace_of(saga: Saga, *, ratio: float) -> Trace:
+def trace_of(saga: Saga, *, ratio: float, parent_based: bool = True) -> Trace:
     """The starter's trace, which also says whether it is sampled; without one the saga's own, sampled by chance.
 
     Args:
@@ -43,9 +43,11 @@ def trace_of(saga: Saga, *, ratio: float) -> Trace:
     """
     if saga.traceparent:
         _, trace_id, parent_span_id, flags = saga.traceparent.split("-")[:4]
-        return Trace(trace_id=trace_id, parent_span_id=parent_span_id, sampled=bool(int(flags, 16) & SAMPLED))
-    trace_id = _digest(_origin(saga), size=16)
-    return Trace(trace_id=trace_id, parent_span_id="", sampled=int(trace_id[16:], 16) < ratio * _RANGE)
+        if parent_based:
+            return Trace(trace_id=trace_id, parent_span_id=parent_span_id, sampled=bool(int(flags, 16) & SAMPLED))
+    else:
+        trace_id, parent_span_id = _digest(_origin(saga), size=16), ""
+    return Trace(trace_id=trace_id, parent_span_id=parent_span_id, sampled=int(trace_id[16:], 16) < ratio * _RANGE)
 
 
 def saga_span_id(saga: Saga) -> str:
@@ -58,9 +60,11 @@ def attempt_span_id(saga: Saga, step: StepName, direction: Direction, number: in
     return _digest(f"{_origin(saga)}/{step}/{direction}/{number}", size=8)
 
 
-def attempt_traceparent(saga: Saga, step: StepName, direction: Direction, number: int, *, ratio: float) -> str:
+def attempt_traceparent(
+    saga: Saga, step: StepName, direction: Direction, number: int, *, ratio: float, parent_based: bool = True
+) -> str:
     """The W3C `traceparent` that goes with an attempt. Arguments as of `trace_of` and `attempt_span_id`."""
-    trace = trace_of(saga, ratio=ratio)
+    trace = trace_of(saga, ratio=ratio, parent_based=parent_based)
     return f"00-{trace.trace_id}-{attempt_span_id(saga, step, direction, number)}-{int(trace.sampled):02x}"
 
 

@@ -40,7 +40,7 @@ class CompiledDefinition:
 
     def __init__(self, definition: pb.SagaDefinition, schema: Schema, *, ledger_name: str) -> None:
         self.schema = schema
-        self.plan = plan_of(definition)
+        self.plan = plan_of(definition, schema)
         self.name = definition.name
         self.version = self.plan.version
         self.input_type = definition.input_type

@@ -20,7 +20,9 @@ from amends_coordinator.core.model.plan import (
     StepPlan,
 )
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
+from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.codes import code_name
+from amends_coordinator.definitions.validation.step_calls import annotation_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -28,17 +30,18 @@ if TYPE_CHECKING:
 WEAKEST_FIRST = (Guarantee.NONE, Guarantee.KEY, Guarantee.BARRIER)
 
 
-def plan_of(definition: pb.SagaDefinition) -> Plan:
+def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan:
     """What the core sees of a resolved definition."""
+    schema = schema or Schema(definition.descriptors)
     policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy)
     read = frozenset(_steps_whose_response_is_read(definition))
     return Plan(
         name=definition.name,
         version=DefinitionVersion(definition.version),
-        steps=tuple(_step_plan(step, read) for step in definition.steps),
+        steps=tuple(_step_plan(step, read, schema) for step in definition.steps),
         timeout_us=definition.timeout.ToMicroseconds(),
         failure_policy=FailurePolicy(policy.removeprefix("COMPENSATION_FAILURE_POLICY_")),
-        on_compensated=tuple(_step_plan(step, read) for step in definition.on_compensated),
+        on_compensated=tuple(_step_plan(step, read, schema) for step in definition.on_compensated),
     )
 
 
@@ -51,7 +54,7 @@ def _steps_whose_response_is_read(definition: pb.SagaDefinition) -> Iterator[str
         yield from (each.step_response.step for each in template.bindings if each.HasField("step_response"))
 
 
-def _step_plan(step: pb.Step, read: frozenset[str]) -> StepPlan:
+def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
     kind = StepKind(pb.StepKind.Name(step.kind).removeprefix("STEP_KIND_"))
     guarantee = _guarantee(step)
     has_lookup = step.HasField("lookup")
@@ -60,9 +63,9 @@ def _step_plan(step: pb.Step, read: frozenset[str]) -> StepPlan:
         name=StepName(step.name),
         kind=kind,
         after=tuple(StepName(name) for name in step.after),
-        action=_call_plan(step.action),
-        compensation=_compensation_plan(step, guarantee) if step.HasField("compensation") else None,
-        lookup=_call_plan(step.lookup) if has_lookup else None,
+        action=_call_plan(step.action, step, schema),
+        compensation=_compensation_plan(step, guarantee, schema) if step.HasField("compensation") else None,
+        lookup=_call_plan(step.lookup, step, schema) if has_lookup else None,
         participant=step.participant,
         guarantee=guarantee,
         lookup_seals=guarantee is Guarantee.BARRIER and has_lookup and kind is not StepKind.RETRIABLE,
@@ -92,15 +95,25 @@ def _named(guarantee: annotations_pb2.Guarantee.ValueType) -> Guarantee:
     return Guarantee(annotations_pb2.Guarantee.Name(guarantee).removeprefix("GUARANTEE_"))
 
 
-def _compensation_plan(step: pb.Step, guarantee: Guarantee) -> CallPlan:
+def _compensation_plan(step: pb.Step, guarantee: Guarantee, schema: Schema) -> CallPlan:
     bindings = step.compensation.request.bindings
     reads_own = any(each.HasField("step_response") and each.step_response.step == step.name for each in bindings)
     # Under the action's own barrier it is called by the action's key, whatever its request holds.
     by_key = step.compensation.by_key or guarantee is Guarantee.BARRIER
-    return _call_plan(step.compensation, needs_response=reads_own, by_key=by_key)
+    return _call_plan(step.compensation, step, schema, needs_response=reads_own, by_key=by_key)
 
 
-def _call_plan(call: pb.Call, *, needs_response: bool = False, by_key: bool = False) -> CallPlan:
+def _declares_guarantee(call: pb.Call, step: pb.Step, schema: Schema) -> bool:
+    """Registration stores the default as KEY on the call, so a KEY counts only on the step or in the annotation."""
+    if step.guarantee or call.guarantee in (annotations_pb2.GUARANTEE_NONE, annotations_pb2.GUARANTEE_BARRIER):
+        return True
+    annotation = annotation_of(schema.method(call.method))
+    return annotation is not None and bool(annotation.guarantee)
+
+
+def _call_plan(
+    call: pb.Call, step: pb.Step, schema: Schema, *, needs_response: bool = False, by_key: bool = False
+) -> CallPlan:
     already_done = _names(call.already_done_codes)
     return CallPlan(
         method=call.method,
@@ -123,6 +136,7 @@ def _call_plan(call: pb.Call, *, needs_response: bool = False, by_key: bool = Fa
             else NOTHING_TO_UNDO_CODES
         ),
         idempotency_window_us=call.idempotency_window.ToMicroseconds(),
+        guarantee_declared=_declares_guarantee(call, step, schema),
     )
 
 

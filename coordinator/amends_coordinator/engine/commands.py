@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
@@ -28,9 +30,8 @@ from amends_coordinator.core.commands import (
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution
 from amends_coordinator.core.text import clean_text
-from amends_coordinator.engine.execution.notify import tell
 from amends_coordinator.ports.engine import SagaBusyError
-from amends_coordinator.ports.ledger import AuditEntry, StoredSaga, SupersededError, Write
+from amends_coordinator.ports.ledger import AuditEntry, LedgerUnavailableError, StoredSaga, SupersededError, Write
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -171,17 +172,28 @@ class CommandRunner:
             "changed; try again"
         )
 
+    @contextmanager
+    def _nudge_if_unknown(self, saga_id: SagaId) -> Generator[None]:
+        """A write that lost its connection may still have committed."""
+        try:
+            yield
+        except LedgerUnavailableError:
+            self._nudge(saga_id)
+            raise
+
     async def _request_abort(self, saga_id: SagaId, cause: Failure, audit: AuditEntry) -> AbortAnswer | None:
-        answer = await self._around.ledger.request_abort(saga_id, failure=cause, audit=audit)
+        with self._nudge_if_unknown(saga_id):
+            answer = await self._around.ledger.request_abort(saga_id, failure=cause, audit=audit)
         if answer is not None and answer.accepted:
             self._nudge(saga_id)
         return answer
 
     async def _append(self, seen: StoredSaga, decision: Decision, audit: AuditEntry) -> int:
         """Write, then have the saga's driver and telemetry hear of it: a client that goes away changes none of it."""
-        version = await self._around.ledger.append_verb(_write(decision, seen.version), audit)
+        with self._nudge_if_unknown(seen.saga.id):
+            version = await self._around.ledger.append_verb(_write(decision, seen.version), audit)
         self._nudge(seen.saga.id)
-        tell(self._around.telemetry, decision, before=seen.saga.state)
+        self._around.emit(decision, before=seen.saga.state)
         return version
 
     async def _ask_first(

@@ -14,7 +14,7 @@ from amends_coordinator.engine.execution.driver import DriverContext
 from amends_coordinator.engine.execution.quotas import Shares
 from amends_coordinator.engine.execution.starting import Starting
 from amends_coordinator.engine.execution.supervisor import Drivers
-from amends_coordinator.engine.watch import Watching
+from amends_coordinator.engine.watch import WatchHub
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -66,12 +66,11 @@ class Engine:
             self._around,
             catalog,
             shares=self._shares,
-            settled=self._saga_settled,
             written=self._saga_written,
             left=self._saga_left,
             fenced=self._end_fenced,
         )
-        self._watching = Watching(self._around, self._drivers)
+        self._watching = WatchHub(self._around, self._drivers)
         self._sweeper = Sweeper(self._around, self._drivers, self._shares)
         self._starts = Starting(
             self._around, ids=ids, catalog=catalog, drivers=self._drivers, shares=self._shares, sweeper=self._sweeper
@@ -132,14 +131,10 @@ class Engine:
         """Sagas that wait in the ledger for one participant can be claimed."""
         self._sweeper.look_soon()
 
-    def _saga_settled(self, stored: ledgers.StoredSaga) -> None:
-        self._watching.settled(stored)
+    def _saga_written(self, stored: ledgers.StoredSaga) -> None:
+        self._watching.publish(stored)
 
-    def _saga_written(self, saga_id: SagaId) -> None:
-        self._watching.written(saga_id)
-
-    def _saga_left(self, saga_id: SagaId, stored: ledgers.StoredSaga | None) -> None:
-        self._watching.left(saga_id, stored)
+    def _saga_left(self) -> None:
         self._sweeper.room_made()
 
     def _end_fenced(self, error: ledgers.NodeFencedError) -> None:

@@ -139,7 +139,7 @@ async def test_a_lost_answer_is_looked_up(tmp_path: Path) -> None:
     answered = Charge()
     assert action.response.Unpack(answered)
     assert answered == charge
-    assert not saga.unproven
+    assert saga.unproven  # the action was retried, and no guarantee is declared
 
 
 async def test_an_undo_of_nothing(tmp_path: Path) -> None:

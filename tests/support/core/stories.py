@@ -82,7 +82,9 @@ def play(saga: Saga, story: str) -> Saga:
             saga, words = _asked(saga, verb)
         else:
             event, now_s = _event(saga, said, now_s)
+            before = repr(saga)
             decision = decide(saga, event)
+            assert repr(saga) == before, "decide changed its input"
             saga, words = decision.saga, [*_decided(saga, decision)]
         told += [f"  {word}" for word in words]
     assert told == expected, "\n".join(("the core told this story:", *told))

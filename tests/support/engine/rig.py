@@ -231,6 +231,7 @@ async def rig(
     answer: Answering = succeed,
     plant: Callable[[str], None] = lambda _: None,
     node: NodeId = NODE,
+    clock: SystemClock | None = None,
     **settings: float,
 ) -> AsyncGenerator[Rig]:
     """An engine that runs; at the end it is stopped, the ledger closed, and no task is left behind."""
@@ -241,7 +242,7 @@ async def rig(
         ledger=ledger,
         participants=participants,
         directory=Directory(),
-        clock=SystemClock(),
+        clock=clock or SystemClock(),
         ids=SystemIds(),
         telemetry=telemetry,
         catalog=Catalog(),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.effects import CallAction, CallCompensation
 from amends_coordinator.core.model.events import AttemptEnded, Started
@@ -311,3 +313,58 @@ def test_overdue_call_is_looked_at_again_later() -> None:
         """,
     )
     assert saga.due_time == 15 * SECOND
+
+
+def test_adoption_clamps_times_from_the_future():
+    """L1: the previous node's clock was ahead. Neither the retry nor the timeout waits for ours to catch up."""
+    saga = play(
+        replace(saga_of(step("reserve"), timeout_s=100), created_time=at(5000).now, deadline_time=at(5100).now),
+        """
+        [5000s] start
+          call reserve action #1
+        reserve UNAVAILABLE
+          reserve action waits until 5002s
+        [10s] adopt
+          call reserve action #2
+        reserve OK
+          reserve action SUCCEEDED
+          point of no return passed
+          saga COMMITTED
+        """,
+    )
+    assert saga.deadline_time == at(110).now
+    assert saga.ended_time >= saga.created_time
+
+
+def test_key_of_unknown_age_makes_the_saga_unproven():
+    """S3: with the clock set back, the idempotency window may have ended unnoticed."""
+    play(
+        saga_of(step("reserve", window_s=60), timeout_s=9000),
+        """
+        [5000s] start
+          call reserve action #1
+        [10s] adopt
+          unproven
+          call reserve action #2
+        """,
+    )
+
+
+def test_downtime_during_a_lookup_is_not_charged_to_its_action():
+    """S12: the action is retried instead of parked."""
+    play(
+        saga_of(retriable("mail", lookup=True, already_done_codes={"ALREADY_EXISTS"}), timeout_s=9000),
+        """
+        start
+          point of no return passed
+          call mail action #1
+        mail ALREADY_EXISTS
+          mail action UNKNOWN
+          call mail lookup #1
+        [5000s] adopt
+          call mail lookup #2
+        mail lookup NOT_FOUND
+          mail lookup REJECTED
+          mail action PENDING
+        """,
+    )

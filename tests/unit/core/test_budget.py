@@ -15,7 +15,7 @@ from amends_coordinator.core.model.ids import Instant, NodeId, StepName
 from amends_coordinator.core.model.plan import RetryPlan
 from amends_coordinator.core.model.saga import Attempt, Intent
 from amends_coordinator.core.model.states import Direction, Outcome
-from tests.support.core.sagas import SECOND, retry
+from tests.support.core.sagas import SECOND, at, retry
 
 MILLISECOND = 1_000
 ACTION_RETRY = RetryPlan(
@@ -71,7 +71,7 @@ def test_five_thousand_attempts() -> None:
     plan = dataclasses.replace(ACTION_RETRY, initial_delay_us=MILLISECOND, maximum_delay_us=20 * MILLISECOND)
     intent, now = an_intent(), 0
     for attempt in range(1, 5_001):
-        charged = charge(replace(intent, attempt=attempt), plan, NOT_SENT, Instant(now), 0.999)
+        charged = charge(replace(intent, attempt=attempt), plan, NOT_SENT, at(now / SECOND, fraction=0.999))
         assert charged.delay_us < 20 * MILLISECOND
         assert not charged.spent
         now += charged.delay_us
@@ -83,9 +83,9 @@ def test_five_thousand_attempts() -> None:
 def test_time_and_delay_are_charged() -> None:
     """L1: an attempt costs its own time and the delay after it; the budget is spent exactly when they add up to it."""
     plan = retry(total_s=4)
-    once = charge(an_intent(), plan, UNKNOWN, Instant(2 * SECOND), 0.0)
+    once = charge(an_intent(), plan, UNKNOWN, at(2))
     assert (once.spent_us, once.spent) == (3 * SECOND, False)
-    spent = charge(replace(an_intent(), spent_us=1 * SECOND), plan, UNKNOWN, Instant(2 * SECOND), 0.0)
+    spent = charge(replace(an_intent(), spent_us=1 * SECOND), plan, UNKNOWN, at(2))
     assert (spent.spent_us, spent.spent) == (4 * SECOND, True)
 
 
@@ -94,10 +94,10 @@ def test_refusals_are_counted() -> None:
     plan = retry(total_s=1000, refusals=2)
     for outcome in (Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT):
         answer = Answer(outcome=outcome)
-        first = charge(an_intent(), plan, answer, Instant(0), 0.0)
-        second = charge(replace(an_intent(), refusals=first.refusals), plan, answer, Instant(0), 0.0)
+        first = charge(an_intent(), plan, answer, at(0))
+        second = charge(replace(an_intent(), refusals=first.refusals), plan, answer, at(0))
         assert [(first.refusals, first.spent), (second.refusals, second.spent)] == [(1, False), (2, True)]
-    unknown = charge(replace(an_intent(), refusals=1), plan, UNKNOWN, Instant(0), 0.0)
+    unknown = charge(replace(an_intent(), refusals=1), plan, UNKNOWN, at(0))
     assert (unknown.refusals, unknown.spent) == (1, False)
 
 
@@ -105,10 +105,10 @@ def test_what_was_not_sent_costs_nothing() -> None:
     """L1: it only makes the call stalled once it lasts as long as a whole budget, and one real attempt ends that."""
     plan = retry(total_s=4)
     intent = replace(an_intent(), spent_us=3 * SECOND, unsent_us=2 * SECOND)
-    charged = charge(intent, plan, NOT_SENT, Instant(1 * SECOND), 0.0)
+    charged = charge(intent, plan, NOT_SENT, at(1))
     assert (charged.spent_us, charged.unsent_us, charged.spent) == (3 * SECOND, 4 * SECOND, False)
     assert stalled(replace(intent, unsent_us=charged.unsent_us), plan)
-    assert charge(replace(intent, unsent_us=charged.unsent_us), plan, REFUSED, Instant(0), 0.0).unsent_us == 0
+    assert charge(replace(intent, unsent_us=charged.unsent_us), plan, REFUSED, at(0)).unsent_us == 0
 
 
 @pytest.mark.parametrize(
@@ -118,10 +118,17 @@ def test_retry_info_is_obeyed_up_to_the_cap(asked_s: int | None, waits_s: int) -
     """L1: a participant may ask for a longer pause than ours, never for a shorter one nor for one beyond the cap."""
     asked_us = None if asked_s is None else asked_s * SECOND
     answer = dataclasses.replace(UNKNOWN, retry_delay_us=asked_us)
-    assert charge(an_intent(), retry(maximum_s=8), answer, Instant(0), 0.0).delay_us == waits_s * SECOND
+    assert charge(an_intent(), retry(maximum_s=8), answer, at(0)).delay_us == waits_s * SECOND
 
 
 def test_clock_that_goes_backwards_refunds_nothing() -> None:
     """L1: two nodes' clocks differ; an attempt never takes less than no time."""
-    charged = charge(an_intent(started=50 * SECOND), retry(), UNKNOWN, Instant(40 * SECOND), 0.0)
+    charged = charge(an_intent(started=50 * SECOND), retry(), UNKNOWN, at(40))
     assert charged.spent_us == charged.delay_us
+
+
+def test_interrupted_attempt_costs_no_time():
+    """S12: a pause neither spends the budget nor stalls the call. A refusal still counts."""
+    for answer, refusals in ((UNKNOWN, 0), (NOT_SENT, 0), (REFUSED, 1)):
+        charged = charge(an_intent(), retry(), answer, replace(at(3600), interrupted=True))
+        assert (charged.spent_us, charged.unsent_us, charged.refusals, charged.spent) == (0, 0, refusals, False)

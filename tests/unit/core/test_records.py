@@ -127,7 +127,7 @@ def test_binding_fails_only_where_the_first_attempt_begins() -> None:
 def test_request_is_filled_in_everywhere() -> None:
     """S1: the row that is written and the saga that is kept carry the same bytes."""
     decision = decide(saga_of(step("reserve")), Started(at(0)))
-    decision.fill_request(decision.records.announced[0], b"request")
+    decision = decision.with_announced([replace(decision.records.announced[0], request=b"request")])
     assert decision.saga.intents == decision.records.intents == decision.records.announced
     assert decision.saga.intents[0].request == b"request"
 
@@ -137,7 +137,7 @@ def test_what_was_decided_before_is_never_filled_in() -> None:
     before = started(saga_of(step("reserve"), step("pay")))
     kept = replace(before, intents=tuple(replace(intent) for intent in before.intents))
     decision = decide(before, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("OK")))
-    decision.fill_request(decision.records.announced[0], b"request")
+    decision = decision.with_announced([replace(decision.records.announced[0], request=b"request")])
     assert decision.saga != kept
     assert before == kept
 

@@ -50,3 +50,9 @@ def test_the_header_is_well_formed() -> None:
     """W3C trace context, version 00."""
     header = attempt_traceparent(ORPHAN, StepName("a"), Direction.ACTION, 1, ratio=1.0)
     assert re.fullmatch("00-[0-9a-f]{32}-[0-9a-f]{16}-01", header)
+
+
+def test_ratio_overrides_the_parent_unless_parent_based():
+    for flags, ratio in (("00", 1.0), ("01", 0.0)):
+        trace = trace_of(replace(SAGA, traceparent=STARTER[:-2] + flags), ratio=ratio, parent_based=False)
+        assert (trace.sampled, trace.parent_span_id) == (bool(ratio), STARTER.split("-")[2])

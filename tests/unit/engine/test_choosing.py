@@ -7,10 +7,9 @@ from typing import TYPE_CHECKING
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.decision import Decision, Records
 from amends_coordinator.core.model.ids import Instant, StepName
 from amends_coordinator.core.model.states import Direction
-from amends_coordinator.engine.execution.requests import choose_participants
+from amends_coordinator.engine.execution.requests import choose_participant
 from definitions_test.v1.lodging_pb2 import Trip
 from tests.support.definitions.samples import TRIP, compiled, intent, saga
 from tests.support.engine.rig import Directory
@@ -38,9 +37,7 @@ def chosen(
     """Who is chosen when this row is announced in a saga that has the others already."""
     of = compiled(text)
     found = saga(of, Trip(guest="inn-7").SerializeToString(), *others, announced)
-    records = Records(intents=(announced,), announced=(announced,))
-    choose_participants(Decision(found, records, (), changed=True), of, Directory(serving, away or {}))
-    return announced.participant
+    return choose_participant(found, announced, of, Directory(serving, away or {}))
 
 
 @pytest.mark.parametrize(("serving", "name"), [(["inn-1"], "inn-1"), ([], ""), (["inn-1", "inn-2"], "")])

@@ -16,7 +16,7 @@ from amends import Retry, Saga
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import IntentState, Outcome, Resolution, SagaState
-from amends_coordinator.engine.watch import ASKED_AT_ONCE, Waiters
+from amends_coordinator.engine.watch import POLL_BATCH_SIZE
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import (
     Actor,
@@ -262,30 +262,17 @@ async def test_whose_time_is_over_gets_the_saga_as_it_is() -> None:
         assert (told.version, told.saga.state) == (3, SagaState.COMPENSATING)
 
 
-async def test_nobody_asks_for_a_saga_whose_end_was_told() -> None:
-    """Those who waited may not have gone on yet when the ledger is asked again. One who comes meanwhile stays."""
-    waiters = Waiters()
-    first = waiters.enter(SAGA)
-    waiters.wake(SAGA, None)
-    assert (first.done(), set(waiters.saga_ids)) == (True, set())
-    second = waiters.enter(SAGA)
-    waiters.leave(SAGA, first)
-    assert (second.done(), set(waiters.saga_ids)) == (False, {SAGA})
-    waiters.leave(SAGA, second)
-    assert set(waiters.saga_ids) == set()
-
-
 async def test_very_many_take_turns() -> None:
     """However many are looked at, one question stays small, and each has its turn."""
     ledger = CountingLedger()
-    async with rig(ledger, max_watchers=2 * ASKED_AT_ONCE) as stage:
-        ids = [SagaId(f"s-{number}") for number in range(ASKED_AT_ONCE + 100)]
+    async with rig(ledger, max_watchers=2 * POLL_BATCH_SIZE) as stage:
+        ids = [SagaId(f"s-{number}") for number in range(POLL_BATCH_SIZE + 100)]
         await elsewhere(stage, ledger, *ids)
         watches = [Watch(stage, saga_id) for saga_id in ids]
         await eventually(lambda: all(watch.told for watch in watches), what="all are told how it stands")
         await _passed(ledger, 2)
         assert {saga_id for asked in ledger.ids[-2:] for saga_id in asked} == set(ids)
-        assert max(len(asked) for asked in ledger.ids) == ASKED_AT_ONCE
+        assert max(len(asked) for asked in ledger.ids) == POLL_BATCH_SIZE
         for watch in watches:
             await watch.ended()
 

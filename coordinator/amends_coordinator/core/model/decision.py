@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 
 from msgspec import Struct
-from msgspec.structs import force_setattr
+from msgspec.structs import replace
 
 from amends_coordinator.core.model.effects import DIRECTION_OF, CallAction, CallCompensation, CallLookup, Effect, WakeAt
 from amends_coordinator.core.model.ids import StepName
@@ -35,19 +35,12 @@ class Decision(Struct, frozen=True):
     changed: bool
     """Whether the saga's row or any other has to be written."""
 
-    def fill_request(self, intent: Intent, request: bytes) -> None:
-        """Fill in the request of an intent that this decision has announced: part of making the decision, before it is
-        written and before anybody else sees it.
-        """
-        force_setattr(intent, "request", request)
-
-    def fill_participant(self, intent: Intent, participant: str) -> None:
-        """Fill in who is called by an intent that this decision has announced: as `fill_request`."""
-        force_setattr(intent, "participant", participant)
-
-    def fill_output(self, output: bytes | None) -> None:
-        """Fill in the output of a saga that this decision has committed: as `fill_request`."""
-        force_setattr(self.saga, "output", output)
+    def with_announced(self, announced: Sequence[Intent]) -> Decision:
+        """Return a copy whose announced intents are replaced, in both the saga and the records."""
+        rows = {intent.key: intent for intent in announced}
+        saga = replace(self.saga, intents=tuple([rows.get(each.key, each) for each in self.saga.intents]))
+        changed = tuple([rows.get(each.key, each) for each in self.records.intents])
+        return replace(self, saga=saga, records=Records(changed, self.records.dead_letters, tuple(announced)))
 
     def followed_by(self, second: Decision) -> Decision:
         """This decision and `second`, which was made on its saga because one of its calls can't be made: one decision,

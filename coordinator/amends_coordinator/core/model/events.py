@@ -25,6 +25,8 @@ class EventContext(Struct, frozen=True):
     node: NodeId
     fraction: float = 0.0
     abort_grace_us: int = 5_000_000
+    interrupted: bool = False
+    static_participants: frozenset[str] = frozenset()
 
 
 class Started(Struct, frozen=True):

@@ -50,6 +50,7 @@ class CallPlan:
     already_done_codes: frozenset[str] = frozenset()
     nothing_to_undo_codes: frozenset[str] = NOTHING_TO_UNDO_CODES
     idempotency_window_us: int = 0
+    guarantee_declared: bool = True
 
     @property
     def finds_unanswered_work(self) -> bool:

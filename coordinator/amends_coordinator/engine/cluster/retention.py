@@ -47,6 +47,7 @@ class Retention:
         # A tenth of the time that sagas are kept is late enough to be wrong by.
         self._interval_s = max(around.settings.sweep_interval_s, min(LONGEST_INTERVAL_S, self._keep_us / 1e7))
         self._untold = 0
+        self._now, self._now_s = int(around.clock.now()), around.clock.elapsed_s()
 
     async def run(self) -> None:
         """Empty sagas until this node is shut out of the ledger. Returns at once where sagas are kept for ever."""
@@ -65,7 +66,10 @@ class Retention:
     async def _empty_some(self) -> float:
         """Empty one batch; answers for how long to pause now, in seconds."""
         clock = self._around.clock
-        ended_before, began_s = Instant(clock.now() - self._keep_us), clock.elapsed_s()
+        began_s = clock.elapsed_s()
+        # Purging is irreversible, so a forward clock step is followed gradually, at twice the speed of real time.
+        self._now, self._now_s = min(clock.now(), self._now + round(2e6 * (began_s - self._now_s))), began_s
+        ended_before = Instant(self._now - self._keep_us)
         count = await self._around.ledger.purge(ended_before=ended_before, limit=EMPTIED_AT_ONCE)
         if count:
             self._around.lease.renew(began_s)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.guards import ROLLING_BACK
@@ -20,7 +21,6 @@ from amends_coordinator.core.model.effects import (
     CallCompensation,
     CallLookup,
     CancelCall,
-    Finish,
     IgnoreLateAnswer,
     WakeAt,
 )
@@ -28,9 +28,9 @@ from amends_coordinator.core.model.events import AttemptEnded, Event, EventConte
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
-from amends_coordinator.engine.execution.notify import tell
+from amends_coordinator.engine.execution.pauses import PAUSE_US, PauseDetector
 from amends_coordinator.engine.execution.quotas import place_of, places_of
-from amends_coordinator.engine.execution.requests import begun_later, call_request, decide_and_bind
+from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
 from amends_coordinator.ports.ledger import LedgerUnavailableError, StoredSaga, SupersededError, Write
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.effects import Call, Effect
-    from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
+    from amends_coordinator.core.model.ids import NodeId, StepName
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.cluster.lease import Lease
@@ -65,7 +65,7 @@ class SagaLostError(Exception):
     """Another incarnation drives this saga now: let go of it, and call nothing more."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class DriverContext:
     """What every driver of a node works with."""
 
@@ -78,9 +78,22 @@ class DriverContext:
     node: NodeId
     lease: Lease
 
-    def moment(self) -> EventContext:
-        """Now, at this node, with a fresh random fraction."""
-        return EventContext(self.clock.now(), self.node, self.clock.fraction(), self.settings.abort_grace_us)
+    @cached_property
+    def pauses(self) -> PauseDetector:
+        return PauseDetector(self.clock)
+
+    def moment(self, *, interrupted: bool = False) -> EventContext:
+        """Return the context for an event that happens now."""
+        grace_us = int(self.settings.abort_grace_s * 1e6)
+        return EventContext(self.clock.now(), self.node, self.clock.fraction(), grace_us, interrupted)
+
+    def emit(self, decision: Decision, *, before: SagaState) -> None:
+        """Report the new dead letters and the state change of a durable decision to telemetry."""
+        for letter in decision.records.dead_letters:
+            if letter.closed_time is None:
+                self.telemetry.dead_letter_opened(decision.saga, letter)
+        if decision.saga.state is not before:
+            self.telemetry.saga_moved(decision.saga)
 
 
 class CallUnderWay:
@@ -131,15 +144,13 @@ class Driver:
         surroundings: DriverContext,
         *,
         standing: Standing,
-        settled: Callable[[StoredSaga], None],
-        written: Callable[[SagaId], None],
+        written: Callable[[StoredSaga], None],
     ) -> None:
         self._saga = stored.saga
         self._version = stored.version
         self._definition = definition
         self._around = surroundings
         self._standing = standing
-        self._settled = settled
         self._written = written
         self._events: deque[Event | None] = deque()  # None: somebody else wrote the saga
         self._deciding = False
@@ -151,7 +162,6 @@ class Driver:
         self._failure: BaseException | None = None
         self._wake_time: Instant | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_time = Instant(0)
         self._winding_down = False
 
     @property
@@ -251,11 +261,11 @@ class Driver:
         if decision.changed:
             for intent in decision.records.intents:
                 self._around.telemetry.intent_moved(decision.saga, intent)
-            tell(self._around.telemetry, decision, before=before)
+            self._around.emit(decision, before=before)
             if isinstance(event, AttemptEnded):
                 self._tell_end(event)
             self._wake_time = None
-            self._written(self._saga.id)
+            self._written(self.stored)
         for effect in decision.effects:
             self._carry_out(effect)
         if self._saga.state in ROLLING_BACK:
@@ -286,7 +296,7 @@ class Driver:
                 continue
             waited_us = self._around.clock.now() - event.at.now
             if waited_us > OUTAGE_US:
-                decision = begun_later(decision, waited_us)
+                decision = postpone_attempts(decision, waited_us)
             self._saga = decision.saga
             return decision, before
 
@@ -314,7 +324,7 @@ class Driver:
         if current.owner != self._around.node:
             raise SagaLostError(f"saga {current.saga.id} is driven by {current.owner or 'nobody'} now")
         self._saga, self._version = current.saga, current.version
-        self._written(current.saga.id)
+        self._written(current)
         self._standing.move(places_of(self._saga))
         self._forget_calls_that_were_closed()
 
@@ -362,8 +372,6 @@ class Driver:
                 call = self._calls.pop((effect.step, effect.direction), None)
                 if call is not None:
                     call.cut()
-            case Finish():
-                self._settled(self.stored)
             case IgnoreLateAnswer():
                 self._around.telemetry.late_answer(self._saga)
             case _:
@@ -397,17 +405,15 @@ class Driver:
 
     async def _call(self, call: CallUnderWay) -> None:
         """Make one attempt and leave its end as an event, unless it is cut short."""
-        effect = call.effect
+        effect, context = call.effect, self._around
+        token, interrupted = context.pauses.enter(), False
         try:
-            if not self._around.lease.holds:
-                await self._around.lease.held()
-            request = call_request(
-                self._saga,
-                effect,
-                self._definition,
-                now=self._around.clock.now(),
-                trace_ratio=self._around.settings.trace_ratio,
-            )
+            if not context.lease.holds:
+                await context.lease.held()
+            intent, now = self._saga.intent(*call.key), context.clock.now()
+            assert intent is not None
+            interrupted = now - intent.attempt_start_time > PAUSE_US  # held up by the lease or a slow insert
+            request = call_request(self._saga, intent, effect, self._definition, context.settings, now)
             answer = await self._send(request)
         except asyncio.CancelledError:
             if call.goes_on_without():
@@ -416,8 +422,10 @@ class Driver:
         except Exception as error:  # noqa: BLE001 - the port promises never to raise; if it does, nothing is known.
             self._around.telemetry.driver_failed(self._saga.id, error)
             answer = Answer(outcome=Outcome.UNKNOWN, message="the coordinator failed while it was calling")
+        finally:
+            interrupted |= context.pauses.exit(token)
         self._calls.pop(call.key, None)
-        self._events.append(AttemptEnded(self._around.moment(), *call.key, effect.attempt, answer))
+        self._events.append(AttemptEnded(context.moment(interrupted=interrupted), *call.key, effect.attempt, answer))
 
     async def _send(self, request: CallRequest) -> Answer:
         """Call a participant, unless it has its share of the memory already."""
@@ -457,13 +465,16 @@ class Driver:
         again,
         and a saga that goes on well never needs a second one.
         """
-        if self._wake_time is None or (self._timer is not None and self._timer_time <= self._wake_time):
+        if self._wake_time is None:
             return
+        # Timers are compared in loop time, which does not follow a clock step or a suspend.
+        loop = asyncio.get_running_loop()
+        when_s = loop.time() + max(0.0, (self._wake_time - self._around.clock.now()) / 1e6)
         if self._timer is not None:
+            if self._timer.when() <= when_s:
+                return
             self._timer.cancel()
-        delay_s = max(0.0, (self._wake_time - self._around.clock.now()) / 1e6)
-        self._timer_time = self._wake_time
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._wake)
+        self._timer = loop.call_at(when_s, self._wake)
 
     def _wake(self) -> None:
         self._timer = None

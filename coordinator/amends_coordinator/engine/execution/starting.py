@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.events import Started
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Saga
-from amends_coordinator.engine.execution.notify import tell
 from amends_coordinator.engine.execution.quotas import Standing, participants_of
 from amends_coordinator.engine.execution.requests import decide_and_bind
 from amends_coordinator.engine.hashing import RECIPE, input_hash
@@ -86,7 +85,7 @@ class Starting:
             if started.started:
                 self._around.telemetry.saga_started(started.stored.saga)
             if started.started and decision is not None:
-                tell(self._around.telemetry, decision, before=saga.state)
+                self._around.emit(decision, before=saga.state)
             if not heard.done():
                 heard.set_result(started)
         except Exception as error:  # noqa: BLE001 - whatever it is, it is for whoever asked for the start

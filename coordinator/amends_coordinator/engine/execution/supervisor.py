@@ -15,11 +15,10 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.events import Adopted, DriverFailed
-from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.errors import DamagedPayloadError, DescriptorError, PayloadError
 from amends_coordinator.engine.execution.driver import Driver, SagaLostError
-from amends_coordinator.engine.execution.notify import tell
 from amends_coordinator.engine.execution.quotas import Standing, participants_of
 from amends_coordinator.ports.ledger import (
     LedgerError,
@@ -49,7 +48,6 @@ UNREADABLE_PAUSE_S = 60.0
 FAILURES_BEFORE_DEAD_LETTER = 5
 ENDS_REMEMBERED = 1_000
 LARGEST_END_REMEMBERED_BYTES = 16_384
-RESTING = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED})
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,20 +78,19 @@ class Drivers:
         catalog: Catalog,
         *,
         shares: Shares,
-        settled: Callable[[StoredSaga], None],
-        written: Callable[[SagaId], None],
-        left: Callable[[SagaId, StoredSaga | None], None],
+        written: Callable[[StoredSaga], None],
+        left: Callable[[], None],
         fenced: Callable[[NodeFencedError], None],
     ) -> None:
         self._around = around
         self._catalog = catalog
         self._shares = shares
-        self._settled = settled
         self._written = written
         self._left = left
         self._fenced = fenced
         self._tasks: dict[SagaId, asyncio.Task[None]] = {}
         self._in_memory: dict[SagaId, Driver] = {}
+        self._current: set[SagaId] = set()  # written only by their drivers since the insert
         self._ended: OrderedDict[SagaId, StoredSaga] = OrderedDict()
         self._failures: dict[SagaId, Failures] = {}
         self._pauses: dict[SagaId, asyncio.TimerHandle] = {}
@@ -109,28 +106,16 @@ class Drivers:
         """The sagas that are driven now, or will be taken up again after a pause."""
         return frozenset((*self._tasks, *self._pauses))
 
-    def find(self, saga_id: SagaId) -> StoredSaga | None:
-        """A saga that is driven, or ended lately, as it was made durable last; None where it isn't in memory."""
-        driver = self._in_memory.get(saga_id)
-        return self._ended.get(saga_id) if driver is None else driver.stored
+    def current(self, saga_id: SagaId) -> StoredSaga | None:
+        """Return the saga from memory if the ledger cannot hold a newer version.
 
-    def driven(self, saga_id: SagaId) -> StoredSaga | None:
-        """A saga that is driven just now, as it was made durable last."""
-        driver = self._in_memory.get(saga_id)
-        return None if driver is None else driver.stored
+        A driver's copy does not qualify after a command, or after an adoption, which may have raced with one.
+        """
+        return self._in_memory[saga_id].stored if saga_id in self._current else self._ended.get(saga_id)
 
-    def drive(
-        self,
-        stored: StoredSaga,
-        definition: CompiledDefinition,
-        first: Event,
-        *,
-        standing: Standing,
-    ) -> None:
-        """Drive a saga from an event on."""
-        saga_id = stored.saga.id
-        driving = self._take(stored, definition, first, (), standing=standing)
-        self._tasks[saga_id] = asyncio.create_task(driving, name=f"saga {saga_id}")
+    def publishes(self, saga_id: SagaId) -> bool:
+        """Whether every further write of the saga reaches `on_write`, which makes polling unnecessary."""
+        return saga_id in self._in_memory or saga_id in self._ended
 
     def take(
         self,
@@ -159,15 +144,15 @@ class Drivers:
     ) -> Coroutine[object, object, None]:
         """Have a driver from this moment on, so that a stop and those who wait find it; answers its work."""
         saga_id = stored.saga.id
-        driver = Driver(
-            stored, definition, self._around, standing=standing, settled=self._settled, written=self._written
-        )
+        driver = Driver(stored, definition, self._around, standing=standing, written=self._written)
         if self._stopping:
             driver.wind_down()
         if saga_id in self._nudged:
             driver.nudge()
+        elif first is None:
+            self._current.add(saga_id)
         self._in_memory[saga_id] = driver
-        self._written(saga_id)
+        self._written(stored)
         return self._watch(saga_id, driver, first, effects)
 
     def nudge(self, saga_id: SagaId) -> None:
@@ -176,6 +161,7 @@ class Drivers:
         """
         driver = self._in_memory.get(saga_id)
         pause = self._pauses.get(saga_id)
+        self._current.discard(saga_id)
         if driver is not None:
             driver.nudge()
         elif pause is not None:
@@ -209,7 +195,8 @@ class Drivers:
         if stored.saga.id not in self._tasks and not self._stopping:
             standing = Standing(self._shares)
             standing.move(names)
-            self.drive(stored, definition, Adopted(self._around.moment()), standing=standing)
+            work = self._take(stored, definition, Adopted(self._around.moment()), (), standing=standing)
+            self._tasks[stored.saga.id] = asyncio.create_task(work, name=f"saga {stored.saga.id}")
         return names
 
     async def stop(self, grace_s: float) -> None:
@@ -230,16 +217,11 @@ class Drivers:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _keep(self, saga_id: SagaId, task: asyncio.Task[None]) -> None:
-        self._tasks[saga_id] = task
-
     async def _watch(self, saga_id: SagaId, driver: Driver, first: Event | None, effects: tuple[Effect, ...]) -> None:
-        stored: StoredSaga | None = None
         try:
             await driver.run(first, effects)
-            stored = driver.stored
             self._failures.pop(saga_id, None)
-            self._remember_end(stored)
+            self._remember_end(driver.stored)
         except SagaLostError:
             self._failures.pop(saga_id, None)
         except NodeFencedError as error:
@@ -251,11 +233,14 @@ class Drivers:
         finally:
             self._in_memory.pop(saga_id, None)
             self._tasks.pop(saga_id, None)
-            self._left(saga_id, stored)
+            self._current.discard(saga_id)
+            self._left()
 
     def _remember_end(self, stored: StoredSaga) -> None:
         """Keep the last ends for those who ask right after a start: ends never change (S8)."""
-        if stored.saga.state.ended and _payload_bytes(stored.saga) <= LARGEST_END_REMEMBERED_BYTES:
+        saga = stored.saga
+        is_final = saga.state.ended and saga.due_time is None and not saga.attention_required
+        if is_final and _payload_bytes(saga) <= LARGEST_END_REMEMBERED_BYTES:
             self._ended[stored.saga.id] = stored
             if len(self._ended) > ENDS_REMEMBERED:
                 self._ended.popitem(last=False)
@@ -294,7 +279,7 @@ class Drivers:
     def _take_up(self, saga_id: SagaId) -> None:
         self._pauses.pop(saga_id, None)
         if saga_id not in self._tasks:
-            self._keep(saga_id, asyncio.create_task(self._reload(saga_id), name=f"saga {saga_id} again"))
+            self._tasks[saga_id] = asyncio.create_task(self._reload(saga_id), name=f"reload saga {saga_id}")
 
     async def _reload(self, saga_id: SagaId) -> None:
         try:
@@ -324,7 +309,7 @@ class Drivers:
         letters = decision.records.dead_letters
         write = Write(saga=decision.saga, seen_version=stored.version, dead_letters=letters)
         version = await self._around.ledger.append(write)
-        tell(self._around.telemetry, decision, before=stored.saga.state)
+        self._around.emit(decision, before=stored.saga.state)
         return StoredSaga(saga=decision.saga, version=version, owner=stored.owner)
 
     async def _definition_of(self, saga: Saga) -> CompiledDefinition:

@@ -1,0 +1,95 @@
+"""Pauses and clock steps do not harm healthy sagas."""
+
+import time
+from datetime import timedelta
+
+import pytest
+
+from amends import Retry
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import StartRequest
+from amends_coordinator.system import SystemClock
+from tests.support.engine.rig import LOST, REFUSED, rig, stored, succeed
+from tests.support.scenarios.sagas import steps
+from tests.support.waiting import eventually
+
+SECOND = timedelta(seconds=1)
+ONE_SECOND_BUDGET = Retry(initial_delay=SECOND / 100, maximum_delay=SECOND / 100, total_timeout=SECOND)
+
+
+class SteppedClock(SystemClock):
+    offset_s = 0
+
+    def now(self):
+        return super().now() + self.offset_s * 1_000_000
+
+
+async def run_saga(stage):
+    saga = steps("a", "b", attempt_timeout=60 * SECOND, retry=ONE_SECOND_BUDGET, undo_retry=ONE_SECOND_BUDGET)
+    definition = await stage.ledger.put_definition(stored(saga))
+    await stage.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
+    return (await stage.end("s")).saga
+
+
+@pytest.mark.parametrize("pause_s", [2, 120], ids=["within_timeout", "past_timeout"])
+@pytest.mark.parametrize(
+    ("paused_key", "state"), [("s/a/action", SagaState.COMMITTED), ("s/a/compensation", SagaState.COMPENSATED)]
+)
+async def test_pause_during_a_call_is_not_charged(pause_s, paused_key, state):
+    """S12: the pause is longer than the whole retry budget."""
+    clock = SteppedClock()
+
+    async def answer(request):
+        if request.key == paused_key and request.attempt == 1:
+            clock.offset_s += pause_s
+            return LOST
+        return REFUSED if request.step == "b" and state is SagaState.COMPENSATED else await succeed(request)
+
+    async with rig(MemoryLedger(), answer=answer, clock=clock) as stage:
+        saga = await run_saga(stage)
+    assert (saga.state, saga.dead_letters) == (state, ())
+
+
+async def test_slow_insert_is_not_charged():
+    """S12: the first attempt is announced by the insert, long before it is sent."""
+    clock = SteppedClock()
+
+    class SlowInsert(MemoryLedger):
+        async def start(self, new):
+            clock.offset_s += 32
+            return await super().start(new)
+
+    async def answer(request):
+        return LOST if request.attempt == 1 else await succeed(request)
+
+    async with rig(SlowInsert(), answer=answer, clock=clock) as stage:
+        assert (await run_saga(stage)).state is SagaState.COMMITTED
+
+
+async def test_slow_participant_is_not_a_pause():
+    """L1: a long call on a running coordinator still spends the budget."""
+
+    async def answer(request):
+        end_s = time.monotonic() + 1
+        await eventually(lambda: time.monotonic() > end_s, what="the budget has passed")
+        return LOST
+
+    async with rig(MemoryLedger(), answer=answer) as stage:
+        assert (await run_saga(stage)).failure.reason == "OUTCOME_UNKNOWN"
+
+
+async def test_forward_step_purges_nothing_early():
+    clock, purged = SteppedClock(), []
+
+    class Recording(MemoryLedger):
+        async def purge(self, **arguments):
+            purged.append(await super().purge(**arguments))
+            return purged[-1]
+
+    async with rig(Recording(), clock=clock, retention_s=5) as stage:
+        await run_saga(stage)
+        clock.offset_s += 365 * 86_400
+        purged.clear()
+        await eventually(lambda: bool(purged), what="a retention pass")
+    assert purged[0] == 0

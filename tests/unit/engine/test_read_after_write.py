@@ -1,0 +1,92 @@
+"""No wait or watch returns a version older than an acknowledged command (S11)."""
+
+import asyncio
+from contextlib import aclosing
+
+import pytest
+
+from amends import Retry
+from amends_coordinator.core.model.states import Resolution, SagaState
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import Actor, StartRequest
+from tests.support.engine.rig import REFUSED, rig, stored, succeed
+from tests.support.scenarios.sagas import Do, steps
+from tests.support.waiting import eventually
+
+ACTOR = Actor(actor="test", claimed_actor="", reason="a test")
+ONCE = Retry(maximum_refusal_count=1)
+COMMANDS = {
+    "abort": lambda commands, _: commands.abort("s", ACTOR),
+    "run_now": lambda commands, _: commands.run_now("s", ACTOR),
+    "terminate": lambda commands, _: commands.terminate("s", ACTOR),
+    "retry": lambda commands, letter: commands.retry(letter, ACTOR, forced=False),
+    "resolve": lambda commands, letter: commands.resolve(letter, ACTOR, resolution=Resolution.HAPPENED, response=b""),
+}
+
+
+class LaggingLedger(MemoryLedger):
+    """While `lagging`, drivers never get a reply, so their copy of the saga stays old."""
+
+    lagging = False
+    blocked = False
+
+    async def _lag(self):
+        if self.lagging and asyncio.current_task().get_name().startswith("saga "):
+            self.blocked = True
+            await asyncio.Event().wait()
+
+    async def load(self, saga_id):
+        await self._lag()
+        return await super().load(saga_id)
+
+    async def append(self, write):
+        await self._lag()
+        return await super().append(write)
+
+
+async def start(stage, saga):
+    definition = await stage.ledger.put_definition(stored(saga))
+    await stage.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
+
+
+async def only_a_succeeds(request):
+    return await succeed(request) if request.key == "s/a/action" else REFUSED
+
+
+async def assert_reads_see(stage, command):
+    letters = (await stage.ledger.load("s")).saga.dead_letters
+    written = await COMMANDS[command](stage.engine.commands, letters and letters[0].id)
+    assert (await stage.engine.wait("s", timeout_s=0)).version >= written.version
+    async with aclosing(stage.engine.watch("s", known_version=0)) as changes:
+        assert (await anext(changes)).version >= written.version
+
+
+@pytest.mark.parametrize("command", ["abort", "run_now", "terminate"])
+async def test_command_on_a_running_saga(command):
+    async with rig(LaggingLedger(), answer=lambda _: asyncio.Event().wait()) as stage:
+        await stage.start("s")
+        stage.ledger.lagging = True
+        await assert_reads_see(stage, command)
+
+
+@pytest.mark.parametrize("command", ["retry", "resolve", "run_now", "terminate"])
+async def test_command_right_after_run_now(command):
+    async with rig(LaggingLedger(), answer=only_a_succeeds) as stage:
+        await start(stage, steps("a", "b", undo_retry=ONCE))
+        assert (await stage.end("s")).saga.state is SagaState.COMPENSATION_FAILED
+        stage.ledger.lagging = True
+        await stage.engine.commands.run_now("s", ACTOR)
+        await eventually(lambda: stage.ledger.blocked, what="a driver holds the failed saga")
+        await assert_reads_see(stage, command)
+
+
+@pytest.mark.parametrize("command", ["retry", "resolve"])
+async def test_command_on_an_ended_saga(command):
+    saga = steps("b")
+    saga.on_compensated("notify", Do(name="notify"), retry=ONCE)
+    async with rig(LaggingLedger(), answer=only_a_succeeds, max_running_sagas=1) as stage:
+        await start(stage, saga)
+        await eventually(lambda: stage.running_sagas == 0, what="the last step is parked")
+        stage.participants.answer = lambda _: asyncio.Event().wait()
+        await stage.start("takes-the-only-slot")
+        await assert_reads_see(stage, command)
