@@ -12,6 +12,7 @@ PYTHON ?= $(shell for python in python3 python3.13 python3.12 python3.11; do \
 VENV := .venv
 PROTO_VENV := .venv-proto
 LOCK_VENV := .venv-lock
+DOCS_VENV := .venv-docs
 RUN := $(VENV)/bin
 # Tests at once; ARGS goes to pytest as it is.
 WORKERS ?= 3
@@ -71,6 +72,10 @@ check-fresh: $(VENV)/.ready $(PROTO_VENV)/.ready ## Are the generated code and t
 check-tidy: $(VENV)/.ready ## Sizes, docstrings, purity of the core
 	@$(RUN)/python -m pytest -q tests/static/test_tidy.py
 
+.PHONY: docs
+docs: $(DOCS_VENV)/.ready ## Build the manual into build/docs; any warning fails the build
+	@PATH="$(CURDIR)/$(DOCS_VENV)/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build $(ARGS)
+
 .PHONY: proto
 proto: $(VENV)/.ready $(PROTO_VENV)/.ready ## Generate Python code and stubs from the protos
 	@$(PROTO_VENV)/bin/python tools/generate.py
@@ -80,7 +85,7 @@ proto-go: $(PROTO_VENV)/.ready ## Generate the Go code of participants/go from t
 	@$(PROTO_VENV)/bin/python tools/generate_go.py
 
 .PHONY: grpcurl
-grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/grpcurl.md use (needs Go)
+grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/guides/grpcurl.md use (needs Go)
 
 .PHONY: go-participant
 go-participant: $(VENV)/.ready ## Build the participant in Go as its tests do (needs Go)
@@ -129,7 +134,7 @@ lock: $(LOCK_VENV)/.ready ## Resolve the dependencies anew (needs PyPI; all Pyth
 
 .PHONY: clean
 clean: ## Remove everything that the targets made, environments included
-	@rm -rf $(VENV) $(PROTO_VENV) $(LOCK_VENV) .pytest_tmp .pytest_cache .mypy_cache .ruff_cache .hypothesis .bench .go .tools build dist var
+	@rm -rf $(VENV) $(PROTO_VENV) $(LOCK_VENV) $(DOCS_VENV) .pytest_tmp .pytest_cache .mypy_cache .ruff_cache .hypothesis .bench .go .tools build dist var
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 GRPCURL_VERSION := v1.9.3
@@ -163,3 +168,7 @@ $(PROTO_VENV)/.ready: locks/proto.txt tools/environment.py
 $(LOCK_VENV)/.ready: locks/lock.txt tools/environment.py
 	$(right-python)
 	@$(PYTHON) tools/environment.py $(LOCK_VENV) --lock locks/lock.txt
+
+$(DOCS_VENV)/.ready: locks/docs.txt tools/environment.py
+	$(right-python)
+	@$(PYTHON) tools/environment.py $(DOCS_VENV) --lock locks/docs.txt

@@ -1,0 +1,85 @@
+site_name: amends
+site_description: A gRPC saga coordinator with a typed Python SDK
+site_dir: build/docs
+use_directory_urls: false  # so that the site also works when opened from disk
+strict: true
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.sections]
+
+hooks:
+  - tools/mkdocs_hooks.py
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [sdk, coordinator]
+          options:
+            preload_modules: [amends_coordinator]  # amends.testing re-exports two of its classes
+            filters: public
+            merge_init_into_class: true
+            separate_signature: true
+            show_signature_annotations: true
+            show_root_heading: true
+            show_source: false
+            docstring_options:
+              returns_multiple_items: false
+              returns_named_value: false
+
+markdown_extensions:
+  - toc:
+      permalink: true
+      toc_depth: 3
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+nav:
+  - index.md
+  - Tutorial:
+      - tutorial/first-saga.md
+      - tutorial/existing-service.md
+  - Guides:
+      - guides/defining-sagas.md
+      - guides/running-sagas.md
+      - guides/participants.md
+      - guides/remote-participants.md
+      - guides/static-participants.md
+      - guides/barrier.md
+      - guides/outbox.md
+      - guides/testing.md
+      - guides/deployment.md
+      - guides/inspecting.md
+      - guides/dead-letters.md
+      - guides/alerts.md
+      - guides/grpcurl.md
+  - Concepts:
+      - concepts/semantics.md
+      - concepts/failure-model.md
+      - concepts/saga-states.md
+      - concepts/glossary.md
+  - Reference:
+      - reference/sdk.md
+      - reference/cli.md
+      - reference/api.md
+      - reference/definitions.md
+      - reference/settings.md
+      - reference/telemetry.md
+      - reference/participant-protocol.md
+      - reference/barrier-protocol.md
+  - Internals:
+      - internals/architecture.md
+      - internals/invariants.md
+      - internals/performance.md
