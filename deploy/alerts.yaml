@@ -1,4 +1,4 @@
-# Alerts for Prometheus. Each has a runbook of the same name in docs/operating.md.
+# Alerts for Prometheus. Each has a runbook of the same name in docs/guides/alerts.md.
 #
 # One `job` is one ledger: give each its own job name. Every node of a ledger measures the whole ledger, so what stands
 # in it (gauges) is taken with `max`, and what nodes did (counters) with `sum`.
@@ -17,7 +17,7 @@ groups:
           description: >-
             A compensation was refused, or its budget is spent: half of an operation stands, and only a person can go
             on. The alert ends when they are settled.
-          runbook: docs/operating.md#amendscompensationfailed
+          runbook: docs/guides/alerts.md#amendscompensationfailed
 
       - alert: AmendsDeadLetterOpen
         expr: max by (job) (amends_dead_letter_open) > 0
@@ -26,7 +26,7 @@ groups:
         annotations:
           summary: "{{ $value }} dead letters are open"
           description: Something in a saga needs a person's decision; everything else goes on.
-          runbook: docs/operating.md#amendsdeadletteropen
+          runbook: docs/guides/alerts.md#amendsdeadletteropen
 
       # Half of the time after which participants forget keys: `older_than` of `barrier.purge`, 60 days in the docs.
       - alert: AmendsDeadLetterOld
@@ -36,7 +36,7 @@ groups:
         annotations:
           summary: "a dead letter has been open for {{ $value | humanizeDuration }}"
           description: Its participant will soon forget the key, and then a retry can't be answered truthfully any more.
-          runbook: docs/operating.md#amendsdeadletterold
+          runbook: docs/guides/alerts.md#amendsdeadletterold
 
       - alert: AmendsCompensatingForLong
         expr: max by (job) (amends_saga_compensating_oldest_age_seconds) > 900
@@ -45,7 +45,7 @@ groups:
         annotations:
           summary: "a saga has been rolling back for {{ $value | humanizeDuration }}"
           description: What its steps did still stands. A participant doesn't answer its compensations.
-          runbook: docs/operating.md#amendscompensatingforlong
+          runbook: docs/guides/alerts.md#amendscompensatingforlong
 
       - alert: AmendsSagaUnproven
         expr: >-
@@ -56,7 +56,7 @@ groups:
         annotations:
           summary: "sagas of {{ $labels.definition }} ended on an assumption"
           description: A participant gave no proof of what became of a call, and the saga's end takes it to be harmless.
-          runbook: docs/operating.md#amendssagaunproven
+          runbook: docs/guides/alerts.md#amendssagaunproven
 
       - alert: AmendsStartsFailing
         expr: >-
@@ -73,7 +73,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of starts fail"
           description: The coordinator can't store new sagas. Their clients are told so; nothing of them was begun.
-          runbook: docs/operating.md#amendsstartsfailing
+          runbook: docs/guides/alerts.md#amendsstartsfailing
 
       - alert: AmendsStartsRefused
         expr: >-
@@ -90,7 +90,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of starts are refused: {{ $labels.reason }}"
           description: A client asks for what can't be started. The coordinator is well.
-          runbook: docs/operating.md#amendsstartsrefused
+          runbook: docs/guides/alerts.md#amendsstartsrefused
 
       - alert: AmendsDueLag
         expr: max by (job) (amends_due_lag_seconds) > 30
@@ -100,7 +100,7 @@ groups:
         annotations:
           summary: "a saga that is due has waited for {{ $value | humanizeDuration }}"
           description: There is more to do than the nodes, or one of the participants, can take.
-          runbook: docs/operating.md#amendsduelag
+          runbook: docs/guides/alerts.md#amendsduelag
 
       # Three times AMENDS_SWEEP_INTERVAL_S, which is 1 by default.
       - alert: AmendsSweeperStuck
@@ -111,7 +111,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has made no pass for {{ $value | humanizeDuration }}"
           description: On this node nothing that is due is found, and no other node is noticed to be dead.
-          runbook: docs/operating.md#amendssweeperstuck
+          runbook: docs/guides/alerts.md#amendssweeperstuck
 
       - alert: AmendsLedgerUnavailable
         expr: sum by (job, instance) (increase(amends_ledger_unavailable_total[1m])) > 0
@@ -121,7 +121,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't reach the ledger"
           description: Sagas hold still and starts are refused; all goes on by itself when the database is back.
-          runbook: docs/operating.md#amendsledgerunavailable
+          runbook: docs/guides/alerts.md#amendsledgerunavailable
 
       - alert: AmendsLedgerSlow
         expr: >-
@@ -133,7 +133,7 @@ groups:
         annotations:
           summary: "one write of the ledger in a hundred takes more than {{ $value | humanizeDuration }}"
           description: Every step of every saga waits for two of these.
-          runbook: docs/operating.md#amendsledgerslow
+          runbook: docs/guides/alerts.md#amendsledgerslow
 
       - alert: AmendsNodeFenced
         expr: sum by (job, instance) (increase(amends_node_fenced_total[15m])) > 0
@@ -142,7 +142,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} was shut out of the ledger"
           description: It seemed dead to the others, or lost the ledger's lock; its sagas went on elsewhere or anew.
-          runbook: docs/operating.md#amendsnodefenced
+          runbook: docs/guides/alerts.md#amendsnodefenced
 
       - alert: AmendsDriverFailed
         expr: sum by (job) (increase(amends_driver_failed_total[15m])) > 0
@@ -151,7 +151,7 @@ groups:
         annotations:
           summary: the coordinator itself failed while it drove a saga
           description: It is repeated with pauses that grow; a saga on which it goes on failing gets a dead letter.
-          runbook: docs/operating.md#amendsdriverfailed
+          runbook: docs/guides/alerts.md#amendsdriverfailed
 
       # Knows of no job that has never been seen. If you have several ledgers, one such rule for each, with its job.
       - alert: AmendsSilent
@@ -162,4 +162,4 @@ groups:
         annotations:
           summary: no coordinator tells how it is
           description: Either none runs or none is scraped. No other alert of this file can fire until this one ends.
-          runbook: docs/operating.md#amendssilent
+          runbook: docs/guides/alerts.md#amendssilent

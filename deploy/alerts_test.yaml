@@ -28,7 +28,7 @@ tests:
               description: >-
                 A compensation was refused, or its budget is spent: half of an operation stands, and only a person can go
                 on. The alert ends when they are settled.
-              runbook: docs/operating.md#amendscompensationfailed
+              runbook: docs/guides/alerts.md#amendscompensationfailed
       - alertname: AmendsCompensationFailed
         eval_time: 3m
 
@@ -49,7 +49,7 @@ tests:
             exp_annotations:
               summary: 1 dead letters are open
               description: Something in a saga needs a person's decision; everything else goes on.
-              runbook: docs/operating.md#amendsdeadletteropen
+              runbook: docs/guides/alerts.md#amendsdeadletteropen
       - alertname: AmendsDeadLetterOld
         eval_time: 30s
       - alertname: AmendsDeadLetterOld
@@ -60,7 +60,7 @@ tests:
               summary: a dead letter has been open for 30d 6h 0m 0s
               description: >-
                 Its participant will soon forget the key, and then a retry can't be answered truthfully any more.
-              runbook: docs/operating.md#amendsdeadletterold
+              runbook: docs/guides/alerts.md#amendsdeadletterold
       - alertname: AmendsDeadLetterOpen
         eval_time: 75s
 
@@ -79,7 +79,7 @@ tests:
             exp_annotations:
               summary: a saga has been rolling back for 16m 0s
               description: What its steps did still stands. A participant doesn't answer its compensations.
-              runbook: docs/operating.md#amendscompensatingforlong
+              runbook: docs/guides/alerts.md#amendscompensatingforlong
       - alertname: AmendsCompensatingForLong
         eval_time: 22m
 
@@ -101,7 +101,7 @@ tests:
               summary: sagas of order ended on an assumption
               description: >-
                 A participant gave no proof of what became of a call, and the saga's end takes it to be harmless.
-              runbook: docs/operating.md#amendssagaunproven
+              runbook: docs/guides/alerts.md#amendssagaunproven
       - alertname: AmendsSagaUnproven
         eval_time: 140m
 
@@ -128,7 +128,7 @@ tests:
             exp_annotations:
               summary: 90.91% of starts fail
               description: The coordinator can't store new sagas. Their clients are told so; nothing of them was begun.
-              runbook: docs/operating.md#amendsstartsfailing
+              runbook: docs/guides/alerts.md#amendsstartsfailing
       - alertname: AmendsStartsRefused
         eval_time: 15m
 
@@ -149,7 +149,7 @@ tests:
             exp_annotations:
               summary: "100% of starts are refused: definition_not_found"
               description: A client asks for what can't be started. The coordinator is well.
-              runbook: docs/operating.md#amendsstartsrefused
+              runbook: docs/guides/alerts.md#amendsstartsrefused
       - alertname: AmendsStartsFailing
         eval_time: 12m
 
@@ -168,7 +168,7 @@ tests:
             exp_annotations:
               summary: a saga that is due has waited for 31s
               description: There is more to do than the nodes, or one of the participants, can take.
-              runbook: docs/operating.md#amendsduelag
+              runbook: docs/guides/alerts.md#amendsduelag
       - alertname: AmendsDueLag
         eval_time: 4m
 
@@ -189,7 +189,7 @@ tests:
             exp_annotations:
               summary: n-2 has made no pass for 1m 0s
               description: On this node nothing that is due is found, and no other node is noticed to be dead.
-              runbook: docs/operating.md#amendssweeperstuck
+              runbook: docs/guides/alerts.md#amendssweeperstuck
 
   - name: the ledger is away, and comes back
     interval: 15s
@@ -206,7 +206,7 @@ tests:
             exp_annotations:
               summary: n-1 can't reach the ledger
               description: Sagas hold still and starts are refused; all goes on by itself when the database is back.
-              runbook: docs/operating.md#amendsledgerunavailable
+              runbook: docs/guides/alerts.md#amendsledgerunavailable
       - alertname: AmendsLedgerUnavailable
         eval_time: 5m
 
@@ -229,7 +229,7 @@ tests:
             exp_annotations:
               summary: one write of the ledger in a hundred takes more than 375ms
               description: Every step of every saga waits for two of these.
-              runbook: docs/operating.md#amendsledgerslow
+              runbook: docs/guides/alerts.md#amendsledgerslow
 
   - name: a node that was shut out, and a driver that failed, once
     interval: 15s
@@ -250,7 +250,7 @@ tests:
             exp_annotations:
               summary: n-1 was shut out of the ledger
               description: It seemed dead to the others, or lost the ledger's lock; its sagas went on elsewhere or anew.
-              runbook: docs/operating.md#amendsnodefenced
+              runbook: docs/guides/alerts.md#amendsnodefenced
       - alertname: AmendsNodeFenced
         eval_time: 20m
       - alertname: AmendsDriverFailed
@@ -263,7 +263,7 @@ tests:
               summary: the coordinator itself failed while it drove a saga
               description: >-
                 It is repeated with pauses that grow; a saga on which it goes on failing gets a dead letter.
-              runbook: docs/operating.md#amendsdriverfailed
+              runbook: docs/guides/alerts.md#amendsdriverfailed
 
   - name: nobody tells anything any more
     interval: 15s
@@ -280,4 +280,4 @@ tests:
             exp_annotations:
               summary: no coordinator tells how it is
               description: Either none runs or none is scraped. No other alert of this file can fire until this one ends.
-              runbook: docs/operating.md#amendssilent
+              runbook: docs/guides/alerts.md#amendssilent

@@ -1,1 +1,1 @@
-"""Tests that keep README.md and docs/ true."""
+"""Runs the examples in the README and docs/, and checks the pages against the code."""

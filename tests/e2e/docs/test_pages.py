@@ -1,84 +1,129 @@
-"""The pages below docs/ are drawn from the code where they repeat it, and point only at what exists."""
-
-from __future__ import annotations
+"""Checks the pages against the code, without starting processes."""
 
 import ast
 import re
-from collections.abc import Iterator
-from pathlib import Path
+import tomllib
+from dataclasses import fields
 
 import pytest
 
-from tests.support.docs.pages import CHECKOUT
-from tools import draw_states, draw_tables
+from amends import barrier
+from amends._formats import micros
+from amends._timeline import timeline
+from amends.cli.render.bars import draw
+from amends.outbox import RelayOptions
+from amends_coordinator.participants_file import read_participants
+from amends_coordinator.telemetry import names
+from tests.support.cli.sagas import at, stuck_saga
+from tests.support.core.sagas import pivot, saga_of, step
+from tests.support.core.stories import play
+from tests.support.docs.pages import CHECKOUT, DOCS, README, blocks, matches, named_files
+from tools import draw_tables
 
-PAGES = [CHECKOUT / "README.md", *sorted((CHECKOUT / "docs").glob("*.md"))]
-ROOTS = [CHECKOUT / "coordinator" / "amends_coordinator", CHECKOUT / "sdk" / "amends", CHECKOUT]
-
-LINK = re.compile(r"\]\((?P<target>[^)#]+)(?:#[^)]*)?\)")
-CODE_ENTRY = re.compile(r"`(?P<file>[\w/]+\.py):(?P<name>[\w.]+)`")
-
-
-def dead_links(page: Path) -> Iterator[str]:
-    """Links to files that aren't there."""
-    for found in LINK.finditer(page.read_text("utf-8")):
-        if not (page.parent / found["target"]).exists():
-            yield found["target"]
-
-
-def defined(source: str) -> set[str]:
-    """Functions, classes and methods of a module; a method as `Class.method`."""
-    names: set[str] = set()
-    for node in ast.parse(source).body:
-        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-            names.add(node.name)
-        if isinstance(node, ast.ClassDef):
-            inner = (child for child in node.body if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef))
-            names.update(f"{node.name}.{child.name}" for child in inner)
-    return names
+PAGES = sorted([*CHECKOUT.glob("*.md"), *DOCS.rglob("*.md"), CHECKOUT / "participants" / "go" / "README.md"])
+SOURCE_FOLDERS = ("benchmarks", "coordinator", "deploy", "participants", "proto", "sdk", "tests", "tools")
 
 
-def lost_entries(text: str) -> Iterator[str]:
-    """Code entries that name no function."""
-    for found in CODE_ENTRY.finditer(text):
-        files = [root / found["file"] for root in ROOTS if (root / found["file"]).is_file()]
-        if not any(found["name"] in defined(file.read_text("utf-8")) for file in files):
-            yield found[0]
+def read(name):
+    return (DOCS / name).read_text("utf-8")
 
 
-def test_states_are_drawn_from_the_tables() -> None:
-    """docs/saga-states.md is what `core/transitions.py` says."""
-    assert draw_states.PAGE.read_text("utf-8") == draw_states.page(), "run tools/draw_states.py"
-
-
-def test_tables_are_drawn_from_the_code() -> None:
-    """The methods, reasons and settings of the docs are those of the coordinator."""
-    assert not [*draw_tables.stale_pages()], "run tools/draw_tables.py"
-    everything = "".join(page.read_text("utf-8") for page in draw_tables.PAGES)
-    assert all(f"<!-- drawn: {name} -->" in everything for name in draw_tables.DRAWN)
-
-
-def test_a_stale_table_is_noticed() -> None:
-    """A table that says something else than the code is drawn anew."""
-    page = "<!-- drawn: methods -->\nout of date\n<!-- end of methods -->\nkept\n"
-    drawn = draw_tables.fresh(page)
-    assert "out of date" not in drawn
-    assert drawn.endswith("<!-- end of methods -->\nkept\n")
-    assert "| SagaService | `OpenSaga` | not yet |" in drawn
-    assert "| SagaService | `StartSaga` | yes |" in drawn
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_lead_somewhere(page: Path) -> None:
-    """Every link to a file of this checkout finds it."""
-    assert not [*dead_links(page)]
-
-
-def test_code_entries_exist() -> None:
-    """Where the docs say `file:function`, there is one."""
-    entries = [entry for page in PAGES for entry in lost_entries(page.read_text("utf-8"))]
-    assert not entries
-    assert [*lost_entries("`core/decide.py:decide` `core/decide.py:nothing` `core/nowhere.py:decide`")] == [
-        "`core/decide.py:nothing`",
-        "`core/nowhere.py:decide`",
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(CHECKOUT)))
+def test_page_is_up_to_date(page):
+    """Generated sections are current, and links, paths and make targets exist."""
+    text = page.read_text("utf-8")
+    assert draw_tables.regenerate(text) == text, "run tools/draw_tables.py"
+    paths = [page.parent / link for link in re.findall(r"\]\(([^)#:]+)[#)]", text)]
+    paths += [CHECKOUT / path for path in re.findall(rf"`((?:{'|'.join(SOURCE_FOLDERS)})/[\w./]*)`", text)]
+    paths += [
+        CHECKOUT / "coordinator/amends_coordinator" / path
+        for path in re.findall(r"`(\w+/[\w/]+\.py)`", text)
+        if not path.startswith(SOURCE_FOLDERS)
     ]
+    assert [path for path in paths if not path.exists()] == []
+    targets = re.findall(r"^([\w-]+):", (CHECKOUT / "Makefile").read_text("utf-8"), re.MULTILINE)
+    assert set(re.findall(r"`make ([\w-]+)", text)) <= set(targets)
+    assert not re.search(r"pip install ['\"]?amends", text), "amends is not on PyPI"
+
+
+def test_source_cites_existing_pages():
+    files = (file for folder in SOURCE_FOLDERS for file in (CHECKOUT / folder).rglob("*"))
+    stale = {
+        f"{file.relative_to(CHECKOUT)}: {path}"
+        for file in files
+        if file.suffix in {".py", ".go", ".proto", ".yaml", ".json"}
+        for path in re.findall(r"(?<![\w/])docs/[\w/-]+\.md", file.read_text("utf-8"))
+        if not (CHECKOUT / path).exists()
+    }
+    assert not stale
+
+
+def test_regenerate_replaces_only_marked_sections():
+    text = draw_tables.regenerate("<!-- generated: methods -->\nout of date\n<!-- end -->\nkept\n")
+    assert "out of date" not in text
+    assert "| `StartSaga` |" in text
+    assert text.endswith("<!-- end -->\nkept\n")
+
+
+@pytest.mark.parametrize(
+    ("shown", "expected"),
+    [("a\nb 9 ms\nc", True), ("a\n…\nc\n…", True), ("a\nc", False), ("a", False), ("…\nc\n…\na", False), ("", False)],
+)
+def test_output_comparison(shown, expected):
+    assert matches(shown, "a\nb  1.2 s\nc\n") is expected
+
+
+def test_readme_is_short():
+    assert len(README.read_text("utf-8").split()) < 900
+
+
+def test_extras_are_documented_and_include_type_stubs():
+    extras = tomllib.loads((CHECKOUT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"]
+    assert set(re.findall(r"^\| `([\w-]+)` \|", read("index.md"), re.MULTILINE)) == set(extras)
+    assert {"types-grpcio", "types-protobuf"} <= set(extras["cli"])
+
+
+def test_every_invariant_is_cited_by_a_test():
+    documented = re.findall(r"^\| ([SL]\d+) \|", read("internals/invariants.md"), re.MULTILINE)
+    sources = "".join(file.read_text("utf-8") for file in (CHECKOUT / "tests").rglob("test_*.py"))
+    docstrings = " ".join(re.findall(r':\n +"""(.*)', sources))
+    assert set(documented) == set(re.findall(r"\b[SL]\d\d?\b", docstrings))
+
+
+def test_architecture_transcripts_match_the_core():
+    transcripts = blocks(DOCS / "internals" / "architecture.md", "text")
+    assert transcripts
+    for transcript in transcripts:
+        play(saga_of(step("hold", needs_response=False), pivot("pay")), transcript)
+
+
+def test_timeline_example_matches_the_renderer():
+    lines = draw(timeline(stuck_saga(), micros(at(42_500))), 100).lines()
+    assert blocks(DOCS / "guides" / "inspecting.md", "text")[-1] == "".join(
+        f"{line.plain.rstrip()}\n" for line in lines
+    )
+
+
+def test_telemetry_reference_lists_every_name():
+    prefixes = ("TRACE_", "EVENT_", "RPC_", "ERROR_TYPE", "METRIC_")
+    exported = {value for name, value in vars(names).items() if name.startswith(prefixes) and isinstance(value, str)}
+    assert set(re.findall(r"`((?:amends|rpc|error)\.[a-z_.]+)`", read("reference/telemetry.md"))) == exported
+
+
+def test_outbox_guide_lists_every_relay_option():
+    assert [field.name for field in fields(RelayOptions) if f"`{field.name}`" not in read("guides/outbox.md")] == []
+
+
+def test_barrier_guide_uses_existing_names():
+    ast.parse("".join(blocks(DOCS / "guides" / "barrier.md", "python")))
+    text = read("guides/barrier.md")
+    assert set(re.findall(r"\bbarrier\.(\w+)", text)) <= set(barrier.__all__)
+    assert set(re.findall(r"\beffect\.(\w+)", text)) <= set(dir(barrier.Effect))
+
+
+def test_participants_file_example_is_valid(tmp_path):
+    text = named_files(DOCS / "guides" / "static-participants.md")["participants.toml"]
+    path = tmp_path / "participants.toml"
+    path.write_text(re.sub(r"descriptors = .*", "", text))  # That file does not exist here.
+    (parcels,) = read_participants(str(path), payload_limit_bytes=1_024)
+    assert (parcels.participant, parcels.connection.capacity) == ("parcels", 16)

@@ -1,4 +1,4 @@
-"""The rules of the barrier, kept by hand in Go and by the SDK in the example of docs/barrier.md: the same calls in the
+"""The rules of the barrier, kept by hand in Go and by the SDK in the example of docs/guides/barrier.md: the same calls
 same order get the same answers from both, on the same database.
 """
 
@@ -118,7 +118,7 @@ class Example(Protocol):
 def shown_on_the_page(folder: Path) -> Example:
     """The page's module, written where the reader would write it."""
     file = folder / "points_service.py"
-    file.write_text(named_files(CHECKOUT / "docs" / "barrier.md")[file.name])
+    file.write_text(named_files(CHECKOUT / "docs" / "guides" / "barrier.md")[file.name])
     found = spec_from_file_location("points_service", file)
     assert found is not None
     assert found.loader is not None

@@ -35,8 +35,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.telemetry
 
 PROMTOOL_BOUND_S = 60
-STEPS = ("**Detect.**", "**Identify", "**Resolve")
-RUNBOOKS = CHECKOUT / "docs" / "operating.md"
+RUNBOOKS = CHECKOUT / "docs" / "guides" / "alerts.md"
 NOT_JUDGED = "the alert rules were not judged: there is no promtool on the PATH (Debian's package prometheus has it)"
 NOT_SCRAPED = "no real Prometheus has read the page: there is none on the PATH (Debian's package prometheus)"
 CHANGES = {"retry", "resolve", "run-now"}
@@ -44,7 +43,7 @@ CHANGES = {"retry", "resolve", "run-now"}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Runbook:
-    """A section of docs/operating.md about one alert."""
+    """A section of docs/guides/alerts.md about one alert."""
 
     name: str
     text: str
@@ -58,7 +57,7 @@ class Runbook:
 def runbooks() -> list[Runbook]:
     """Every runbook."""
     sections = re.split(r"^(?=##+ )", RUNBOOKS.read_text("utf-8"), flags=re.MULTILINE)
-    titled = ((re.match(r"### (Amends\w+)\n", section), section) for section in sections)
+    titled = ((re.match(r"## (Amends\w+)\n", section), section) for section in sections)
     return [Runbook(name=title[1], text=section) for title, section in titled if title is not None]
 
 
@@ -149,14 +148,12 @@ def _metric(series: str) -> str:
 
 
 def test_every_alert_has_its_runbook() -> None:
-    """And every runbook its alert; each says how to detect, identify and resolve, and is in the table with its link."""
+    """Alerts and runbooks match one to one, and each runbook has a command to run."""
     rules, pages = alerts(ALERTS.read_text("utf-8")), runbooks()
     assert [rule.name for rule in rules] == [page.name for page in pages]
-    table = RUNBOOKS.read_text("utf-8")
     for rule, page in zip(rules, pages, strict=True):
-        assert rule.runbook == f"docs/operating.md#{rule.name.lower()}"
-        assert f"| [{rule.name}](#{rule.name.lower()}) |" in table
-        assert all(step.lower() in page.text.lower() for step in STEPS), f"{rule.name} leaves out a step"
+        assert rule.runbook == f"docs/guides/alerts.md#{rule.name.lower()}"
+        assert [*page.blocks("sh"), *page.blocks("sql")], f"{rule.name} has no command"
 
 
 async def test_the_runbooks_commands_work(tmp_path: Path) -> None:

@@ -1,71 +1,35 @@
-"""Reads the pages that people read: their blocks of code, and the output that they show."""
-
-from __future__ import annotations
+"""Extracts files, commands and expected output from Markdown pages."""
 
 import re
-from dataclasses import dataclass
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 README = CHECKOUT / "README.md"
-
-_NAMED_FILE = re.compile(
-    r"^`(?P<name>[a-z_]+\.(?:py|proto|json))`\n\n```[a-z]+\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
-)
-_CONSOLE = re.compile(r"^```console\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL)
-
-# What differs between two runs of the same thing: times, bars, ids that somebody made up, process numbers.
-_DIFFERS = (
-    (re.compile(r"^ +\|0\b.*\|$", re.MULTILINE), "AXIS"),
-    (re.compile(r" +┊ shortened$", re.MULTILINE), ""),
-    (re.compile(r" *[█▓▒·┊][█▓▒·┊ ]*"), " "),
-    (re.compile(r"\b\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ"), "INSTANT"),
-    (re.compile(r"\+?\b[\d.]+ (ms|s)\b"), "TIME"),
-    (re.compile(r"\bnode \S+"), "NODE"),
-    (re.compile(r"\b127\.0\.0\.1:\d+\b"), "ADDRESS"),
-    (re.compile(r"\b(auth|order|parcel|charge)-[0-9a-f]{12}\b"), r"\1-ID"),
-    (re.compile(r"\bprocess \d+"), "PROCESS"),
-    (re.compile(r"\bversion [0-9a-f]{16}\b"), "VERSION"),
-    (re.compile(r" +"), " "),
-)
+DOCS = CHECKOUT / "docs"
+TUTORIAL = DOCS / "tutorial" / "first-saga.md"
 
 
-@dataclass(frozen=True, slots=True)
-class Command:
-    """One line that the reader types, and what the page says it prints."""
-
-    line: str
-    output: str
-
-    @property
-    def in_background(self) -> bool:
-        """Whether the reader's shell goes on at once."""
-        return self.line.endswith("&")
+def blocks(page, language):
+    return re.findall(rf"^```{language}\n(.*?)^```$", page.read_text("utf-8"), re.MULTILINE | re.DOTALL)
 
 
-def named_files(page: Path) -> dict[str, str]:
-    """The files that a page tells its reader to write, by name."""
-    return {found["name"]: found["text"] for found in _NAMED_FILE.finditer(page.read_text("utf-8"))}
+def named_files(page):
+    """Return the code blocks that follow a line holding only a file name, by that name."""
+    return dict(re.findall(r"^`(\w+\.\w+)`\n\n```\w+\n(.*?)^```$", page.read_text("utf-8"), re.MULTILINE | re.DOTALL))
 
 
-def commands(page: Path) -> list[Command]:
-    """The commands that a page tells its reader to type, in order."""
-    typed: list[Command] = []
-    for block in _CONSOLE.finditer(page.read_text("utf-8")):
-        for part in re.split(r"^\$ ", block["text"], flags=re.MULTILINE)[1:]:
-            line, _, output = part.partition("\n")
-            typed.append(Command(line, output))
-    return typed
+def commands(page):
+    """Return a (command, shown output) pair for each `$` line in the page's console blocks."""
+    parts = re.split(r"^\$ ", "".join(blocks(page, "console")), flags=re.MULTILINE)[1:]
+    return [tuple(part.split("\n", 1)) for part in parts]
 
 
-def same_in_every_run(output: str) -> list[str]:
-    """An output's lines, without what differs between two runs."""
-    for pattern, replacement in _DIFFERS:
-        output = pattern.sub(replacement, output)
-    return [line.rstrip() for line in output.splitlines()]
+def matches(shown, printed):
+    """Compare output, ignoring durations and spacing. A `…` line stands for any number of lines."""
+    pattern = "".join(r"(?:.*\n)*?" if line == "…\n" else re.escape(line) for line in _normalize(shown))
+    return re.fullmatch(pattern, "".join(_normalize(printed))) is not None
 
 
-def missing_from(shown: list[str], printed: list[str]) -> list[str]:
-    """Lines that are shown and not printed, in this order; `…` stands for what is left out."""
-    rest = iter(printed)
-    return [line for line in shown if line != "…" and line not in rest]
+def _normalize(output):
+    lines = re.sub(r"\b[\d.]+ m?s\b", "TIME", output).splitlines()
+    return [" ".join(line.split()) + "\n" for line in lines if line.strip()]

@@ -82,10 +82,8 @@ def test_retention_uses_the_index_of_what_is_still_whole(tmp_path: Path) -> None
 
 
 def test_what_is_left_to_empty_is_counted_by_its_index(tmp_path: Path) -> None:
-    """docs/operating.md: whoever asks how much is still to do holds nobody up, however many sagas there are. An index
-    with a condition is found only by the very words of it.
-    """
-    page = (CHECKOUT / "docs" / "operating.md").read_text("utf-8").partition("\n## Retention\n")[2]
+    """The documented retention query uses the partial index, which requires its exact conditions."""
+    page = (CHECKOUT / "docs" / "guides" / "deployment.md").read_text("utf-8").partition("\n## Retention\n")[2]
     question = page.partition("```sql\n")[2].partition("```")[0]
     found = plan_for(make_file(tmp_path), lambda connection: connection.exec_driver_sql(question))
     assert found == "SCAN saga USING INDEX ix_saga_retention"

@@ -1,0 +1,102 @@
+"""Runs the tutorial and guides in real processes and compares the output with the pages."""
+
+import re
+import runpy
+from concurrent.futures import ThreadPoolExecutor
+from uuid import UUID
+
+import grpc
+import pytest
+from google.protobuf.wrappers_pb2 import Int64Value, StringValue
+
+from tests.support.docs.pages import DOCS, README, TUTORIAL, blocks
+from tests.support.docs.terminal import TIMEOUT_S
+from tests.support.faults.planted import WithoutBarrier
+from tests.support.participant.serving import as_step
+
+pytestmark = pytest.mark.slow
+
+GUIDES = DOCS / "guides"
+
+
+def test_tutorial_and_readme_example(terminal):
+    """S4, S9: the declined ticket is released, and a second run calls no service."""
+    jobs = terminal.follow(TUTORIAL)
+    terminal.copy(README)
+    assert terminal.run("python example.py") == "booked\n"
+    assert jobs["python theatre.py &"].stop() == ""
+    assert jobs["amends dev &"].stop().count("ticket-2  hold") == 1
+
+
+@pytest.mark.timeout(300)
+def test_trip_saga_type_checks_and_runs(terminal):
+    terminal.copy(README, TUTORIAL, GUIDES / "participants.md", GUIDES / "remote-participants.md")
+    terminal.follow(GUIDES / "defining-sagas.md")
+    jobs = terminal.follow(GUIDES / "running-sagas.md")
+    for line in ("flight ← Cancel  succeeded", "hotel ← Cancel  succeeded", "apologise → Notify  succeeded"):
+        jobs["amends dev &"].wait_for(f"trip-Tokyo  {line}")
+    # The other typed examples are checked here because mypy's cache is now warm.
+    terminal.run("amends generate tickets.proto")
+    terminal.run("mypy --strict agency.py async_server.py book.py remote.py theatre.py buy.py example.py")
+
+
+def test_participant_servers_register_serve_and_deregister(terminal):
+    terminal.copy(GUIDES / "defining-sagas.md", GUIDES / "participants.md", GUIDES / "remote-participants.md")
+    terminal.environment["POD_IP"] = "localhost"
+    terminal.run("amends generate travel.proto")
+    terminal.serve("amends dev")
+    for name, host in {"async_server.py": "127.0.0.1", "sync_server.py": "127.0.0.1", "remote.py": "localhost"}.items():
+        server = terminal.serve(f"python -W error {name}")
+        assert terminal.instances() == [f"{host}:{terminal.ports[7101]}"]
+        with grpc.insecure_channel(terminal.address(7101)) as channel:
+            # Int64Value has the same wire format as the page's Price.
+            charge = channel.unary_unary("/travel.v1.Travel/Charge", Int64Value.SerializeToString)
+            charge(Int64Value(value=1), metadata=as_step("cheap"), timeout=TIMEOUT_S)
+            with pytest.raises(grpc.RpcError, match="over the card limit") as rejected:
+                charge(Int64Value(value=200_000), metadata=as_step("expensive"), timeout=TIMEOUT_S)
+        assert rejected.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+        assert server.stop() == ""
+        assert terminal.instances() == []
+
+
+def test_static_participant_receives_the_key_in_its_request(terminal):
+    numbers = []
+
+    def ship(request, context):
+        numbers.append(StringValue.FromString(request).value)  # Field 1 of ShipRequest.
+        return b""
+
+    service = grpc.method_handlers_generic_handler(
+        "parcels.v1.Parcels", {"Ship": grpc.unary_unary_rpc_method_handler(ship)}
+    )
+    server = grpc.server(terminal.enter_context(ThreadPoolExecutor(1)), handlers=[service])
+    server.add_insecure_port(terminal.address(7300))
+    server.start()
+    terminal.callback(lambda: server.stop(None).wait())
+    terminal.follow(GUIDES / "static-participants.md")
+    assert [UUID(number).version for number in numbers] == [5]
+
+
+def test_python_and_json_definitions_have_the_same_version(terminal):
+    terminal.copy(TUTORIAL)
+    terminal.run("amends generate tickets.proto")
+    jobs = terminal.follow(DOCS / "reference" / "definitions.md")
+    from_python, from_json = (re.search(r"version \w{16}", job.output)[0] for job in jobs.values())
+    assert from_python == from_json
+
+
+def test_outbox_guide(terminal):
+    """O1, O2: committed events are delivered."""
+    assert list(terminal.follow(GUIDES / "outbox.md")) == ["python publish_orders.py"]
+
+
+def test_testing_guide(terminal, monkeypatch):
+    """The examples pass, and removing the barrier gives the failure report that the page shows."""
+    page, case = GUIDES / "testing.md", "errand/reserve/action/reply-lost"
+    replay = f"python -m pytest 'test_errand_faults.py::test_stock_stays_consistent[{case}]' --fault-seed=0"
+    terminal.copy(page)
+    assert "2 passed" in terminal.run(f"{replay} test_errand.py")
+    monkeypatch.chdir(terminal.folder)
+    example = runpy.run_path(str(terminal.folder / "test_errand_faults.py"))
+    example["Shelf"].servicer = WithoutBarrier
+    assert blocks(page, "text") == [example["ERRAND"].run(case).told(replay=replay) + "\n"]
