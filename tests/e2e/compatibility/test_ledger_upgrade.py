@@ -105,7 +105,7 @@ async def test_released_ledger_opens_and_its_sagas_finish(release, ledger_url, t
         async with SagaClient(scene.coordinator.address) as client:
             for name, saga in before.items():
                 if name == "parked":  # the new node adopts it
-                    for field in ("node", "version", "update_time"):
+                    for field in ("node", "write_count", "update_time"):
                         saga.ClearField(field)
                 assert_contains(MessageToDict(await client.get(name)), MessageToDict(saga))
             await retry_dead_letter(scene.coordinator.address)
