@@ -1,1 +1,1 @@
-"""Tests of the reference shop: its services, its process, and the demo's audit."""
+"""Tests of the example participants and the demo."""

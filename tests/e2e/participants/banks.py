@@ -1,4 +1,4 @@
-"""Two banks and a coordinator as real processes: one service, two participants, each with a database of its own."""
+"""Runs a coordinator and two banks, each with its own database, as processes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BANKS = {"bank-a": ("alice:10000", "anna:500:frozen"), "bank-b": ("bob:2000", "b
 """The accounts of each bank."""
 
 IN_ALL = 12_500
-"""What is on all of them together, for ever."""
+"""The total balance, which must never change."""
 
 ALICE, BOB = "bank-a/alice", "bank-b/bob"
 
@@ -49,14 +49,14 @@ def transfer_of(minor_units: int, source: str = ALICE, target: str = BOB) -> Tra
 
 @dataclass(slots=True)
 class Town:
-    """Everything that runs."""
+    """The running processes."""
 
     data: Path
     coordinator: Process
     running: dict[str, asyncio.subprocess.Process] = field(default_factory=dict[str, asyncio.subprocess.Process])
 
     async def open(self, name: str, *options: str) -> None:
-        """Start a bank, wherever there is a free port, and wait until the coordinator knows of it."""
+        """Start a bank on a free port and wait until it is registered."""
         before = await self._instances(name)
         accounts = [part for account in BANKS[name] for part in ("--account", account)]
         command = ["bank.process", name, "--coordinator", self.coordinator.address, "--data", str(self.data)]
@@ -74,45 +74,44 @@ class Town:
             await self.open(name)
 
     async def close(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
-        """End a bank; with SIGKILL it gets no word in."""
+        """Stop a bank with a signal."""
         process = self.running.pop(name)
         process.send_signal(number)
         await asyncio.wait_for(process.wait(), END_BOUND_S)
 
     def balance(self, place: str) -> int:
-        """What is on an account, given as "bank/account"."""
+        """Return the balance of "bank/account"."""
         name, number = place.split("/")
         return self._number(name, f"SELECT minor_units FROM account WHERE account_id = '{number}'")
 
     def in_all(self) -> int:
-        """What is on all accounts of both banks."""
         return sum(self._number(name, "SELECT sum(minor_units) FROM account") for name in BANKS)
 
     def on_its_way(self) -> int:
-        """How much has left an account and not yet arrived for good."""
-        asked = "SELECT coalesce(sum(minor_units), 0) FROM debit WHERE state = 'on_its_way'"
-        return sum(self._number(name, asked) for name in BANKS)
+        """Return the amount debited by unfinished transfers."""
+        sql = "SELECT coalesce(sum(minor_units), 0) FROM debit WHERE state = 'on_its_way'"
+        return sum(self._number(name, sql) for name in BANKS)
 
     def outcomes(self, name: str, saga_id: str, method: str) -> list[tuple[object, bool]]:
-        """How the calls of a saga to a method ended, as the bank saw them, and whether they changed anything."""
+        """Return each call's outcome and whether it had an effect, from the bank's journal."""
         which = f"saga_id = '{saga_id}' AND method = '{method}'"
-        asked = f"SELECT outcome, effect_made FROM call_journal WHERE {which} ORDER BY entry_id"
-        return [(outcome, bool(made)) for outcome, made in query(self.data / f"{name}.db", asked)]
+        sql = f"SELECT outcome, effect_made FROM call_journal WHERE {which} ORDER BY entry_id"
+        return [(outcome, bool(made)) for outcome, made in query(self.data / f"{name}.db", sql)]
 
     async def _instances(self, name: str) -> set[str]:
         async with grpc.aio.insecure_channel(self.coordinator.address) as channel:
             listed = await RegistryServiceStub(channel).ListParticipants(ListParticipantsRequest(), wait_for_ready=True)
         return {each.instance_id for found in listed.participants if found.name == name for each in found.instances}
 
-    def _number(self, name: str, asked: str) -> int:
-        ((number,),) = query(self.data / f"{name}.db", asked)
+    def _number(self, name: str, sql: str) -> int:
+        ((number,),) = query(self.data / f"{name}.db", sql)
         assert isinstance(number, int)
         return number
 
 
 @asynccontextmanager
 async def town(data: Path) -> AsyncGenerator[Town]:
-    """A coordinator; its banks are opened by whoever needs them."""
+    """Run a coordinator. Tests start the banks that they need."""
     place = Town(data, coordinator(data, AMENDS_PARTICIPANT_LEASE_S="6"))
     try:
         await place.coordinator.start()

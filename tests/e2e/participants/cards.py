@@ -1,4 +1,4 @@
-"""The card provider for tests: in this process, or as one that can be killed; and what its books say."""
+"""Runs the card provider in this process or in a subprocess, and queries its database."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ BOUND_S = 20.0
 
 @contextmanager
 def provider_here(data: Path) -> Generator[InProcess]:
-    """The way to a provider in this process, without a network."""
+    """A client of an in-process provider, without a network."""
     books = Books(data / "cards.db")
     try:
         yield InProcess(CardProvider(books))
@@ -36,7 +36,7 @@ def provider_here(data: Path) -> Generator[InProcess]:
 
 @contextmanager
 def provider_over_http(data: Path, *faults: str) -> Generator[Http]:
-    """The way to a provider that a thread of this process serves."""
+    """A client of a provider served by a thread."""
     books = Books(data / "cards.db")
     planted = PlantedFaults.of(map(PlantedFault.parse, faults))
     with CardServer(CardProvider(books), planted) as server:
@@ -52,7 +52,7 @@ def provider_over_http(data: Path, *faults: str) -> Generator[Http]:
 
 
 def provider_process(data: Path, *faults: str) -> Process:
-    """The provider as a process; started again, it listens on the port that it had, and its faults happen again."""
+    """The provider as a process. A restart keeps its port and its injected faults."""
     options = [option for fault in faults for option in ("--fault", fault)]
     return Process(["shop.cards", "--data", str(data), "--port", "{port}", *options], {}, data / "cards.log")
 
@@ -70,5 +70,4 @@ async def held_at(wire: Http) -> list[str]:
 
 
 def card_rows(data: Path, sql: str) -> list[Row]:
-    """The rows of a query on the provider's books."""
     return query(data / "cards.db", sql)

@@ -1,4 +1,4 @@
-"""The participant in Go: built where Go is there, and run as a process."""
+"""Builds and runs the Go participant."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ SOURCES = CHECKOUT / "participants" / "go"
 CACHE = CHECKOUT / ".go"
 NOT_TESTED = "the participant in Go (docs/barrier.md kept by hand) was not tested"
 
-QUICKLY = ("-tags=grpcnotrace", "-gcflags=all=-N -l", "-ldflags=-s -w")
-"""Without optimisation, symbols and gRPC's own pages of traces: with empty caches that saves a third of the work."""
+FAST_BUILD_FLAGS = ("-tags=grpcnotrace", "-gcflags=all=-N -l", "-ldflags=-s -w")
+"""Skipping optimisation, symbols and gRPC's trace pages cuts a cold build by a third."""
 
 MODULES_BOUND_S = 120.0
 BUILD_BOUND_S = 400.0
@@ -30,34 +30,33 @@ START_BOUND_S = 30.0
 
 
 def built() -> Path:
-    """The program, built from what stands here now; skips the test where it can't be.
+    """Build the program under a file lock, or skip the test.
 
-    What Go makes or fetches stays inside this checkout, unless GOCACHE and GOMODCACHE say where it is; and two test
-    runs don't build at once.
+    Go's caches stay in the checkout unless GOCACHE and GOMODCACHE are set.
     """
     if shutil.which("go") is None:
         pytest.skip(f"{NOT_TESTED}: there is no Go here")
     CACHE.mkdir(exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        _must_do(["go", "mod", "download"], MODULES_BOUND_S, otherwise="its modules could not be had")
+        _run_or_skip(["go", "mod", "download"], MODULES_BOUND_S, otherwise="its modules could not be had")
         program = CACHE / "points"
-        building = _go(["go", "build", *QUICKLY, "-o", str(program), "."], BUILD_BOUND_S)
+        building = _go(["go", "build", *FAST_BUILD_FLAGS, "-o", str(program), "."], BUILD_BOUND_S)
         if building is None:
             pytest.skip(f"{NOT_TESTED}: it was not built within {BUILD_BOUND_S:.0f} s")
         assert building.returncode == 0, building.stderr
     return program
 
 
-def _must_do(command: list[str], bound_s: float, *, otherwise: str) -> None:
+def _run_or_skip(command: list[str], bound_s: float, *, otherwise: str) -> None:
     done = _go(command, bound_s)
     if done is None or done.returncode:
-        said = f"no answer within {bound_s:.0f} s" if done is None else done.stderr.strip().splitlines()[-1]
-        pytest.skip(f"{NOT_TESTED}: {otherwise} ({said})")
+        reason = f"no answer within {bound_s:.0f} s" if done is None else done.stderr.strip().splitlines()[-1]
+        pytest.skip(f"{NOT_TESTED}: {otherwise} ({reason})")
 
 
 def _go(command: list[str], bound_s: float) -> subprocess.CompletedProcess[str] | None:
-    """Run Go without C and without fetching another Go; None if it took too long."""
+    """Run Go without cgo or toolchain downloads. Return None on a timeout."""
     environment = {
         **os.environ,
         "CGO_ENABLED": "0",

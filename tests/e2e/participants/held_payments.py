@@ -1,7 +1,7 @@
-"""The payments service as a process that stops for ever at chosen points of chosen sagas, to be killed there.
+"""A payments process that blocks at chosen points, so that a test can kill it there.
 
-Each point is `SAGA:METHOD:begin`, before anything is written down, or `SAGA:METHOD:end`, when everything is and only
-the answer is missing. What lies between them the card provider holds. A point that is reached is a file in DATA/held.
+`SAGA:METHOD:begin` blocks before any write, and `SAGA:METHOD:end` just before the response. The card provider blocks
+the points in between. Reaching a point creates a file in DATA/held.
 """
 
 from __future__ import annotations
@@ -27,14 +27,13 @@ FOR_EVER_S = 600.0
 
 
 class HeldCalls(grpc.aio.ServerInterceptor):
-    """Stops calls where they come and where their answer would leave."""
+    """Blocks calls before or after their handler."""
 
     def __init__(self, data: Path, points: list[str]) -> None:
         self._folder, self._points = data / "held", frozenset(points)
         self._folder.mkdir(exist_ok=True)
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:  # Any: as in gRPC's stubs
-        """Stands around the handler of one call."""
         handler = await continuation(handler_call_details)
         try:
             saga_id = StepContext.from_metadata(handler_call_details.invocation_metadata).saga_id
@@ -59,7 +58,6 @@ class HeldCalls(grpc.aio.ServerInterceptor):
 
 
 async def serve(chosen: argparse.Namespace) -> None:
-    """Serves until it is killed or told to stop."""
     service = payments_at(Http(chosen.cards, timeout_s=FOR_EVER_S))
     database = open_database(database_path(chosen.data, PAYMENTS), service.tables)
     around = (HeldCalls(chosen.data, chosen.hold),)
@@ -73,7 +71,6 @@ async def serve(chosen: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    """Reads the command line and serves."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--coordinator", required=True)
     parser.add_argument("--cards", required=True)

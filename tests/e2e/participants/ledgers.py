@@ -1,4 +1,4 @@
-"""Builds claims and books of made-up sagas for the tests of the audit: consistent ones, to be spoilt one by one."""
+"""Builds consistent ledger and service records, which the audit tests then corrupt."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def claimed(call: ServiceCall, *, state: str = "SUCCEEDED") -> ClaimedCall:
 
 
 def committed(saga_id: str = "saga-1") -> tuple[Claim, Books]:
-    """A saga that went through."""
+    """A committed saga."""
     calls = tuple(
         service_call(participant, step, saga_id=saga_id, second=10 * number)
         for number, (participant, step) in enumerate(STEPS)

@@ -1,6 +1,6 @@
-"""The service of points as a coordinator and an outsider see it: calls of its steps in any order, and its database.
+"""Calls the points service as a coordinator would, and inspects its database.
 
-What serves it may be the participant in Go or the one in Python that docs/barrier.md shows.
+The service is either the Go participant or the Python example from the barrier guide.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 CALL_BOUND_S = 10.0
 
 BEGUN_WITH = 100
-"""How many points a customer of a test has."""
+"""A test customer's initial balance."""
 
 Request = TypeVar("Request", SpendRequest, FindSpendRequest)
 Response = TypeVar("Response", SpendResponse, GiveBackResponse)
@@ -31,7 +31,7 @@ Response = TypeVar("Response", SpendResponse, GiveBackResponse)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Metadata:
-    """What a coordinator says about a call, the same for all calls of one step."""
+    """The metadata shared by all calls of a step."""
 
     saga_id: str
     step: str = "spend"
@@ -66,7 +66,7 @@ class Metadata:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Refused:
-    """A call that did not succeed: its code, and whether trailers say that it never will, or did not begin."""
+    """A failed call: its code and its sealed and not-started trailers."""
 
     code: grpc.StatusCode
     sealed: bool = False
@@ -85,7 +85,7 @@ class Step:
         return await _outcome(self._stub.Spend(request, metadata=self._metadata.of("action"), timeout=CALL_BOUND_S))
 
     async def abort_reasons(self, *, customer: str) -> list[object]:
-        """Why the action, the action once more, and the lookup want the saga to be rolled back."""
+        """Return the abort reasons of the action, its retry and its lookup."""
         request = SpendRequest(customer_id=customer, point_count=10)
         reasons = [
             await abort_reason(self._stub.Spend(request, metadata=self._metadata.of("action"), timeout=CALL_BOUND_S))
@@ -95,7 +95,7 @@ class Step:
         return [*reasons, await abort_reason(found)]
 
     async def unmarked(self) -> SpendResponse | Refused:
-        """The action, called by somebody who is no coordinator."""
+        """Call the action without saga metadata."""
         return await _outcome(self._stub.Spend(SpendRequest(), timeout=CALL_BOUND_S))
 
     async def give_back(self) -> GiveBackResponse | Refused:
@@ -110,7 +110,7 @@ class Step:
 
 
 async def abort_reason(call: grpc.aio.UnaryUnaryCall[Request, SpendResponse]) -> object:
-    """Why a call that succeeded wants its saga to be rolled back; None if it doesn't."""
+    """Return a successful call's abort reason, if any."""
     await call
     return (await call.trailing_metadata()).get("amends-abort-bin")
 
@@ -128,13 +128,13 @@ async def _outcome(call: Awaitable[Response]) -> Response | Refused:
 
 
 class Books:
-    """The participant's database, and whoever else has to do with it."""
+    """Direct access to the participant's database."""
 
     def __init__(self, url: str) -> None:
         self._url = url
 
     def connect(self) -> psycopg.Connection[tuple[object, ...]]:
-        """A connection of an outsider, who commits himself."""
+        """Open a connection. The caller commits."""
         return psycopg.connect(self._url)
 
     def open_account(self, customer: str, *, watched: bool = False) -> str:
@@ -158,12 +158,12 @@ class Books:
         return row[0]
 
     def age(self, saga_id: str, age: timedelta) -> None:
-        """Let the steps of a saga have begun so long ago."""
+        """Backdate a saga's steps."""
         with closing(self.connect()) as connection, connection:
             connection.execute("UPDATE amends_barrier SET step_time = now() - %s WHERE saga = %s", (age, saga_id))
 
     def waiting(self) -> bool:
-        """Whether a call waits for somebody's lock."""
+        """Whether a call is waiting for a lock."""
         with closing(self.connect()) as connection:
             asked = (
                 "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"

@@ -1,4 +1,4 @@
-"""The comparison of claims and books finds nothing in order, and finds every planted contradiction."""
+"""The demo's audit accepts consistent records and finds every planted contradiction."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def test_consistent_books_have_no_findings() -> None:
     assert last_line([done, undone], ()) == "demo: sagas=2 committed=1 compensated=1 inconsistent=0"
 
 
-def test_a_repeated_call_that_is_answered_from_memory_is_consistent() -> None:
-    """S2: the first answer came too late, the second call had no effect of its own."""
+def test_deduplicated_retry_is_consistent() -> None:
+    """S2."""
     claim, books = committed()
     late = next(call for call in books.calls if call.step == "authorize")
     given_up = replace(late, outcome="CANCELLED", end_time=instant(28))
@@ -103,13 +103,13 @@ def still_running(claim: Claim, books: Books) -> tuple[Claim, Books]:
     return replace(claim, state="RUNNING"), books
 
 
-def waits_for_a_person(claim: Claim, books: Books) -> tuple[Claim, Books]:
+def open_dead_letter(claim: Claim, books: Books) -> tuple[Claim, Books]:
     """A dead letter is open."""
     return replace(claim, attention_required=True), books
 
 
 def wrong_output(claim: Claim, books: Books) -> tuple[Claim, Books]:
-    """The saga told its client of an order that is not there."""
+    """The saga's output names an order that does not exist."""
     return replace(claim, output={"order": "order-of-nobody"}), books
 
 
@@ -124,12 +124,12 @@ def wrong_output(claim: Claim, books: Books) -> tuple[Claim, Books]:
         succeeded_without_effect,
         two_calls_at_once,
         still_running,
-        waits_for_a_person,
+        open_dead_letter,
         wrong_output,
     ],
 )
-def test_a_spoilt_committed_saga_is_found(spoil: Spoil) -> None:
-    """S3: each planted contradiction makes the saga inconsistent."""
+def test_contradiction_in_committed_saga_is_found(spoil: Spoil) -> None:
+    """S3."""
     claim, books = spoil(*committed())
     findings = audit([claim], books)
     assert {finding.subject for finding in findings} == {claim.saga_id}
@@ -161,41 +161,47 @@ def undone_before_it_was_made(claim: Claim, books: Books) -> tuple[Claim, Books]
     return claim, with_calls(books, early)
 
 
-def side_by_side(claim: Claim, books: Books) -> tuple[Claim, Books]:
+def overlapping_compensations(claim: Claim, books: Books) -> tuple[Claim, Books]:
     """S5: a compensation began before the newer one had ended."""
     return claim, with_calls(books, only("authorize", "compensation", lambda call: replace(call, end_time=instant(55))))
 
 
-def something_stands(claim: Claim, books: Books) -> tuple[Claim, Books]:
+def reservation_remains(claim: Claim, books: Books) -> tuple[Claim, Books]:
     """A reservation is still held."""
     return claim, replace(books, standing=(Standing(thing="reservation", saga_id=claim.saga_id, thing_id="res-1"),))
 
 
 @pytest.mark.parametrize(
     "spoil",
-    [never_undone, undone_twice, oldest_first, undone_before_it_was_made, side_by_side, something_stands],
+    [
+        never_undone,
+        undone_twice,
+        oldest_first,
+        undone_before_it_was_made,
+        overlapping_compensations,
+        reservation_remains,
+    ],
 )
-def test_a_spoilt_compensated_saga_is_found(spoil: Spoil) -> None:
-    """S4, S5: each planted contradiction makes the saga inconsistent."""
+def test_contradiction_in_compensated_saga_is_found(spoil: Spoil) -> None:
+    """S4, S5."""
     claim, books = spoil(*compensated())
     assert {finding.subject for finding in audit([claim], books)} == {claim.saga_id}
 
 
-def test_a_stranger_in_the_books_is_found() -> None:
-    """S1: rows and calls of a saga that nobody claims."""
+def test_records_of_unknown_saga_are_found() -> None:
+    """S1."""
     (claim, books), (_, strange) = committed(), committed("saga-9")
     both = replace(books, calls=books.calls + strange.calls, standing=books.standing + strange.standing)
     assert audit([claim], both) == (Finding("saga-9", "is in the books, but no saga claims it"),)
 
 
 def test_missing_stock_is_found() -> None:
-    """The shelf does not add up."""
     claim, books = committed()
     found = audit([claim], replace(books, stock_gaps={"teapot": 0, "kettle": 2}))
     assert found == (Finding("kettle", "2 pieces are neither free nor held"),)
 
 
 def test_every_step_of_the_claims_is_covered() -> None:
-    """The made-up sagas have one call per step, so that no rule passes for want of calls."""
+    """The sample sagas have one call per step, so no rule passes vacuously."""
     claim, books = committed()
     assert [call.step for call in books.calls] == [step for _, step in STEPS] == [call.step for call in claim.calls]

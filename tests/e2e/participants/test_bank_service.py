@@ -1,4 +1,4 @@
-"""A bank's service over real gRPC, called as a coordinator calls it: no money is made and none is lost."""
+"""The bank service conserves money."""
 
 from __future__ import annotations
 
@@ -46,30 +46,26 @@ async def bank(data: Path) -> AsyncGenerator[AccountsServiceStub]:
 
 
 def eur(minor_units: int) -> Money:
-    """So many cents."""
     return Money(currency_code="EUR", minor_units=minor_units)
 
 
 def balance(data: Path, number: str) -> object:
-    """What is on an account, with plain SQL."""
     ((amount,),) = query(data / "bank-a.db", f"SELECT minor_units FROM account WHERE account_id = '{number}'")
     return amount
 
 
 def all_accounts(data: Path) -> object:
-    """What is on all accounts."""
     return query(data / "bank-a.db", "SELECT account_id, minor_units FROM account ORDER BY 1")
 
 
 async def refusal(call: Awaitable[object]) -> tuple[Code, str]:
-    """How a call is refused."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
     return caught.value.code(), caught.value.details() or ""
 
 
-async def test_money_leaves_is_returned_and_leaves_for_good(tmp_path: Path) -> None:
-    """S2: each key once, whatever is repeated; what has arrived can't be returned."""
+async def test_debit_return_and_completion_are_idempotent(tmp_path: Path) -> None:
+    """S2: a completed debit cannot be returned."""
     async with bank(tmp_path) as accounts:
         request = DebitRequest(account_id="alice", amount=eur(3_000))
         made = [await accounts.Debit(request, metadata=as_step("debit", attempt=n)) for n in (1, 2)]
@@ -96,7 +92,7 @@ async def test_money_leaves_is_returned_and_leaves_for_good(tmp_path: Path) -> N
 
 
 async def test_a_debit_that_comes_after_its_return_is_refused(tmp_path: Path) -> None:
-    """S4, V2: what was undone before it came never runs."""
+    """S4, V2."""
     async with bank(tmp_path) as accounts:
         await accounts.ReturnDebit(ReturnDebitRequest(), metadata=as_step("debit", direction="compensation"))
         lookup = accounts.FindDebit(FindDebitRequest(), metadata=as_step("debit", direction="lookup"))
@@ -119,8 +115,9 @@ async def test_a_debit_that_comes_after_its_return_is_refused(tmp_path: Path) ->
         ("alice", eur(-5), Code.INVALID_ARGUMENT, "no money to move"),
     ],
 )
-async def test_what_no_bank_does(tmp_path: Path, account: str, amount: Money, code: Code, why: str) -> None:
-    """A refusal is a clear no and moves nothing: no overdraft, no money out of nothing, nothing on a frozen account."""
+async def test_invalid_transfer_is_rejected_without_effect(
+    tmp_path: Path, account: str, amount: Money, code: Code, why: str
+) -> None:
     async with bank(tmp_path) as accounts:
         before = all_accounts(tmp_path)
         debit = accounts.Debit(DebitRequest(account_id=account, amount=amount), metadata=as_step("debit"))
@@ -135,8 +132,8 @@ async def test_what_no_bank_does(tmp_path: Path, account: str, amount: Money, co
         assert all_accounts(tmp_path) == before
 
 
-async def test_a_credit_is_there_once(tmp_path: Path) -> None:
-    """S2: repeated with its key it is answered from memory, and its lookup finds it."""
+async def test_credit_is_idempotent_and_can_be_looked_up(tmp_path: Path) -> None:
+    """S2."""
     async with bank(tmp_path) as accounts:
         request = CreditRequest(account_id="alice", amount=eur(5))
         made = [await accounts.Credit(request, metadata=as_step("credit", attempt=n)) for n in (1, 2)]
@@ -146,8 +143,7 @@ async def test_a_credit_is_there_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "alice", "alice:", "alice:-1", ":5", "alice:5:gone"])
-def test_what_is_no_account(text: str) -> None:
-    """The command line says what an account looks like."""
+def test_invalid_account_option_is_explained(text: str) -> None:
     with pytest.raises(ValueError, match="is no account: write NUMBER:MINOR_UNITS"):
         NewAccount.parse(text)
     assert NewAccount.parse("bob:7:closed") == NewAccount("bob", 7, state="closed")

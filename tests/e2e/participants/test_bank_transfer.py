@@ -1,7 +1,4 @@
-"""Transfers between two banks as sagas, with real processes: whatever happens, no money is made and none is lost.
-
-All of it happens in one town: processes take longest to start.
-"""
+"""Transfers between two bank processes conserve money. The tests share processes to save startup time."""
 
 from __future__ import annotations
 
@@ -29,7 +26,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.crash, pytest.mark.asyncio(loop_scope="module")]
 
 HELD = ("--hold-reply", "Credit:account_id=bob:60")
-"""Money is on Bob's account, and the first answer doesn't say so."""
+"""The credit succeeds, but its first response is lost."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", name="place")
@@ -41,14 +38,14 @@ async def _place(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[Tow
 
 @pytest_asyncio.fixture(loop_scope="module", name="client")
 async def _client(place: Town) -> AsyncGenerator[SagaClient]:
-    """Who starts transfers; both banks are open."""
+    """A client, with both banks running."""
     await place.open_all()
     async with SagaClient(place.coordinator.address) as client:
         yield client
 
 
 async def ended(handle: SagaHandle[Transferred], place: Town) -> Committed[Transferred] | Compensated:
-    """The end of a transfer; nothing is on its way any more, and all money is still there."""
+    """Wait for a transfer's result and check that all money is accounted for."""
     end = await handle.wait()
     assert isinstance(end, Committed | Compensated), end
     assert (place.in_all(), place.on_its_way()) == (IN_ALL, 0)
@@ -56,20 +53,19 @@ async def ended(handle: SagaHandle[Transferred], place: Town) -> Committed[Trans
 
 
 async def once(handle: SagaHandle[Transferred], condition: Callable[[saga_pb2.Saga], bool]) -> saga_pb2.Saga:
-    """The saga, once a condition holds for it; the test's own timeout bounds it."""
+    """Poll the saga until a condition holds."""
     while not condition(saga := await handle.get()):
         await pause()
     return saga
 
 
 def not_sent(saga: saga_pb2.Saga, step: str, direction: saga_pb2.Direction.ValueType) -> bool:
-    """Whether a call was tried and handed to nobody."""
     rows = (row for row in saga.intents if (row.step, row.direction) == (step, direction))
     return any(row.last_error and row.attempts[0].outcome == saga_pb2.OUTCOME_NOT_SENT for row in rows)
 
 
-async def test_what_is_done_when() -> None:
-    """S6: what can be refused comes before the money has arrived, or is that step; after it nothing is returned."""
+async def test_credit_is_the_pivot() -> None:
+    """S6."""
     steps = resolve(transfer.definition()).steps
     assert [(step.name, step.kind, step.participant_input) for step in steps] == [
         ("debit", StepKind.STEP_KIND_COMPENSATABLE, "from_bank"),
@@ -80,7 +76,7 @@ async def test_what_is_done_when() -> None:
 
 
 async def test_each_step_reaches_the_bank_that_has_the_account(place: Town, client: SagaClient) -> None:
-    """There and back, and where both ends are at one bank."""
+    """Covers both directions and a transfer within one bank."""
     handle = await client.start(transfer, transfer_of(3_000))
     assert isinstance(await ended(handle, place), Committed)
     assert (place.balance(ALICE), place.balance(BOB)) == (7_000, 5_000)
@@ -94,10 +90,8 @@ async def test_each_step_reaches_the_bank_that_has_the_account(place: Town, clie
     assert (place.balance(ALICE), place.balance(BOB)) == (12_000, 0)
 
 
-async def test_what_is_refused_on_either_side_leaves_all_money_where_it_was(place: Town, client: SagaClient) -> None:
-    """S4: a refused debit moved nothing, a refused credit's debit is returned, and both are proven; many at once
-    overdraw nothing.
-    """
+async def test_rejected_transfer_changes_no_balance(place: Town, client: SagaClient) -> None:
+    """S4: concurrent transfers overdraw nothing."""
     before = (place.balance(ALICE), place.balance(BOB))
     for order, reason in (
         (transfer_of(12_501), "OVERDRAWN"),
@@ -117,10 +111,8 @@ async def test_what_is_refused_on_either_side_leaves_all_money_where_it_was(plac
     assert isinstance(await ended(await client.start(transfer, transfer_of(9_000, BOB, ALICE)), place), Committed)
 
 
-async def test_a_bank_that_is_closed_is_waited_for_wherever_it_opens(place: Town, client: SagaClient) -> None:
-    """L1, S4: while the second bank is closed the money waits at the first. If its credit is refused then, it is
-    returned to the first, which was closed meanwhile: the return waits, too, and goes to no other bank.
-    """
+async def test_transfer_waits_for_stopped_bank(place: Town, client: SagaClient) -> None:
+    """L1, S4: the refund also waits, and goes to no other bank."""
     before = (place.balance(ALICE), place.balance(BOB))
     await place.close("bank-b")
     good = await client.start(transfer, transfer_of(1_000))
@@ -140,10 +132,8 @@ async def test_a_bank_that_is_closed_is_waited_for_wherever_it_opens(place: Town
 
 
 @pytest.mark.parametrize("killed", ["coordinator", "bank-b", "all"])
-async def test_a_kill_while_the_money_arrives(place: Town, client: SagaClient, killed: str) -> None:
-    """S2, V6: Bob has the money and nobody has heard so. Whoever is killed then: the credit is sent to the same bank
-    with the same key, is there once, and the transfer is completed.
-    """
+async def test_kill_during_credit(place: Town, client: SagaClient, killed: str) -> None:
+    """S2, V6: the credit is retried at the same bank with the same key, and happens once."""
     await place.close("bank-b")
     await place.open("bank-b", *HELD)
     before = place.balance(BOB)

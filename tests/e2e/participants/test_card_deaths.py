@@ -1,14 +1,13 @@
-"""Payments and its card provider are killed at every point of an effect; afterwards the provider's books and the sagas'
-ends agree.
+"""Kills payments and its card provider at every point of an external effect.
 
-The points of an action and of a compensation:
+The points of an action or compensation:
 
-    begin       payments has got the call, and nothing is written down
-    before      it is written down that the effect begins; the provider has got the request, and done nothing
-    after       the provider has done its part, and nobody has heard of it
-    end         it is written down that it is done, and the coordinator has not heard of it
+    begin       payments has the call and has written nothing
+    before      payments recorded the start, and the provider has not acted yet
+    after       the provider has acted but not responded
+    end         payments recorded the result but has not responded
 
-Each saga is held at another point, and the process dies with all of them in hand.
+One saga is blocked at each point when the process dies. The provider's records must then match the sagas' results.
 """
 
 from __future__ import annotations
@@ -60,13 +59,7 @@ THINGS = {"Authorize": "authorizations", "Void": "voids", "Capture": "captures"}
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """Where a saga is held, and how it has to end.
-
-    Attributes:
-        method: of payments.
-        moment: see above.
-        aborted: the saga is aborted when payments is dead, so that what was begun is undone.
-    """
+    """Where a saga is blocked. With `aborted`, the saga is aborted while payments is down."""
 
     method: str
     moment: str
@@ -74,29 +67,27 @@ class Point:
 
     @property
     def saga_id(self) -> str:
-        """The saga's id."""
         return f"{self.method.lower()}-{self.moment}{'-aborted' if self.aborted else ''}"
 
     @property
     def is_at_the_provider(self) -> bool:
-        """Whether it is the provider that holds it."""
         return self.moment in {"before", "after"}
 
     @property
     def name(self) -> str:
-        """As whoever holds it calls it."""
+        """The point's name in the process that blocks it."""
         if self.is_at_the_provider:
             return f"{THINGS[self.method]}:reference={self.saga_id}:{self.moment}"
         return f"{self.saga_id}:{self.method}:{self.moment}"
 
     @property
     def end(self) -> saga_pb2.Saga.State.ValueType:
-        """How the saga has to end."""
+        """The expected final state."""
         return COMPENSATED if self.aborted or self.method == "Void" else COMMITTED
 
     @property
     def books(self) -> dict[str, tuple[int, int, int]]:
-        """What the provider has to have of it: authorisations made, standing ones, charges."""
+        """The expected counts of authorisations, open authorisations and charges."""
         if self.aborted and self.moment in {"begin", "before"}:
             return {}
         return {self.saga_id: (1, 1, 1) if self.end == COMMITTED else (1, 0, 0)}
@@ -104,7 +95,7 @@ class Point:
 
 @dataclass(slots=True)
 class World:
-    """Everything that runs."""
+    """The running processes."""
 
     data: Path
     coordinator: Process
@@ -113,39 +104,37 @@ class World:
 
     @property
     def provider(self) -> Http:
-        """The way to the card provider."""
         return Http(self.cards.address)
 
     def client(self) -> SagaClient:
-        """Starts sagas, and asks about them."""
         return SagaClient(self.coordinator.address)
 
-    async def come_to(self, points: Iterable[Point]) -> None:
+    async def wait_for_points(self, points: Iterable[Point]) -> None:
         """Wait until each saga is held at its point."""
         for point in points:
             while not point.is_at_the_provider and not (self.data / "held" / point.name).exists():
                 await pause()
         await held(self.provider, *(point.name for point in points if point.is_at_the_provider))
 
-    async def payments_again(self) -> None:
-        """Start payments once more, with nothing held."""
+    async def restart_payments(self) -> None:
+        """Restart payments without blocking points."""
         self.payments = payments_process(self.data, self.coordinator, self.cards)
         await self.payments.start()
 
-    async def cards_again(self) -> None:
-        """Start the provider once more, where it was, with nothing held."""
+    async def restart_provider(self) -> None:
+        """Restart the provider on its port without blocking points."""
         port, self.cards = self.cards.port, provider_process(self.data)
         self.cards.port = port
         await self.cards.start()
 
-    async def nothing_is_held(self) -> None:
-        """Let the provider go on with what it still holds: requests of a process that is long gone."""
+    async def release_requests(self) -> None:
+        """Release the provider's blocked requests from the killed process."""
         await self.provider.post("let-go", {}, key="")
         while await held_at(self.provider):
             await pause()
 
     def books(self) -> dict[str, tuple[object, ...]]:
-        """Of each saga: how many authorisations were made, how many stand, and how many charges."""
+        """Return each saga's counts of authorisations, open authorisations and charges."""
         asked = (
             "SELECT reference, count(*), sum(state <> 'voided'), (SELECT count(*) FROM charge WHERE "
             "charge.reference = authorization.reference) FROM authorization GROUP BY reference"
@@ -176,7 +165,7 @@ async def world(data: Path, *points: Point) -> AsyncGenerator[World]:
 
 
 async def check_ends(client: SagaClient, here: World, points: Iterable[Point]) -> None:
-    """Each saga ends by itself and proven, and the provider's books agree with it."""
+    """Each saga ends proven and matches the provider's records."""
     for point in points:
         saga = await client.get(point.saga_id)
         while saga.state not in {COMMITTED, COMPENSATED}:
@@ -184,7 +173,7 @@ async def check_ends(client: SagaClient, here: World, points: Iterable[Point]) -
             await pause()
             saga = await client.get(point.saga_id)
         assert (point.saga_id, saga.state, saga.unproven) == (point.saga_id, point.end, False)
-    await here.nothing_is_held()
+    await here.release_requests()
     assert here.books() == {saga_id: counts for point in points for saga_id, counts in point.books.items()}
 
 
@@ -195,28 +184,26 @@ async def start_all(client: SagaClient, points: Iterable[Point]) -> None:
 
 
 async def test_payments_dies_at_every_point(tmp_path: Path) -> None:
-    """S2, S4: one authorisation for each saga that committed, taken once; none stands for the compensated ones, also
-    where what was begun is undone before anybody knows what became of it, and its request arrives after that.
-    """
+    """S2, S4: committed sagas are charged once. Compensated ones keep no authorisation, even from a late request."""
     points = [Point(method, moment) for method in THINGS for moment in ("begin", "before", "after", "end")]
     points += [Point("Authorize", moment, aborted=True) for moment in ("begin", "before", "after", "end")]
     async with asyncio.timeout(BOUND_S), world(tmp_path, *points) as here, here.client() as client:
         await start_all(client, points)
-        await here.come_to(points)
+        await here.wait_for_points(points)
         await here.payments.kill()
         for point in points:
             if point.aborted:
                 await client.abort(point.saga_id)
-        await here.payments_again()
+        await here.restart_payments()
         await check_ends(client, here, points)
 
 
 async def test_the_provider_dies_at_every_point(tmp_path: Path) -> None:
-    """S2, S4: payments asks again with the same key, and the provider knows what it did before it died."""
+    """S2, S4: payments retries with the same key, which the provider remembers."""
     points = [Point(method, moment) for method in THINGS for moment in ("before", "after")]
     async with asyncio.timeout(BOUND_S), world(tmp_path, *points) as here, here.client() as client:
         await start_all(client, points)
-        await here.come_to(points)
+        await here.wait_for_points(points)
         await here.cards.kill()
-        await here.cards_again()
+        await here.restart_provider()
         await check_ends(client, here, points)

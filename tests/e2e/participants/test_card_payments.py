@@ -1,6 +1,4 @@
-"""The payments service over real gRPC, with a card provider: once per key there, honest refusals, and everything can be
-undone by the action's key alone.
-"""
+"""The payments service calls the card provider once per key and compensates by the action's key."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ AUTHORIZE = AuthorizeRequest(customer_id="ada", amount=Money(currency_code="EUR"
 
 @asynccontextmanager
 async def paying(data: Path, *holds: ReplyHold) -> AsyncGenerator[grpc.aio.Channel]:
-    """The way to payments, whose provider is in this process."""
+    """A payments stub with an in-process provider."""
     with provider_here(data) as wire:
         async with serving(PAYMENTS, data, holds=holds, service=payments_at(wire)) as channel:
             yield channel
@@ -49,13 +47,13 @@ async def paying_over_http(data: Path, *faults: str) -> AsyncGenerator[tuple[Pay
             yield PaymentsServiceStub(channel), wire
 
 
-def course(data: Path) -> list[tuple[str, str | None, bool]]:
+def call_history(data: Path) -> list[tuple[str, str | None, bool]]:
     """Method, outcome and effect of each call, in the order in which they came."""
     return [(call.method, call.outcome, call.effect_made) for call in read_calls(data, "payments")]
 
 
 def standing(data: Path) -> list[tuple[object, ...]]:
-    """What the provider has of authorisations, and how many charges."""
+    """Return the provider's authorisations and its number of charges."""
     asked = "SELECT state, (SELECT count(*) FROM charge) FROM authorization ORDER BY rowid"
     return [tuple(row) for row in card_rows(data, asked)]
 
@@ -67,8 +65,8 @@ async def give_up(call: grpc.aio.UnaryUnaryCall[AuthorizeRequest, AuthorizeRespo
     await asyncio.wait([asyncio.ensure_future(call.code())])
 
 
-async def test_the_same_key_is_answered_from_memory(tmp_path: Path) -> None:
-    """S2: whoever repeats a call with its key gets the first answer, and the provider is asked once."""
+async def test_retry_replays_first_response(tmp_path: Path) -> None:
+    """S2."""
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
         first = await payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S)
@@ -77,11 +75,11 @@ async def test_the_same_key_is_answered_from_memory(tmp_path: Path) -> None:
     assert card_rows(tmp_path, "SELECT authorization_id, reference FROM authorization") == [
         (first.authorization_id, "saga-1")
     ]
-    assert course(tmp_path) == [("Authorize", "OK", True), ("Authorize", "OK", False)]
+    assert call_history(tmp_path) == [("Authorize", "OK", True), ("Authorize", "OK", False)]
 
 
 async def test_twenty_calls_with_one_key_at_once_are_one_authorisation(tmp_path: Path) -> None:
-    """S2: also when they overlap in several processes, because all of them ask the provider with one key."""
+    """S2: also across processes, because they all send the provider one key."""
     async with AsyncExitStack() as stack:
         channels = [await stack.enter_async_context(paying(tmp_path)) for _ in range(4)]
         calls = (
@@ -99,7 +97,7 @@ async def test_twenty_calls_with_one_key_at_once_are_one_authorisation(tmp_path:
     assert standing(tmp_path) == [("standing", 0)]
 
 
-async def test_keys_of_two_ledgers_are_two_keys(tmp_path: Path) -> None:
+async def test_keys_are_scoped_by_ledger(tmp_path: Path) -> None:
     """S2: staging and production may share a service."""
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
@@ -109,22 +107,22 @@ async def test_keys_of_two_ledgers_are_two_keys(tmp_path: Path) -> None:
     assert standing(tmp_path) == [("standing", 0)] * 2
 
 
-async def test_a_held_reply_comes_too_late_and_the_next_attempt_is_answered_at_once(tmp_path: Path) -> None:
-    """S2: the effect of an attempt whose answer was lost is not made again."""
+async def test_retry_after_late_response_has_no_second_effect(tmp_path: Path) -> None:
+    """S2."""
     hold = ReplyHold.parse("Authorize:customer_id=ada:60")
     async with paying(tmp_path, hold) as channel:
         payments = PaymentsServiceStub(channel)
         late = payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S)
         await eventually(lambda: bool(standing(tmp_path)), what="the authorisation is made")
         late.cancel()
-        await eventually(lambda: course(tmp_path)[0][1] is not None, what="the first call is seen to end")
+        await eventually(lambda: call_history(tmp_path)[0][1] is not None, what="the first call is seen to end")
         again = await payments.Authorize(AUTHORIZE, metadata=as_step("authorize", attempt=2), timeout=CALL_TIMEOUT_S)
     assert card_rows(tmp_path, "SELECT authorization_id FROM authorization") == [(again.authorization_id,)]
-    assert course(tmp_path) == [("Authorize", "CANCELLED", True), ("Authorize", "OK", False)]
+    assert call_history(tmp_path) == [("Authorize", "CANCELLED", True), ("Authorize", "OK", False)]
 
 
 async def test_a_declined_card_leaves_nothing(tmp_path: Path) -> None:
-    """S4: a clear refusal is proof that nothing was done; it is remembered under the key, and sealed."""
+    """S4: the rejection is stored and sealed."""
     too_much = AuthorizeRequest(customer_id="ada", amount=Money(currency_code="EUR", minor_units=100_001))
     async with paying(tmp_path) as channel:
         for attempt in (1, 2):
@@ -135,11 +133,11 @@ async def test_a_declined_card_leaves_nothing(tmp_path: Path) -> None:
             assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
             assert ("amends-sealed", "1") in tuple(refused.value.trailing_metadata())
     assert standing(tmp_path) == []
-    assert course(tmp_path) == [("Authorize", "FAILED_PRECONDITION", False)] * 2
+    assert call_history(tmp_path) == [("Authorize", "FAILED_PRECONDITION", False)] * 2
 
 
-async def test_a_compensation_of_nothing_keeps_the_action_from_coming(tmp_path: Path) -> None:
-    """S4, F04: it succeeds, twice; the action that comes after it is refused, and the provider was never asked."""
+async def test_null_compensation_blocks_late_action(tmp_path: Path) -> None:
+    """S4, F04."""
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
         for attempt in (1, 2):
@@ -151,8 +149,8 @@ async def test_a_compensation_of_nothing_keeps_the_action_from_coming(tmp_path: 
     assert card_rows(tmp_path, "SELECT count(*) FROM answer") == [(0,)]
 
 
-async def test_void_finds_its_work_by_the_actions_key(tmp_path: Path) -> None:
-    """S4: an authorisation whose id never reached anybody can still be undone."""
+async def test_void_finds_authorisation_by_action_key(tmp_path: Path) -> None:
+    """S4."""
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
         await payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S)
@@ -161,8 +159,8 @@ async def test_void_finds_its_work_by_the_actions_key(tmp_path: Path) -> None:
     assert standing(tmp_path) == [("voided", 0)]
 
 
-async def test_the_lookup_tells_what_became_of_the_action(tmp_path: Path) -> None:
-    """S4: the action's own response; for one that never came NOT_FOUND, sealed, and then it never will."""
+async def test_lookup_returns_response_or_sealed_not_found(tmp_path: Path) -> None:
+    """S4."""
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
         made = await payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S)
@@ -175,8 +173,8 @@ async def test_the_lookup_tells_what_became_of_the_action(tmp_path: Path) -> Non
     assert ("amends-sealed", "1") in tuple(missing.value.trailing_metadata())
 
 
-async def test_the_lookup_asks_the_provider_about_what_was_begun(tmp_path: Path) -> None:
-    """S4: nobody told payments what became of it, so the provider's books have the answer."""
+async def test_lookup_queries_provider_for_unfinished_effect(tmp_path: Path) -> None:
+    """S4."""
     point = "authorizations:customer_id=ada:after"
     async with paying_over_http(tmp_path, f"{point}:hold") as (payments, wire):
         await give_up(payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S), wire, point)
@@ -185,8 +183,8 @@ async def test_the_lookup_asks_the_provider_about_what_was_begun(tmp_path: Path)
     assert card_rows(tmp_path, "SELECT authorization_id FROM authorization") == [(found.authorization_id,)]
 
 
-async def test_a_request_that_is_held_on_its_way_does_not_arrive_after_its_undoing(tmp_path: Path) -> None:
-    """S4, F03: voiding by the action's key seals it at the provider, so that the late request is refused there."""
+async def test_provider_rejects_delayed_request_after_void(tmp_path: Path) -> None:
+    """S4, F03."""
     point = "authorizations:customer_id=ada:before"
     async with paying_over_http(tmp_path, f"{point}:hold") as (payments, wire):
         await give_up(payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S), wire, point)
@@ -203,8 +201,8 @@ async def test_a_request_that_is_held_on_its_way_does_not_arrive_after_its_undoi
     assert standing(tmp_path) == []
 
 
-async def test_capture_takes_what_stands_and_nothing_else(tmp_path: Path) -> None:
-    """S6: money that was taken is not given back by a void, and nothing is taken twice under a new key."""
+async def test_capture_charges_only_open_authorisations(tmp_path: Path) -> None:
+    """S6: a void refunds nothing, and a new key does not charge twice."""
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
         made = await payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S)

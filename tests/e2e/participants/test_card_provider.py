@@ -1,4 +1,4 @@
-"""The card provider keeps the rules of its idempotency keys, over HTTP too, and what it did survives its death."""
+"""The card provider is idempotent by key, also over HTTP and across a crash."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from tests.e2e.participants.cards import BOUND_S, card_rows, held, provider_here
 
 
 async def authorize(cards: CardClient, key: str, *, minor_units: int = 4_200, reference: str = "order-1") -> str:
-    """Ada's money, set aside."""
     return await cards.authorize(
         key=key,
         customer_id="ada",
@@ -30,8 +29,7 @@ def states(data: Path) -> list[tuple[object, ...]]:
     return [tuple(row) for row in card_rows(data, "SELECT state FROM authorization ORDER BY rowid")]
 
 
-async def test_money_is_set_aside_taken_and_given_back(tmp_path: Path) -> None:
-    """Each step once per key; a repeated one is answered as before and does nothing."""
+async def test_authorize_capture_and_refund_are_idempotent(tmp_path: Path) -> None:
     with provider_over_http(tmp_path) as wire:
         cards = CardClient(wire)
         made = [await authorize(cards, "k1") for _ in range(2)]
@@ -45,8 +43,8 @@ async def test_money_is_set_aside_taken_and_given_back(tmp_path: Path) -> None:
     assert states(tmp_path) == [("captured",)]
 
 
-async def test_a_key_stands_for_one_request(tmp_path: Path) -> None:
-    """Another request under it is no refusal that proves anything, and does nothing."""
+async def test_key_reuse_with_other_request_fails(tmp_path: Path) -> None:
+    """The error is not a rejection, because it proves nothing."""
     with provider_here(tmp_path) as wire:
         cards = CardClient(wire)
         await authorize(cards, "k1")
@@ -56,15 +54,13 @@ async def test_a_key_stands_for_one_request(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("minor_units", [0, -4_200])
-async def test_nobody_is_paid_by_an_order(tmp_path: Path, minor_units: int) -> None:
-    """Less than nothing set aside and taken would be money for the customer: no, and for good."""
+async def test_negative_amount_is_rejected(tmp_path: Path, minor_units: int) -> None:
     with provider_here(tmp_path) as wire, pytest.raises(CardRefusedError, match="is no amount"):
         await authorize(CardClient(wire), "k1", minor_units=minor_units)
     assert states(tmp_path) == []
 
 
-async def test_a_card_is_declined_above_its_limit_and_the_no_is_repeated(tmp_path: Path) -> None:
-    """A refusal under a key stays one: nothing is made of it later."""
+async def test_decline_is_replayed(tmp_path: Path) -> None:
     with provider_here(tmp_path) as wire:
         cards = CardClient(wire)
         for _ in range(2):
@@ -74,8 +70,7 @@ async def test_a_card_is_declined_above_its_limit_and_the_no_is_repeated(tmp_pat
     assert states(tmp_path) == []
 
 
-async def test_voiding_gives_back_what_stands(tmp_path: Path) -> None:
-    """By the key it was asked for with, however often; what was voided can't be taken."""
+async def test_void_is_idempotent_and_prevents_capture(tmp_path: Path) -> None:
     with provider_here(tmp_path) as wire:
         cards = CardClient(wire)
         made = await authorize(cards, "k1")
@@ -87,8 +82,7 @@ async def test_voiding_gives_back_what_stands(tmp_path: Path) -> None:
     assert states(tmp_path) == [("voided",)]
 
 
-async def test_what_was_taken_is_refunded_not_voided(tmp_path: Path) -> None:
-    """The money is the merchant's by then."""
+async def test_captured_payment_is_refunded_not_voided(tmp_path: Path) -> None:
     with provider_here(tmp_path) as wire:
         cards = CardClient(wire)
         made = await authorize(cards, "k1")
@@ -100,7 +94,7 @@ async def test_what_was_taken_is_refunded_not_voided(tmp_path: Path) -> None:
 
 
 async def test_voiding_a_key_never_seen_seals_it(tmp_path: Path) -> None:
-    """A request that was held up on its way does not arrive after its own undoing."""
+    """A delayed request cannot take effect after its void."""
     with provider_here(tmp_path) as wire:
         cards = CardClient(wire)
         assert await cards.void(key="v1", authorization_key="k1", reference="order-1") == ""
@@ -115,8 +109,7 @@ async def test_voiding_a_key_never_seen_seals_it(tmp_path: Path) -> None:
     ("path", "status"),
     [("authorizations/k1", 404), ("nonsense", 404)],
 )
-async def test_what_is_not_there_is_not_found(tmp_path: Path, path: str, status: int) -> None:
-    """With a code and a sentence."""
+async def test_missing_resource_is_not_found(tmp_path: Path, path: str, status: int) -> None:
     with provider_over_http(tmp_path) as wire:
         reply = await wire.get(path)
     assert (reply.status, set(reply.fields)) == (status, {"code", "message"})
@@ -137,7 +130,6 @@ async def test_what_is_not_there_is_not_found(tmp_path: Path, path: str, status:
 async def test_a_bad_request_is_explained(
     tmp_path: Path, what: str, fields: dict[str, object], key: str, code: str
 ) -> None:
-    """And leaves nothing."""
     with provider_over_http(tmp_path) as wire:
         reply = await wire.post(what, fields, key=key)
     assert reply.fields["code"] == code
@@ -146,8 +138,8 @@ async def test_a_bad_request_is_explained(
 
 @pytest.mark.crash
 @pytest.mark.parametrize(("moment", "made"), [("before", 0), ("after", 1)])
-async def test_it_dies_and_knows_afterwards_what_it_did(tmp_path: Path, moment: str, made: int) -> None:
-    """S2: whoever asks again with the same key gets one authorisation in all."""
+async def test_keys_survive_a_crash(tmp_path: Path, moment: str, made: int) -> None:
+    """S2."""
     fault = f"authorizations:customer_id=ada:{moment}:die"
     process, again = provider_process(tmp_path, fault), provider_process(tmp_path)
     try:
@@ -165,8 +157,8 @@ async def test_it_dies_and_knows_afterwards_what_it_did(tmp_path: Path, moment: 
     assert states(tmp_path) == [("standing",)]
 
 
-async def test_a_held_request_goes_on_when_it_is_let_go(tmp_path: Path) -> None:
-    """Others are served meanwhile; a caller that went away changes nothing."""
+async def test_blocked_request_resumes_on_release(tmp_path: Path) -> None:
+    """Other requests are served meanwhile, and a disconnect changes nothing."""
     point = "authorizations:reference=order-1:before"
     with provider_over_http(tmp_path, f"{point}:hold") as wire:
         cards = CardClient(wire)
@@ -181,7 +173,7 @@ async def test_a_held_request_goes_on_when_it_is_let_go(tmp_path: Path) -> None:
 
 
 class Gateway:
-    """Stands between the shop and the provider, and answers for it."""
+    """A gateway that answers in place of the provider."""
 
     def __init__(self, status: int) -> None:
         self._reply = Reply(status=status, fields={"error": "by order of the gateway"})
@@ -194,8 +186,8 @@ class Gateway:
 
 
 @pytest.mark.parametrize("status", [402, 404, 409, 410])
-async def test_what_a_gateway_says_is_not_the_providers_word(status: int) -> None:
-    """S4: a sealed no is made of a refusal, and it must not be made of one by somebody who knows nothing of the key."""
+async def test_gateway_error_is_not_a_rejection(status: int) -> None:
+    """S4: rejections are sealed, and a gateway knows nothing about the key."""
     cards = CardClient(Gateway(status))
     with pytest.raises(CardsUnknownError):
         await authorize(cards, "k1")
@@ -204,7 +196,6 @@ async def test_what_a_gateway_says_is_not_the_providers_word(status: int) -> Non
 
 
 @pytest.mark.parametrize("text", ["", "voids", "voids:a=b:during:die", "voids:a=b:before:sleep"])
-def test_a_wrong_fault_is_explained(text: str) -> None:
-    """The sentence shows the shape."""
+def test_invalid_fault_option_is_explained(text: str) -> None:
     with pytest.raises(ValueError, match=r"WHAT:FIELD=VALUE"):
         PlantedFault.parse(text)

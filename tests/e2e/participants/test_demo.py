@@ -1,4 +1,4 @@
-"""The demo as a process: it ends with its one line, and whoever stops it early finds nothing left behind."""
+"""The demo ends consistent, and cleans up when it is interrupted."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LAST_LINE = "demo: sagas=4 committed=3 compensated=1 inconsistent=0"
 
 
 def children_of(process_id: int) -> set[int]:
-    """The processes that a process has started and that are not gone, as Linux lists them."""
+    """Return a process's live children, from /proc."""
     return {
         int(folder.name) for folder in PROCESSES.iterdir() if folder.name.isdigit() and _parent(folder) == process_id
     }
@@ -48,7 +48,7 @@ def is_gone(process_id: int) -> bool:
 
 @contextmanager
 def demo(log: Path, **settings: str) -> Generator[subprocess.Popen[bytes]]:
-    """A running demo; if it outlives the test it is stopped the polite way, so that it stops its own processes."""
+    """Run the demo. Cleanup uses SIGTERM so that the demo stops its own children."""
     command, environment = [sys.executable, "-m", "shop.demo"], {**os.environ, **settings}
     with log.open("wb") as said, subprocess.Popen(command, stdout=said, stderr=said, env=environment) as run:
         try:
@@ -62,7 +62,7 @@ def demo(log: Path, **settings: str) -> Generator[subprocess.Popen[bytes]]:
 @pytest.mark.crash
 @pytest.mark.skipif(os.environ.get("KEEP") == "1", reason="the folder is kept on demand")
 def test_the_demo_ends_consistent(tmp_path: Path) -> None:
-    """S1 to S5, L1: four orders, a late answer and a crash, and the books agree with what the sagas claim."""
+    """S1 to S5, L1: four orders, with a late response and a crash."""
     log = tmp_path / "demo.log"
     with demo(log) as run:
         assert run.wait(DEMO_TIMEOUT_S) == 0, log.read_text()
@@ -73,7 +73,7 @@ def test_the_demo_ends_consistent(tmp_path: Path) -> None:
 @pytest.mark.crash
 @pytest.mark.skipif(os.environ.get("KEEP") == "1", reason="the folder is kept on demand")
 def test_the_demo_on_postgresql(tmp_path: Path, postgres_database: str) -> None:
-    """S1 to S5, L1: the same with the ledger in a database that `LEDGER_URL` names; what is printed has no password."""
+    """S1 to S5, L1: `LEDGER_URL` selects the database, and its password is not printed."""
     log = tmp_path / "demo.log"
     with demo(log, LEDGER_URL=postgres_database.replace("postgres@", "postgres:s3cret@")) as run:
         assert run.wait(DEMO_TIMEOUT_S) == 0, log.read_text()

@@ -1,4 +1,4 @@
-"""The demo's SQL speaks of tables and columns that the ledger has."""
+"""The demo's SQL matches the ledger's schema."""
 
 from __future__ import annotations
 
@@ -25,23 +25,22 @@ def empty_ledger(tmp_path: Path) -> DemoLedger:
 
 
 @pytest.mark.parametrize("sql", QUERIES)
-def test_the_queries_that_are_shown_can_be_asked(empty_ledger: DemoLedger, sql: str) -> None:
-    """Rows are shown under the names of their columns."""
+def test_printed_queries_run(empty_ledger: DemoLedger, sql: str) -> None:
     columns, rows = empty_ledger.select(sql, "order-4")
     assert "state" in columns
     assert rows == []
 
 
-def test_a_saga_that_is_not_there_has_not_ended(empty_ledger: DemoLedger) -> None:
-    """L1: the demo waits for an end that the ledger records, not for the absence of one."""
+def test_missing_saga_has_not_ended(empty_ledger: DemoLedger) -> None:
+    """L1."""
     assert not empty_ledger.saga_ended("order-4")
     assert empty_ledger.intent_state("order-4", "authorize") == "not announced"
 
 
-def test_a_named_database_that_is_empty_keeps_the_ledger(
+def test_empty_database_keeps_the_demo_ledger(
     tmp_path: Path, postgres_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever names an empty database finds the run's ledger in it afterwards; what is printed is no secret."""
+    """The output contains no secret."""
     monkeypatch.setenv("LEDGER_URL", postgres_database.replace("postgres@", "postgres:s3cret@"))
     with chosen_ledger(tmp_path, keep=False) as ledger:
         assert "s3cret" not in ledger.place
@@ -50,7 +49,7 @@ def test_a_named_database_that_is_empty_keeps_the_ledger(
 
 
 def test_another_ledger_is_left_alone(tmp_path: Path, postgres_ledger: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S9: where a ledger is already, the run gets a schema of its own, which is gone at its end."""
+    """S9: the demo uses a temporary schema instead."""
     monkeypatch.setenv("LEDGER_URL", postgres_ledger)
     with chosen_ledger(tmp_path, keep=False) as ledger:
         upgrade(ledger.url)
@@ -60,8 +59,9 @@ def test_another_ledger_is_left_alone(tmp_path: Path, postgres_ledger: str, monk
 
 
 @pytest.mark.parametrize("named", ["nonsense", "mysql://ada:s3cret@host/x", "postgresql://ada:s3cret@127.0.0.1:1/x"])
-def test_a_ledger_that_can_not_be_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str) -> None:
-    """The sentence says what to write, and never the password."""
+def test_unusable_ledger_url_is_explained_without_password(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str
+) -> None:
     monkeypatch.setenv("LEDGER_URL", named)
     with pytest.raises(DemoFailedError, match="LEDGER_URL") as caught, chosen_ledger(tmp_path, keep=False):
         pass

@@ -1,4 +1,4 @@
-"""The demo's processes: one that ends by itself is reported with what it said, and none is left behind."""
+"""The demo reports a child that exits early and leaves no child behind."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from shop.demo.stage import fresh_stage
 from tests.support.waiting import eventually_blocking
 
 
-def test_a_process_that_ends_by_itself_is_reported(tmp_path: Path) -> None:
-    """The failure names the process, its exit code and its last words."""
+def test_early_exit_is_reported_with_code_and_output(tmp_path: Path) -> None:
     child = start_child("broken", ["shop.process", "nonsense"], log=tmp_path / "broken.log", environment=os.environ)
     eventually_blocking(lambda: child.process.poll() is not None, what="the process ends by itself", bound_s=30)
     with pytest.raises(DemoFailedError, match=r"broken ended by itself with code 2(.|\n)*invalid choice: 'nonsense'"):
@@ -23,7 +22,6 @@ def test_a_process_that_ends_by_itself_is_reported(tmp_path: Path) -> None:
 
 
 def test_a_running_process_is_stopped(tmp_path: Path) -> None:
-    """The service is told to stop, and ends cleanly."""
     options = ["shop.process", "inventory", "--coordinator", "127.0.0.1:1", "--data", str(tmp_path)]
     child = start_child("inventory", options, log=tmp_path / "inventory.log", environment=os.environ)
     try:
@@ -33,8 +31,7 @@ def test_a_running_process_is_stopped(tmp_path: Path) -> None:
     assert child.process.returncode is not None
 
 
-async def test_the_stage_leaves_no_folder_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every run has a folder of its own, which goes with it; also when the run fails."""
+async def test_temporary_folder_is_removed_even_on_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KEEP", raising=False)
     folders: list[Path] = []
 

@@ -1,7 +1,6 @@
-"""A participant that is not written in Python takes part in sagas like any other.
+"""The Go participant in `participants/go` takes part in sagas, on a real PostgreSQL.
 
-It is the program in `participants/go`, built by Go and run as a process on a real PostgreSQL. Where there is no Go, or
-its modules can't be had, these tests are skipped and say so.
+These tests skip if Go or its modules are unavailable.
 """
 
 from __future__ import annotations
@@ -129,8 +128,7 @@ async def announced(place: Process, *, count: int) -> None:
             await pause()
 
 
-async def test_it_announces_what_the_protos_say(place: Process, data: Path, program: PointsProcess) -> None:
-    """The generated code in Go is that of the protos: what it announces is what the stubs in Python know."""
+async def test_go_descriptors_match_python_stubs(place: Process, data: Path, program: PointsProcess) -> None:
     assert place.running
     assert program.address
     ((announced_bytes,),) = query(data / "ledger.db", "SELECT descriptors FROM participant WHERE name = 'points'")
@@ -142,8 +140,8 @@ async def test_it_announces_what_the_protos_say(place: Process, data: Path, prog
         assert comparable_file(files[descriptor.name]) == comparable_file(expected.file[0])
 
 
-async def test_a_saga_that_commits(place: Process, books: Books) -> None:
-    """S3: its step is called, and what it did stands once."""
+async def test_saga_commits(place: Process, books: Books) -> None:
+    """S3."""
     ann = books.open_account("ann-commits")
     async with SagaClient(place.address) as client:
         end = await client.run(buy, SpendRequest(customer_id=ann, point_count=30))
@@ -151,8 +149,8 @@ async def test_a_saga_that_commits(place: Process, books: Books) -> None:
     assert end.output.left_count == books.points(ann) == BEGUN_WITH - 30
 
 
-async def test_a_saga_that_is_rolled_back(place: Process, books: Books) -> None:
-    """S4: a refusal comes with its reason, and what was taken before is given back."""
+async def test_rejection_rolls_saga_back(place: Process, books: Books) -> None:
+    """S4."""
     ann = books.open_account("ann-splurges")
     async with SagaClient(place.address) as client:
         end = await client.run(splurge, SpendRequest(customer_id=ann, point_count=30))
@@ -161,10 +159,8 @@ async def test_a_saga_that_is_rolled_back(place: Process, books: Books) -> None:
     assert books.points(ann) == BEGUN_WITH
 
 
-async def test_a_saga_that_never_hears_of_its_step(place: Process, books: Books, channel: grpc.aio.Channel) -> None:
-    """S4, V2, V3: the step waits for somebody's lock until nobody waits for it. Its lookup proves that it never will
-    happen, and a copy of the call that comes after the saga has ended is refused.
-    """
+async def test_timed_out_step_is_sealed_by_lookup(place: Process, books: Books, channel: grpc.aio.Channel) -> None:
+    """S4, V2, V3: a duplicate that arrives after the saga's end is rejected."""
     ann = books.open_account("ann-waits")
     with closing(books.connect()) as connection:
         connection.execute("SELECT * FROM account WHERE customer_id = %s FOR UPDATE", (ann,))
@@ -178,14 +174,13 @@ async def test_a_saga_that_never_hears_of_its_step(place: Process, books: Books,
     assert books.points(ann) == BEGUN_WITH
 
 
-async def test_a_call_that_is_no_step_is_a_fault_of_the_wiring(channel: grpc.aio.Channel) -> None:
-    """Without the coordinator's metadata nothing runs, and the answer says so."""
+async def test_call_without_saga_metadata_is_wiring_fault(channel: grpc.aio.Channel) -> None:
     step = Step(channel, Metadata(saga_id="none"))
     assert await step.unmarked() == Refused(code=grpc.StatusCode.UNIMPLEMENTED)
 
 
-async def test_it_announces_itself_again_to_a_coordinator_that_was_away(place: Process, program: PointsProcess) -> None:
-    """L1: at once, long before its lease is over."""
+async def test_participant_registers_again_after_coordinator_restart(place: Process, program: PointsProcess) -> None:
+    """L1: it does not wait for its lease to expire."""
     assert program.address
     before = await last_announced(place)
     await place.kill()
@@ -195,8 +190,8 @@ async def test_it_announces_itself_again_to_a_coordinator_that_was_away(place: P
             await pause()
 
 
-async def test_it_forgets_what_is_old(program: PointsProcess, books: Books) -> None:
-    """V12: keys are purged at the start, and from then on it says of such steps that it can't know."""
+async def test_old_keys_are_purged_at_startup(program: PointsProcess, books: Books) -> None:
+    """V12: calls for such steps then have an unknown outcome."""
     ann = books.open_account("ann-old")
     async with grpc.aio.insecure_channel(program.address) as channel:
         for saga_id in ("old", "new"):
@@ -211,12 +206,8 @@ async def test_it_forgets_what_is_old(program: PointsProcess, books: Books) -> N
         assert await late.spend(customer=ann) == Refused(code=grpc.StatusCode.ABORTED)
 
 
-async def test_killed_before_its_commit_it_has_done_nothing(
-    place: Process, program: PointsProcess, books: Books
-) -> None:
-    """F01: killed in the middle of a call; the next start knows nothing of it, and repeating the call does it once.
-    Told to stop, it takes itself out and ends well.
-    """
+async def test_kill_before_commit_has_no_effect(place: Process, program: PointsProcess, books: Books) -> None:
+    """F01: the retry takes effect once, and SIGTERM deregisters the participant."""
     ann = books.open_account("ann-killed")
     metadata = Metadata(saga_id="killed")
     async with grpc.aio.insecure_channel(program.address) as channel:

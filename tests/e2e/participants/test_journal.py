@@ -1,4 +1,4 @@
-"""The journal of calls stands around a service, and says what was answered and what was changed: it is evidence."""
+"""The call journal records each call's outcome and whether it had an effect."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WANTED = CreateOrderRequest(customer_id="ada", sku="kettle", quantity=1)
 
 
 class Undecided(Orders):
-    """Writes an order down, and refuses it then."""
+    """Inserts an order and then rejects the call."""
 
     async def CreateOrder(
         self,
@@ -35,8 +35,8 @@ class Undecided(Orders):
         raise Rejected("on second thoughts", reason="NO")
 
 
-async def test_what_was_rolled_back_is_no_effect(tmp_path: Path) -> None:
-    """S4: the mark is part of the work's transaction; and a refusal is written down before anybody hears of it."""
+async def test_rolled_back_work_is_not_an_effect(tmp_path: Path) -> None:
+    """S4: the rejection is recorded before it is returned."""
     undecided = Service(TABLES, lambda database: Undecided(database.sessions))
     async with serving("orders", tmp_path, service=undecided) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -47,8 +47,8 @@ async def test_what_was_rolled_back_is_no_effect(tmp_path: Path) -> None:
     assert query(tmp_path / "orders.db", "SELECT 1 FROM customer_order") == []
 
 
-async def test_a_statement_that_touches_nothing_is_no_effect(tmp_path: Path) -> None:
-    """S4: cancelling an order for the second time, under another key, changes nothing."""
+async def test_statement_that_changes_no_row_is_not_an_effect(tmp_path: Path) -> None:
+    """S4."""
     async with serving("orders", tmp_path) as channel:
         orders = OrdersServiceStub(channel)
         made = await orders.CreateOrder(WANTED, metadata=as_step("create_order"))
@@ -58,8 +58,8 @@ async def test_a_statement_that_touches_nothing_is_no_effect(tmp_path: Path) -> 
     assert [call.effect_made for call in read_calls(tmp_path, "orders")] == [True, True, False]
 
 
-async def test_calls_of_no_saga_are_not_in_it(tmp_path: Path) -> None:
-    """S1: it has calls of steps; whoever calls a barred method without one is told that it works for steps only."""
+async def test_calls_without_saga_metadata_are_not_recorded(tmp_path: Path) -> None:
+    """S1."""
     async with serving("orders", tmp_path) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await OrdersServiceStub(channel).CreateOrder(WANTED)

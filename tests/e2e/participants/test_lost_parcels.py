@@ -1,6 +1,6 @@
-"""A parcel of which nobody hears: the shipping service's barrier says what became of it, and no person is needed.
+"""The shipping barrier settles a pivot with an unknown outcome, without an operator.
 
-The steps are the order saga's own, without its payments, and with a budget that is soon spent.
+The saga is the order saga without payments and with a short retry budget.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ TEAPOT = PlaceOrder(customer_id="ada", sku="teapot", quantity=1, country="Chile"
 
 @dataclass(frozen=True, slots=True)
 class Shop:
-    """Orders and shipping, with a network before them; their databases are in `data`."""
+    """Orders and shipping behind a faulty network, with their databases in `data`."""
 
     coordinator: Inside
     network: Network
@@ -59,7 +59,6 @@ class Shop:
 
 @asynccontextmanager
 async def shop(data: Path) -> AsyncGenerator[Shop]:
-    """A shop that is open until the block ends."""
     place = Place(coordinator=NO_COORDINATOR, port=0, data=data)
     journal = Journal(data / "journal.jsonl")
     async with (
@@ -86,7 +85,7 @@ async def shop(data: Path) -> AsyncGenerator[Shop]:
 
 
 async def shipped(place: Shop) -> tuple[saga_pb2.Saga, Committed[None] | Compensated]:
-    """A saga at its end, which needed nobody."""
+    """Run a saga to its end without an operator."""
     handle = await place.coordinator.client.start(parcel, TEAPOT, saga_id="s")
     end = await handle.wait()
     assert isinstance(end, Committed | Compensated)
@@ -98,8 +97,8 @@ async def shipped(place: Shop) -> tuple[saga_pb2.Saga, Committed[None] | Compens
     return saga, end
 
 
-async def test_a_parcel_whose_answer_is_lost_for_good_goes_on_its_way(tmp_path: Path) -> None:
-    """S6: every answer to the pivot is lost; its lookup has the answer that was stored with the work: forward."""
+async def test_lookup_recovers_lost_shipment_response(tmp_path: Path) -> None:
+    """S6."""
     async with shop(tmp_path) as place:
         place.network.does("ship/action", Fate.LOST)
         _, end = await shipped(place)
@@ -108,10 +107,8 @@ async def test_a_parcel_whose_answer_is_lost_for_good_goes_on_its_way(tmp_path: 
     assert query(tmp_path / "shipping.db", "SELECT country FROM shipment") == [("Chile",)]
 
 
-async def test_a_parcel_that_never_came_is_given_up_and_refused_when_it_comes(tmp_path: Path) -> None:
-    """S4, S6, V3: the lookup's NOT_FOUND is sealed, so the point of no return is taken back at once and the order is
-    cancelled; what was on its way all the time is refused.
-    """
+async def test_sealed_lookup_cancels_order_and_rejects_late_shipment(tmp_path: Path) -> None:
+    """S4, S6, V3."""
     async with shop(tmp_path) as place:
         place.network.does("ship/action", Fate.LATE)
         saga, end = await shipped(place)

@@ -1,4 +1,4 @@
-"""The order saga is a definition that a coordinator accepts, with what the services' annotations add to it."""
+"""The order saga is valid, and includes its services' annotations."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def resolved() -> SagaDefinition:
     return resolve(order.definition())
 
 
-def test_its_steps_and_kinds() -> None:
-    """S6: everything that can be refused comes before the pivot, everything after it is repeated until it succeeds."""
+def test_steps_and_kinds() -> None:
+    """S6: every step that can be rejected precedes the pivot."""
     assert [(step.name, step.kind) for step in resolved().steps] == [
         ("create_order", COMPENSATABLE),
         ("reserve", COMPENSATABLE),
@@ -32,7 +32,7 @@ def test_its_steps_and_kinds() -> None:
 
 
 def test_every_compensatable_step_can_be_undone_without_its_response() -> None:
-    """S4: an action whose answer was lost is found by its barrier, which guards what undoes it, too."""
+    """S4: the barrier finds an action whose response was lost."""
     undone = {step.name: step.compensation for step in resolved().steps if step.kind == COMPENSATABLE}
     assert {name: compensation.method.rpartition("/")[2] for name, compensation in undone.items()} == {
         "create_order": "CancelOrder",
@@ -43,8 +43,8 @@ def test_every_compensatable_step_can_be_undone_without_its_response() -> None:
     assert all(step.compensation.by_key for step in plan.steps if step.compensation is not None)
 
 
-def test_the_annotations_are_part_of_it() -> None:
-    """A participant's deploy changes no running saga: its deadline and lookup are frozen here."""
+def test_annotations_are_frozen_in_the_definition() -> None:
+    """A participant's deploy therefore changes no running saga."""
     authorize = next(step for step in resolved().steps if step.name == "authorize")
     assert authorize.action.timeout.seconds == 2
     assert authorize.lookup.method == "shop.payments.v1.PaymentsService/FindAuthorization"

@@ -1,6 +1,4 @@
-"""The rules of the barrier, kept by hand in Go and by the SDK in the example of docs/guides/barrier.md: the same calls
-same order get the same answers from both, on the same database.
-"""
+"""The Go participant and the barrier guide's Python example give the same responses to the same calls."""
 
 from __future__ import annotations
 
@@ -47,7 +45,7 @@ END_SESSIONS = b"SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WH
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """The service where it is served, and its database."""
+    """A running service and its database."""
 
     channel: grpc.aio.Channel
     books: Books
@@ -56,7 +54,7 @@ class Served:
 
     @contextmanager
     def outage(self) -> Generator[None]:
-        """The database takes no connections meanwhile, and those that there were are gone."""
+        """Drop the database's connections and refuse new ones."""
         with closing(self.server.connect("postgres")) as connection:
             connection.execute(f"ALTER DATABASE {self.database} ALLOW_CONNECTIONS false".encode())
             connection.execute(END_SESSIONS, (self.database,))
@@ -86,7 +84,7 @@ async def _served(
 
 @asynccontextmanager
 async def in_go(database: str, data: Path) -> AsyncGenerator[str]:
-    """The participant in Go, which keeps the rules by hand."""
+    """Run the Go participant, which implements the barrier protocol itself."""
     program = PointsProcess(built(), database=database, coordinator=NO_COORDINATOR, log=data / "points.log")
     await program.start()
     yield program.address
@@ -95,7 +93,7 @@ async def in_go(database: str, data: Path) -> AsyncGenerator[str]:
 
 @asynccontextmanager
 async def in_python(database: str, data: Path) -> AsyncGenerator[str]:
-    """The page's example, below the SDK's barrier."""
+    """Run the guide's example, which uses the SDK's barrier."""
     example = shown_on_the_page(data)
     engine = create_async_engine(database.replace("postgresql://", "postgresql+psycopg://"))
     async with engine.begin() as connection:
@@ -116,7 +114,7 @@ class Example(Protocol):
 
 
 def shown_on_the_page(folder: Path) -> Example:
-    """The page's module, written where the reader would write it."""
+    """Write the guide's module to a file and load it."""
     file = folder / "points_service.py"
     file.write_text(named_files(CHECKOUT / "docs" / "guides" / "barrier.md")[file.name])
     found = spec_from_file_location("points_service", file)
@@ -128,7 +126,7 @@ def shown_on_the_page(folder: Path) -> Example:
 
 
 async def test_once_per_key(served: Served) -> None:
-    """S2, F03: of many copies at once one does the work, all get its response; the key is good for no other request."""
+    """S2, F03: concurrent duplicates share one result, and the key cannot be used for another request."""
     ann = served.books.open_account("ann-once")
     step = served.step("once")
     answers = await asyncio.gather(*(step.spend(customer=ann) for _ in range(8)))
@@ -140,7 +138,7 @@ async def test_once_per_key(served: Served) -> None:
 
 
 async def test_a_compensation_undoes_once(served: Served) -> None:
-    """S4: it finds its work by the action's key, and repeating it changes nothing; nor does the action's late copy."""
+    """S4."""
     ann = served.books.open_account("ann-undone")
     step = served.step("undone")
     done = await step.spend(customer=ann)
@@ -151,8 +149,8 @@ async def test_a_compensation_undoes_once(served: Served) -> None:
     assert served.books.points(ann) == BEGUN_WITH
 
 
-async def test_a_null_compensation_leaves_a_mark(served: Served) -> None:
-    """S4, F04, V11: with no action before it, it succeeds, and the action that comes late is refused for ever."""
+async def test_null_compensation_blocks_late_action(served: Served) -> None:
+    """S4, F04, V11."""
     ann = served.books.open_account("ann-null")
     step = served.step("null")
     assert [await step.give_back(), await step.give_back()] == [GiveBackResponse()] * 2
@@ -161,10 +159,8 @@ async def test_a_null_compensation_leaves_a_mark(served: Served) -> None:
     assert served.books.points(ann) == BEGUN_WITH
 
 
-async def test_elsewhere_nothing_is_null(served: Served) -> None:
-    """V17: with target `other` its body runs (here it refuses, which is never final), and no mark is left, since the
-    action was somebody else's.
-    """
+async def test_compensation_for_other_participant_always_runs(served: Served) -> None:
+    """V17: it seals nothing, and its rejection is not final."""
     ann = served.books.open_account("ann-other")
     step = served.step("other", target="other")
     refused = Refused(code=grpc.StatusCode.FAILED_PRECONDITION)
@@ -172,20 +168,20 @@ async def test_elsewhere_nothing_is_null(served: Served) -> None:
     assert isinstance(await step.spend(customer=ann), SpendResponse)
 
 
-async def test_an_outage_begins_nothing(served: Served) -> None:
-    """L1: while its database is away nothing is begun, and the answer proves it; so it spends no budget."""
+async def test_database_outage_is_reported_as_not_started(served: Served) -> None:
+    """L1: the call therefore uses no retry budget."""
     ann = served.books.open_account("ann-outage")
     step = served.step("outage")
     not_begun = Refused(code=grpc.StatusCode.UNAVAILABLE, not_begun=True)
     with served.outage():
         assert [await step.spend(customer=ann), await step.find(), await step.give_back()] == [not_begun] * 3
-    while (end := await step.spend(customer=ann)) == not_begun:  # on one more of the connections that are gone
+    while (end := await step.spend(customer=ann)) == not_begun:  # another dead pooled connection
         await pause()
     assert isinstance(end, SpendResponse)
 
 
-async def test_a_soft_abort_is_said_again(served: Served) -> None:
-    """V7: what was done although the saga is to be rolled back is answered so by every copy and by the lookup."""
+async def test_soft_abort_is_replayed_by_retry_and_lookup(served: Served) -> None:
+    """V7."""
     ann = served.books.open_account("ann-watched", watched=True)
     step = served.step("watched")
     assert await step.abort_reasons(customer=ann) == [b"this customer is watched"] * 3
@@ -210,8 +206,8 @@ async def test_a_compensation_waits_for_its_action(served: Served) -> None:
 
 
 @pytest.mark.parametrize("kind", ["compensatable", "pivot"])
-async def test_refusals_are_repeated_for_ever(served: Served, kind: str) -> None:
-    """F13, V11: a refusal is written down before it is promised; what happens later changes it no more."""
+async def test_rejection_is_stored_and_replayed(served: Served, kind: str) -> None:
+    """F13, V11."""
     step = served.step(f"refused-{kind}", kind=kind)
     customer = f"late-{kind}"
     refused = Refused(code=grpc.StatusCode.NOT_FOUND, sealed=True)
@@ -223,8 +219,8 @@ async def test_refusals_are_repeated_for_ever(served: Served, kind: str) -> None
     assert served.books.points(customer) == BEGUN_WITH
 
 
-async def test_a_retriable_step_may_always_come_again(served: Served) -> None:
-    """V5: neither its refusal nor its lookup's seals anything."""
+async def test_retriable_step_is_never_sealed(served: Served) -> None:
+    """V5."""
     step = served.step("retriable", kind="retriable")
     assert [await step.find(), await step.spend(customer="later"), await step.find()] == [NOT_YET] * 3
     served.books.open_account("later")
@@ -232,8 +228,8 @@ async def test_a_retriable_step_may_always_come_again(served: Served) -> None:
     assert isinstance(await step.find(), SpendResponse)
 
 
-async def test_a_lookup_proves_that_it_never_will(served: Served) -> None:
-    """V2: what was not done when the lookup came is not done afterwards."""
+async def test_lookup_seals_missing_action(served: Served) -> None:
+    """V2."""
     ann = served.books.open_account("ann-sought")
     step = served.step("sought")
     assert await step.find() == NEVER
@@ -241,8 +237,8 @@ async def test_a_lookup_proves_that_it_never_will(served: Served) -> None:
     assert served.books.points(ann) == BEGUN_WITH
 
 
-async def test_what_is_forgotten_is_not_begun_anew(served: Served) -> None:
-    """V12: of a step that is older than what is remembered nobody knows; what is remembered still stands."""
+async def test_step_older_than_purge_horizon_is_unknown(served: Served) -> None:
+    """V12: keys that are still stored keep their results."""
     ann = served.books.open_account("ann-forgotten")
     old = timedelta(days=61)
     kept = served.step("kept", age=old)

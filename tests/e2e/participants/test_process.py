@@ -1,4 +1,4 @@
-"""One service of the shop as a real process: it announces itself, survives a kill with its memory, and ends cleanly."""
+"""A shop service as a process: it registers, keeps its keys across a kill and stops cleanly."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ RESERVE = ReserveRequest(sku="kettle", quantity=1)
 
 
 class Registry(RegistryServiceServicer):
-    """Takes announcements and tells where the announced participants listen."""
+    """Records the addresses of registering participants."""
 
     def __init__(self) -> None:
         self.addresses: asyncio.Queue[str] = asyncio.Queue()
@@ -68,7 +68,6 @@ class Registry(RegistryServiceServicer):
 
 @asynccontextmanager
 async def registry() -> AsyncGenerator[tuple[Registry, str]]:
-    """A registry and where it listens."""
     servicer, server = Registry(), grpc.aio.server()
     add_RegistryServiceServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")
@@ -81,7 +80,6 @@ async def registry() -> AsyncGenerator[tuple[Registry, str]]:
 
 @contextmanager
 def inventory_process(coordinator: str, data: Path, *options: str) -> Generator[subprocess.Popen[bytes]]:
-    """The inventory service; whatever happens, it is gone at the end."""
     command = [sys.executable, "-m", "shop.process", "inventory", "--coordinator", coordinator, "--data", str(data)]
     with subprocess.Popen([*command, *options], env=os.environ | {"PYTHONUNBUFFERED": "1"}) as process:
         try:
@@ -92,7 +90,7 @@ def inventory_process(coordinator: str, data: Path, *options: str) -> Generator[
 
 
 async def next_address(servicer: Registry) -> str:
-    """Where the participant that announces itself next listens."""
+    """Wait for the next registration and return its address."""
     async with asyncio.timeout(START_TIMEOUT_S):
         return await servicer.addresses.get()
 
@@ -124,8 +122,7 @@ async def test_a_killed_service_remembers_the_effect_whose_answer_was_lost(tmp_p
     ]
 
 
-def test_a_wrong_hold_is_explained(tmp_path: Path) -> None:
-    """Exit code 2 and a sentence, no traceback."""
+def test_invalid_hold_option_is_explained(tmp_path: Path) -> None:
     command = [
         sys.executable,
         "-m",

@@ -1,4 +1,4 @@
-"""The shop's services over real gRPC: once per key, honest refusals, compensations that may come for nothing."""
+"""The shop's services are idempotent and accept null compensations."""
 
 from __future__ import annotations
 
@@ -32,24 +32,24 @@ def rows(data: Path, name: str, sql: str) -> list[tuple[object, ...]]:
     return [tuple(row) for row in query(data / f"{name}.db", sql)]
 
 
-def course(calls: tuple[ServiceCall, ...]) -> list[tuple[str, str | None, bool]]:
+def call_history(calls: tuple[ServiceCall, ...]) -> list[tuple[str, str | None, bool]]:
     """Method, outcome and effect of each call, in the order in which they came."""
     return [(call.method, call.outcome, call.effect_made) for call in calls]
 
 
-async def test_the_same_key_is_answered_from_memory(tmp_path: Path) -> None:
-    """S2: whoever repeats a call with its key gets the first answer, and the work is done once."""
+async def test_retry_replays_first_response(tmp_path: Path) -> None:
+    """S2."""
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
         first = await inventory.Reserve(RESERVE, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
         again = await inventory.Reserve(RESERVE, metadata=as_step("reserve", attempt=2), timeout=CALL_TIMEOUT_S)
     assert first == again
     assert rows(tmp_path, "inventory", MADE) == [(first.reservation_id,)]
-    assert course(read_calls(tmp_path, "inventory")) == [("Reserve", "OK", True), ("Reserve", "OK", False)]
+    assert call_history(read_calls(tmp_path, "inventory")) == [("Reserve", "OK", True), ("Reserve", "OK", False)]
 
 
 async def test_twenty_calls_with_one_key_at_once_do_the_work_once(tmp_path: Path) -> None:
-    """S2: also when they overlap in several processes: each gets the answer of the one that did it."""
+    """S2: also across processes."""
     async with AsyncExitStack() as stack:
         channels = [await stack.enter_async_context(serving("inventory", tmp_path)) for _ in range(4)]
         calls = (
@@ -65,9 +65,7 @@ async def test_twenty_calls_with_one_key_at_once_do_the_work_once(tmp_path: Path
 
 
 async def test_the_same_key_with_another_request_is_refused_as_unknown(tmp_path: Path) -> None:
-    """S2: `ABORTED` proves nothing, so a coordinator can't read it as "this did not happen". After a restart the
-    database alone remembers.
-    """
+    """S2: ABORTED proves nothing, so it cannot be mistaken for a rejection. This also holds after a restart."""
     async with serving("inventory", tmp_path) as channel:
         await InventoryServiceStub(channel).Reserve(RESERVE, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
     other = ReserveRequest(sku="kettle", quantity=3)
@@ -76,10 +74,10 @@ async def test_the_same_key_with_another_request_is_refused_as_unknown(tmp_path:
             await InventoryServiceStub(channel).Reserve(other, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
     assert refused.value.code() is grpc.StatusCode.ABORTED
     assert rows(tmp_path, "inventory", "SELECT quantity FROM reservation") == [(2,)]
-    assert course(read_calls(tmp_path, "inventory"))[-1] == ("Reserve", "ABORTED", False)
+    assert call_history(read_calls(tmp_path, "inventory"))[-1] == ("Reserve", "ABORTED", False)
 
 
-async def test_keys_of_two_ledgers_are_two_keys(tmp_path: Path) -> None:
+async def test_keys_are_scoped_by_ledger(tmp_path: Path) -> None:
     """S2: staging and production may share a service."""
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
@@ -89,8 +87,8 @@ async def test_keys_of_two_ledgers_are_two_keys(tmp_path: Path) -> None:
     assert rows(tmp_path, "inventory", "SELECT count(*) FROM reservation") == [(2,)]
 
 
-async def test_a_held_reply_comes_too_late_and_the_next_attempt_is_answered_at_once(tmp_path: Path) -> None:
-    """S2: the effect of an attempt whose answer was lost is not made again."""
+async def test_retry_after_late_response_has_no_second_effect(tmp_path: Path) -> None:
+    """S2."""
     hold = ReplyHold.parse("Reserve:sku=kettle:60")
     async with serving("inventory", tmp_path, holds=[hold]) as channel:
         inventory = InventoryServiceStub(channel)
@@ -102,11 +100,11 @@ async def test_a_held_reply_comes_too_late_and_the_next_attempt_is_answered_at_o
         )
         again = await inventory.Reserve(RESERVE, metadata=as_step("reserve", attempt=2), timeout=CALL_TIMEOUT_S)
     assert rows(tmp_path, "inventory", MADE) == [(again.reservation_id,)]
-    assert course(read_calls(tmp_path, "inventory")) == [("Reserve", "CANCELLED", True), ("Reserve", "OK", False)]
+    assert call_history(read_calls(tmp_path, "inventory")) == [("Reserve", "CANCELLED", True), ("Reserve", "OK", False)]
 
 
-async def test_a_refusal_leaves_nothing_and_stays(tmp_path: Path) -> None:
-    """S4: a clear refusal is proof that nothing was done; it is repeated under its key, whatever came since."""
+async def test_rejection_has_no_effect_and_is_replayed(tmp_path: Path) -> None:
+    """S4."""
     too_many, again = ReserveRequest(sku="kettle", quantity=11), as_step("reserve", attempt=2)
     async with serving("inventory", tmp_path) as channel:
         for metadata in (as_step("reserve"), again):
@@ -115,11 +113,11 @@ async def test_a_refusal_leaves_nothing_and_stays(tmp_path: Path) -> None:
             assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
             assert ("amends-sealed", "1") in tuple(refused.value.trailing_metadata() or ())
     assert rows(tmp_path, "inventory", MADE) == []
-    assert course(read_calls(tmp_path, "inventory")) == [("Reserve", "FAILED_PRECONDITION", False)] * 2
+    assert call_history(read_calls(tmp_path, "inventory")) == [("Reserve", "FAILED_PRECONDITION", False)] * 2
 
 
-async def test_a_release_finds_its_work_by_the_actions_key_and_undoes_it_once(tmp_path: Path) -> None:
-    """S4: a reservation whose id never reached anybody can still be undone, however often that is asked for."""
+async def test_release_finds_reservation_by_action_key_once(tmp_path: Path) -> None:
+    """S4."""
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
         await inventory.Reserve(RESERVE, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
@@ -127,11 +125,11 @@ async def test_a_release_finds_its_work_by_the_actions_key_and_undoes_it_once(tm
             release = as_step("reserve", direction="compensation", attempt=attempt)
             await inventory.Release(ReleaseRequest(), metadata=release, timeout=CALL_TIMEOUT_S)
     assert rows(tmp_path, "inventory", "SELECT state FROM reservation") == [("released",)]
-    assert course(read_calls(tmp_path, "inventory"))[1:] == [("Release", "OK", True), ("Release", "OK", False)]
+    assert call_history(read_calls(tmp_path, "inventory"))[1:] == [("Release", "OK", True), ("Release", "OK", False)]
 
 
-async def test_a_release_of_nothing_succeeds_and_shuts_the_door(tmp_path: Path) -> None:
-    """S4, F04: whether there was anything to undo is not the coordinator's to know; what comes too late is refused."""
+async def test_null_release_blocks_late_reservation(tmp_path: Path) -> None:
+    """S4, F04."""
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
         release = as_step("reserve", direction="compensation")
@@ -143,8 +141,8 @@ async def test_a_release_of_nothing_succeeds_and_shuts_the_door(tmp_path: Path) 
     assert rows(tmp_path, "inventory", MADE) == []
 
 
-async def test_undone_for_another_participant_it_goes_by_the_request(tmp_path: Path) -> None:
-    """F04: who was not called with the action has no answer of it: what is to be undone stands in the request."""
+async def test_compensation_for_other_participant_uses_request(tmp_path: Path) -> None:
+    """F04: this participant has no stored response."""
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
         made = await inventory.Reserve(RESERVE, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
@@ -155,7 +153,7 @@ async def test_undone_for_another_participant_it_goes_by_the_request(tmp_path: P
 
 
 async def test_stock_is_reserved_refused_and_released(tmp_path: Path) -> None:
-    """S4: the shelf adds up after a reservation, a refusal and a release that comes twice."""
+    """S4: the stock adds up, also after a repeated release."""
     free = "SELECT free_count FROM stock WHERE sku = 'kettle'"
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
@@ -170,8 +168,8 @@ async def test_stock_is_reserved_refused_and_released(tmp_path: Path) -> None:
     assert rows(tmp_path, "inventory", free) == [(10,)]
 
 
-async def test_an_order_is_written_down_and_cancelled(tmp_path: Path) -> None:
-    """S4: the order stays in the books as cancelled."""
+async def test_order_is_created_and_cancelled(tmp_path: Path) -> None:
+    """S4."""
     async with serving("orders", tmp_path) as channel:
         orders = OrdersServiceStub(channel)
         wanted = CreateOrderRequest(customer_id="ada", sku="kettle", quantity=1)
@@ -182,7 +180,7 @@ async def test_an_order_is_written_down_and_cancelled(tmp_path: Path) -> None:
 
 
 async def test_the_carrier_refuses_a_country(tmp_path: Path) -> None:
-    """S4: a refused parcel is not on its way."""
+    """S4."""
     async with serving("shipping", tmp_path) as channel:
         shipping = ShippingServiceStub(channel)
         with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -193,8 +191,8 @@ async def test_the_carrier_refuses_a_country(tmp_path: Path) -> None:
     assert rows(tmp_path, "shipping", "SELECT country FROM shipment") == [("Chile",)]
 
 
-async def test_the_lookup_tells_what_became_of_a_parcel(tmp_path: Path) -> None:
-    """S6: the action's own answer, or a promise that it will never be handed over."""
+async def test_shipment_lookup_returns_response_or_seals(tmp_path: Path) -> None:
+    """S6."""
     found = as_step("ship", direction="lookup", kind="pivot")
     async with serving("shipping", tmp_path) as channel:
         shipping = ShippingServiceStub(channel)
@@ -208,8 +206,8 @@ async def test_the_lookup_tells_what_became_of_a_parcel(tmp_path: Path) -> None:
     assert [call.outcome for call in read_calls(tmp_path, "shipping")] == ["OK", "OK", "NOT_FOUND"]
 
 
-async def test_a_letter_is_sent_once(tmp_path: Path) -> None:
-    """S2: a repeated call sends no second letter, also after the service was started again."""
+async def test_notification_is_sent_once(tmp_path: Path) -> None:
+    """S2: also after a restart."""
     letter = SendRequest(email="ada@example.com", template="shipped", order_id="order-1")
     answers: list[str] = []
     for attempt in (1, 2):

@@ -1,3 +1,1 @@
-"""Faults that people met, played with real processes, real gRPC and a real ledger; a journal outside the system
-judges.
-"""
+"""Failure scenarios over real gRPC and a real ledger, checked against the participants' own journal."""

@@ -1,4 +1,4 @@
-"""Participants with the SDK's barrier on a real database, behind a network that holds calls back, and a coordinator."""
+"""A coordinator and participants with the SDK's barrier, connected through a faulty network."""
 
 from __future__ import annotations
 
@@ -36,25 +36,25 @@ if TYPE_CHECKING:
 
 
 BARRED = ("sqlite-async", "postgresql-plain")
-"""Each database and each kind of session once; the barrier's own suite has them all."""
+"""Covers each database and session type once. The barrier's own suite covers every combination."""
 
 
 class AsyncElsewhere(AsyncBarred, KeyServiceServicer):
-    """The same handlers once more, for the service of the participant that was not called with the action."""
+    """The same handlers, for a participant that did not receive the action."""
 
 
 class PlainElsewhere(PlainBarred, KeyServiceServicer):
-    """The same for plain sessions."""
+    """The same for sync sessions."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scene:
-    """What runs, and what was done.
+    """The running system.
 
     Attributes:
-        network: stands before both participants, "barrier" and "elsewhere".
-        rig: their database.
-        ran: the handlers' bodies that ran, as "step/direction", in their order.
+        network: The proxy in front of both participants, "barrier" and "elsewhere".
+        rig: The participants' database.
+        ran: The handler bodies that ran, in order, as "step/direction".
     """
 
     coordinator: Inside
@@ -63,7 +63,7 @@ class Scene:
     ran: list[str]
 
     async def rests(self, saga: Timeline) -> saga_pb2.Saga:
-        """A saga of this definition, once it has ended or waits for a person."""
+        """Run a saga until it ends or needs an operator."""
         await self.coordinator.client.start(saga, pb.TimelineInput(), saga_id="s")
         while not at_rest(found := await self.coordinator.client.get("s")):
             await pause()
@@ -72,9 +72,8 @@ class Scene:
 
 @asynccontextmanager
 async def barred(rig: Rig, data: Path) -> AsyncGenerator[Scene]:
-    """A scene that is up until the block ends."""
     ran: list[str] = []
-    handlers = Handlers(do=_noted(ran, _make), undo=_noted(ran, _unmake))
+    handlers = Handlers(do=_recorded(ran, _insert_row), undo=_recorded(ran, _delete_row))
     server = ParticipantServer("both", coordinator=NO_COORDINATOR, stop_grace_s=0)
     if isinstance(rig.sessions, sessionmaker):
         server.add(PlainElsewhere(handlers, rig.sessions))
@@ -97,7 +96,7 @@ async def barred(rig: Rig, data: Path) -> AsyncGenerator[Scene]:
         yield Scene(coordinator=coordinator, network=network, rig=rig, ran=ran)
 
 
-def _noted(ran: list[str], body: Body) -> Body:
+def _recorded(ran: list[str], body: Body) -> Body:
     def run(session: Session) -> Message:
         step = current_step()
         ran.append(f"{step.step}/{step.direction}")
@@ -106,13 +105,11 @@ def _noted(ran: list[str], body: Body) -> Body:
     return run
 
 
-def _make(session: Session) -> pb.DoResponse:
-    """One row, which stands for the step."""
+def _insert_row(session: Session) -> pb.DoResponse:
     session.execute(EFFECTS.insert().values(name=current_step().step))
     return pb.DoResponse(effect_id=current_step().step)
 
 
-def _unmake(session: Session) -> pb.UndoResponse:
-    """The row is gone."""
+def _delete_row(session: Session) -> pb.UndoResponse:
     session.execute(delete(EFFECTS).where(EFFECTS.c.name == current_step().step))
     return pb.UndoResponse()

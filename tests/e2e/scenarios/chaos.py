@@ -1,7 +1,7 @@
-"""A participant that is truthful and unreliable: it tells no lies, but its answers get lost, come as garbage or late.
+"""A correct participant whose responses are lost, corrupted or late.
 
-It keeps a memory by key, as a participant must: an effect happens once per key, a refused key may be run later unless
-it was sealed, and an undo finds its action by the action's key.
+It applies an effect once per key. A rejected key may run later unless it was sealed. A compensation finds its action by
+the action's key.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ LOST = (
     Reply(body=b"\xff garbage"),
     Reply(delay_s=0.3),
 )
-"""Answers that prove nothing, whatever happened."""
+"""Replies with an unknown outcome."""
 
 
 @dataclass(slots=True)
 class UnreliableSteps(RawSteps):
-    """See the module. `done`, `undone` and `sealed` are keys of actions; `order` has undos as they happened."""
+    """`done`, `undone` and `sealed` hold action keys. `order` lists the compensations as they ran."""
 
     chance: random.Random = field(default_factory=random.Random)
     done: set[str] = field(default_factory=set[str])
@@ -44,10 +44,9 @@ class UnreliableSteps(RawSteps):
     sealed: set[str] = field(default_factory=set[str])
     order: list[str] = field(default_factory=list[str])
     lost: int = 0
-    """How many answers proved nothing."""
+    """The number of replies with an unknown outcome."""
 
     def reply_to(self, seen: Seen) -> Reply:
-        """What happens, and what is said about it."""
         match seen.metadata["amends-direction"]:
             case "action":
                 reply = self._act(seen.metadata["idempotency-key"])

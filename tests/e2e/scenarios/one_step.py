@@ -1,4 +1,4 @@
-"""Sagas of one step with a small budget, and how they ended in few words."""
+"""One-step sagas with a small retry budget, and summaries of their results."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ATTEMPT = timedelta(seconds=1)
 
 
 def one_step(name: str, *, participant: str = "raw", refused_after: bool = False) -> Saga[ScenarioInput, None]:
-    """A saga of one step with a small budget; with `refused_after` a second one, "no", follows it."""
+    """Build a one-step saga. `refused_after` adds a second step named "no"."""
     saga = Saga(f"saga-{name}".replace("_", "-"), input=ScenarioInput, timeout=timedelta(seconds=20))
     step = saga.step(name, Do(name=name), timeout=ATTEMPT, retry=SHORT, participant=participant)
     step.compensated_by(Undo(name=name), by_key=True, timeout=ATTEMPT, retry=SHORT)
@@ -41,7 +41,7 @@ def one_step(name: str, *, participant: str = "raw", refused_after: bool = False
 
 
 async def ends(coordinator: Inside, sagas: Mapping[str, Saga[ScenarioInput, None]]) -> dict[str, saga_pb2.Saga]:
-    """Start one saga of each definition, all at once, and how each stands at its end."""
+    """Run one saga per definition concurrently and return the final sagas."""
 
     async def end(name: str, saga: Saga[ScenarioInput, None]) -> saga_pb2.Saga:
         handle = await coordinator.client.start(saga, ScenarioInput(), saga_id=name.replace("_", "-"))
@@ -53,7 +53,7 @@ async def ends(coordinator: Inside, sagas: Mapping[str, Saga[ScenarioInput, None
 
 
 def short(saga: saga_pb2.Saga) -> tuple[str, str, str]:
-    """The saga's state, and what the first step's action and compensation came to ("" where there is none)."""
+    """Return the states of the saga, its first action and that step's compensation ("" if absent)."""
     intents = {intent.direction: intent for intent in saga.intents if intent.step == saga.intents[0].step}
     states = [
         saga_pb2.Intent.State.Name(intents[side].state).removeprefix("STATE_") if side in intents else ""
@@ -63,10 +63,10 @@ def short(saga: saga_pb2.Saga) -> tuple[str, str, str]:
 
 
 def outcomes(saga: saga_pb2.Saga) -> set[str]:
-    """What the attempts of the first intent proved."""
+    """Return the outcomes of the first intent's attempts."""
     return {saga_pb2.Outcome.Name(attempt.outcome).removeprefix("OUTCOME_") for attempt in saga.intents[0].attempts}
 
 
 def reasons(saga: saga_pb2.Saga) -> list[str]:
-    """Why dead letters are open."""
+    """Return the reasons of the open dead letters."""
     return [saga_pb2.DeadLetter.Reason.Name(each.reason).removeprefix("REASON_") for each in saga.dead_letters]

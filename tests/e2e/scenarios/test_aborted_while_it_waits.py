@@ -1,4 +1,4 @@
-"""A saga that rolls back while a call of it waits for a slot at a full participant."""
+"""A saga rolls back while its call is queued for a full participant."""
 
 from __future__ import annotations
 
@@ -26,17 +26,15 @@ QUICK = Retry(initial_delay=timedelta(milliseconds=20), total_timeout=LONG)
 
 
 def patient() -> Saga[ScenarioInput, None]:
-    """A step that waits long for its participant, and can be undone only with the id of what it has done."""
+    """Build a step with a long timeout whose compensation needs the action's response."""
     saga = Saga("patient", input=ScenarioInput)
     step = saga.step("a", Do(name="a"), timeout=LONG, retry=QUICK)
     step.compensated_by(Undo(effect_id=step.response.effect_id), retry=QUICK)
     return saga
 
 
-async def test_what_was_never_handed_over_is_dropped(tmp_path: Path) -> None:
-    """S4, L1: a call that waits for a slot has not happened, so nothing is owed for it: the saga ends at once, nobody
-    has to look after it, and the participant never hears of it.
-    """
+async def test_queued_call_is_dropped_on_abort(tmp_path: Path) -> None:
+    """S4, L1: the call was never sent, so it needs no compensation or dead letter."""
     saga = patient()
     async with raw_steps({"a": [Reply(delay_s=60)]}) as full, inside(tmp_path, abort_grace_s=0.5) as coordinator:
         request = announcement("full", full.address)

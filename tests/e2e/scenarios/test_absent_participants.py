@@ -1,4 +1,4 @@
-"""Participants that are down, full, gone or elsewhere: an outage parks nothing, and whoever is back is found."""
+"""Participants that are down, full or moved. An outage creates no dead letter."""
 
 from __future__ import annotations
 
@@ -35,14 +35,13 @@ NO = Reply(code=grpc.StatusCode.FAILED_PRECONDITION)
 
 
 async def once(coordinator: Inside, condition: Callable[[saga_pb2.Saga], bool]) -> saga_pb2.Saga:
-    """Saga "s", once a condition holds for it; the test's own timeout bounds it."""
+    """Poll saga "s" until a condition holds."""
     while not condition(saga := await coordinator.client.get("s")):
         await pause()
     return saga
 
 
 async def closed_port() -> int:
-    """A port at which nobody listens."""
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     port: int = server.sockets[0].getsockname()[1]
     server.close()
@@ -51,8 +50,8 @@ async def closed_port() -> int:
 
 
 @pytest.mark.parametrize("announced", [False, True])
-async def test_down_from_the_beginning_and_up_later(tmp_path: Path, *, announced: bool) -> None:
-    """L1: nothing was ever sent, nothing is parked, no budget is spent; once it is up the saga commits."""
+async def test_saga_commits_when_participant_starts_late(tmp_path: Path, *, announced: bool) -> None:
+    """L1: unsent calls use no retry budget."""
     port = await closed_port()
     saga = steps("a", "b", timeout=timedelta(minutes=5))
     async with inside(tmp_path) as coordinator:
@@ -71,8 +70,8 @@ async def test_down_from_the_beginning_and_up_later(tmp_path: Path, *, announced
         assert len(participant.calls("a/action")) == 1
 
 
-async def test_down_for_good_is_bounded_by_the_sagas_timeout(tmp_path: Path) -> None:
-    """L1: a saga whose participant never comes ends by its own timeout; what was never sent is owed nothing."""
+async def test_saga_times_out_when_participant_never_starts(tmp_path: Path) -> None:
+    """L1: an unsent call needs no compensation."""
     async with raw_steps() as participant, inside(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         await coordinator.announce("gone", f"127.0.0.1:{await closed_port()}")
@@ -94,7 +93,7 @@ async def test_down_for_good_is_bounded_by_the_sagas_timeout(tmp_path: Path) -> 
 
 
 async def test_a_moved_participant_is_found_at_its_new_address(tmp_path: Path) -> None:
-    """Also by the compensations of an old saga, while the lease of the old address still holds."""
+    """Compensations of older sagas also use it, even while the old address has a lease."""
     saga = steps("a", "b")
     async with inside(tmp_path) as coordinator:
         async with raw_steps({"b": [LOST]}) as before:
@@ -110,7 +109,7 @@ async def test_a_moved_participant_is_found_at_its_new_address(tmp_path: Path) -
 
 
 async def test_one_of_three_instances_works(tmp_path: Path) -> None:
-    """L2: one that is down and one that accepts connections and says nothing hold up nobody."""
+    """L2: a dead instance and a silent one block nothing."""
     async with raw_steps() as participant, tcp_server(say_nothing) as silent, inside(tmp_path) as coordinator:
         await coordinator.announce("raw", f"127.0.0.1:{await closed_port()}", instance_id="down")
         await coordinator.announce("raw", silent, instance_id="silent")
@@ -124,9 +123,7 @@ async def test_one_of_three_instances_works(tmp_path: Path) -> None:
 
 
 async def full(data: Path, *, too_much: bool) -> list[saga_pb2.Saga]:
-    """Eight sagas at a participant that takes one call at once, once they have committed. With `too_much` the
-    coordinator doesn't know that, as if another one gave it calls too.
-    """
+    """Commit eight sagas at a participant with capacity 1. `too_much` hides that limit from the coordinator."""
     journal = Journal(data / "journal.jsonl")
     (data / "script.json").write_text(json.dumps({"a/action": ["delay:30"]}))
     async with AsyncExitStack() as stack:
@@ -147,14 +144,13 @@ async def full(data: Path, *, too_much: bool) -> list[saga_pb2.Saga]:
     return sagas
 
 
-async def test_a_participant_is_not_given_more_than_it_takes(tmp_path: Path) -> None:
-    """L2: the others wait for their turn at the coordinator, and every first attempt is the only one."""
+async def test_coordinator_respects_participant_capacity(tmp_path: Path) -> None:
+    """L2: excess calls queue at the coordinator and are not retried."""
     sagas = await full(tmp_path, too_much=False)
     assert [[each.outcome for each in saga.intents[0].attempts] for saga in sagas] == [[saga_pb2.OUTCOME_SUCCEEDED]] * 8
 
 
-async def test_a_full_participant_says_that_it_did_not_begin(tmp_path: Path) -> None:
-    """That counts as not sent: no budget is spent, every saga commits with one effect for each step."""
+async def test_call_to_full_participant_counts_as_not_sent(tmp_path: Path) -> None:
     sagas = await full(tmp_path, too_much=True)
     outcomes = {attempt.outcome for saga in sagas for attempt in saga.intents[0].attempts}
     assert outcomes == {saga_pb2.OUTCOME_NOT_SENT, saga_pb2.OUTCOME_SUCCEEDED}

@@ -1,4 +1,4 @@
-"""B8: an operator's open transaction on one row stops only that saga; whole sagas over real gRPC, on PostgreSQL."""
+"""B8: an operator's open transaction on a PostgreSQL row blocks only that saga."""
 
 from __future__ import annotations
 
@@ -34,10 +34,8 @@ LOCKS: dict[str, LiteralString] = {
 
 
 @pytest.mark.parametrize("row", LOCKS)
-async def test_b08_only_its_saga_waits(tmp_path: Path, postgres_ledger: str, row: str) -> None:
-    """B8, L1, L2: thirty sagas begin and commit meanwhile; the one whose row is kept can be read, its abort is told to
-    come again, and it commits once the transaction has ended, with each of its calls made once.
-    """
+async def test_b08_row_lock_blocks_only_its_saga(tmp_path: Path, postgres_ledger: str, row: str) -> None:
+    """B8, L1, L2: the locked saga stays readable, its abort is retryable, and it commits afterwards."""
     async with (
         raw_steps({"a": [Reply(delay_s=0.3)]}) as participant,
         inside(tmp_path, ledger_url=postgres_ledger) as coordinator,

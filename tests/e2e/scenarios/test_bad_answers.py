@@ -1,4 +1,4 @@
-"""Participants that answer badly: whatever they send, each call has a defined outcome, and each saga its end."""
+"""Every malformed response has a defined outcome, and its saga ends."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ GOOD = DoResponse(effect_id="e-1", name="a").SerializeToString()
 
 
 def packed(*details: Message) -> bytes:
-    """A status with these details, as the trailer `grpc-status-details-bin` has it."""
+    """Encode a status for the `grpc-status-details-bin` trailer."""
     status = status_pb2.Status(code=9)
     for detail in details:
         anything = AnyMessage()
@@ -43,8 +43,8 @@ def packed(*details: Message) -> bytes:
     return bytes(status.SerializeToString())
 
 
-async def test_bytes_that_are_no_answer(tmp_path: Path) -> None:
-    """S4: bytes that don't parse, too many of them, or broken text prove nothing; odd values that parse are kept."""
+async def test_unparsable_or_oversized_response_is_unknown(tmp_path: Path) -> None:
+    """S4: unusual values that parse are kept."""
     garbage = {
         "garbage": Reply(body=b"\xff\xff\xff\xff garbage"),
         "broken_text": Reply(body=b"\x0a\x02\xff\xfe"),
@@ -66,8 +66,8 @@ async def test_bytes_that_are_no_answer(tmp_path: Path) -> None:
     assert found["unknown_fields"].intents[0].response.value == GOOD + b"\xf8\x3f\x07"
 
 
-async def test_texts_and_details_that_are_broken(tmp_path: Path) -> None:
-    """Error texts are kept, cleaned and bounded; details that can't be read change nothing about a clear no (S4)."""
+async def test_malformed_error_text_and_details(tmp_path: Path) -> None:
+    """S4: error text is sanitized and truncated. Unreadable details do not change a rejection."""
     no = Code.FAILED_PRECONDITION
     details = "grpc-status-details-bin"
     info = error_details_pb2.ErrorInfo(reason="CARD\0DECLINED", domain="bank")
@@ -124,8 +124,7 @@ async def test_retry_info_is_obeyed_within_the_policy(tmp_path: Path, delay: Dur
     assert waited_s < 5
 
 
-async def test_what_no_grpc_library_would_say(tmp_path: Path) -> None:
-    """Bytes of HTTP/2 that are broken, cut off or absurd: unknown, unless the code is a clear no; never a traceback."""
+async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> None:
     unknown, rejected = ("COMPENSATION_FAILED", "UNKNOWN", "PARKED"), ("COMPENSATED", "REJECTED", "")
     no = (b"grpc-status", b"9")
     html = ((b":status", b"503"), (b"content-type", b"text/html"))
@@ -162,10 +161,8 @@ async def test_what_no_grpc_library_would_say(tmp_path: Path) -> None:
     assert {name: short(saga) for name, saga in found.items()} == {name: want for name, (_, want) in cases.items()}
 
 
-async def test_a_port_where_something_else_listens(tmp_path: Path) -> None:
-    """A service that isn't gRPC at the announced address: nothing is sent, the saga's timeout bounds it, nothing is
-    parked (L1).
-    """
+async def test_non_grpc_server_receives_no_calls(tmp_path: Path) -> None:
+    """L1: the saga times out without a dead letter."""
     saga: Saga[ScenarioInput, None] = Saga("astray", input=ScenarioInput, timeout=timedelta(seconds=1))
     saga.step("a", Do(name="a"), retry=SHORT).compensated_by(Undo(name="a"))
     async with tcp_server(speak_another_language) as address, inside(tmp_path) as coordinator:

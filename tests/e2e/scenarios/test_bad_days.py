@@ -1,4 +1,4 @@
-"""Days on which the ledger is locked, processes are told to stop or are killed, and clients go away."""
+"""Sagas survive a locked ledger, stopped or killed processes and disconnected clients."""
 
 from __future__ import annotations
 
@@ -39,21 +39,21 @@ GOOD, REFUSED = ("a", "b", "c"), ("a", "b", "refused")
 
 
 def definition(number: int) -> ScenarioSaga:
-    """Two in three sagas go well, the third is refused at its last step. Their undos find their work by key: whoever is
-    stopped in the middle of a call leaves it unknown, and an unsealed no says "not yet" then.
+    """Every third saga is rejected at its last step.
+
+    Compensations work by key: a stop during a call leaves it unknown, and an unsealed rejection then proves nothing.
     """
     return steps(*(REFUSED if number % 3 == 2 else GOOD), by_key=True)
 
 
 async def start_many(client: SagaClient, count: int = MANY) -> list[SagaHandle[ScenarioOutput]]:
-    """Start so many sagas at once."""
     numbers = range(count)
     starts = (client.start(definition(n), ScenarioInput(amount=n), saga_id=f"s-{n}") for n in numbers)
     return list(await asyncio.gather(*starts))
 
 
 async def start_slowly(client: SagaClient, chance: random.Random) -> None:
-    """Start the sagas one after the other over the kills; a start that is killed is sent again by the client."""
+    """Spread the starts over the kills. The client retries an interrupted start."""
     for number in range(MANY):
         await client.start(definition(number), ScenarioInput(amount=number), saga_id=f"s-{number}")
         if number >= MANY // 2:
@@ -61,7 +61,7 @@ async def start_slowly(client: SagaClient, chance: random.Random) -> None:
 
 
 async def all_end_well(stage: Scene, count: int = MANY) -> None:
-    """Each saga ends as its definition says, and the journal doesn't contradict it."""
+    """Check each saga's final state against its definition and the journal."""
     async with SagaClient(stage.coordinator.address) as client:
         for number in range(count):
             end = await client.handle(definition(number), f"s-{number}").wait(BOUND)
@@ -69,10 +69,8 @@ async def all_end_well(stage: Scene, count: int = MANY) -> None:
             judge(await client.get(f"s-{number}"), stage.journal)
 
 
-async def test_the_ledger_is_locked_for_some_seconds(tmp_path: Path) -> None:
-    """Starts answer UNAVAILABLE with RetryInfo, running sagas hold still, and all goes on by itself; no driver's word
-    reaches a client (S11, S12, L1).
-    """
+async def test_sagas_resume_after_ledger_lock(tmp_path: Path) -> None:
+    """S11, S12, L1: starts get UNAVAILABLE with RetryInfo, and no driver error reaches a client."""
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         stage.script(b=["delay:1500"], refused=["reject"])
         handles = await start_many(client, 10)
@@ -91,8 +89,8 @@ async def test_the_ledger_is_locked_for_some_seconds(tmp_path: Path) -> None:
         await all_end_well(stage, 10)
 
 
-async def test_f16_an_outside_process_writes_all_the_time(tmp_path: Path) -> None:
-    """F16: nothing fails or stalls; no "locked" reaches a client or a log at error."""
+async def test_f16_external_writer_does_not_stall_sagas(tmp_path: Path) -> None:
+    """F16: no "locked" error reaches a client or the error log."""
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         stage.script(b=["delay:300"], refused=["reject"])
         with writing_steadily(tmp_path / "ledger.db", every_s=0.05) as writes:
@@ -104,8 +102,8 @@ async def test_f16_an_outside_process_writes_all_the_time(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("way", ["SIGTERM", "SIGINT"])
-async def test_told_to_stop_in_the_middle(tmp_path: Path, way: str) -> None:
-    """SIGTERM and SIGINT end coordinator and participant with 0 and no traceback; restarted, every saga ends (L1)."""
+async def test_signal_stops_processes_cleanly(tmp_path: Path, way: str) -> None:
+    """L1: both processes exit with 0, and every saga ends after a restart."""
     async with scene(tmp_path) as stage:
         stage.script(b=["delay:400"], refused=["reject"])
         async with SagaClient(stage.coordinator.address) as client:
@@ -122,8 +120,8 @@ async def test_told_to_stop_in_the_middle(tmp_path: Path, way: str) -> None:
         await all_end_well(stage, 20)
 
 
-async def test_clients_that_go_away(tmp_path: Path) -> None:
-    """S11: a client that goes away during StartSaga changes nothing: the saga is there and ends, or it never was."""
+async def test_client_disconnect_during_start(tmp_path: Path) -> None:
+    """S11: the saga either runs to its end or does not exist."""
     chance = random.Random(7)
     async with raw_steps() as participant, inside(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
@@ -141,11 +139,8 @@ async def test_clients_that_go_away(tmp_path: Path) -> None:
             assert isinstance(await coordinator.client.handle(steps("a"), saga_id).wait(BOUND), Committed)
 
 
-async def test_f14_killed_again_and_again(tmp_path: Path) -> None:
-    """F14, F15, S1, S2, S8, L1: kill -9 at random moments of coordinator or participant under 50 sagas; after the last
-    restart everything ends by itself, and the journal agrees. AMENDS_TEST_KILLS and AMENDS_TEST_SEED set how often, and
-    replay a failure.
-    """
+async def test_f14_repeated_kills(tmp_path: Path) -> None:
+    """F14, F15, S1, S2, S8, L1: AMENDS_TEST_KILLS sets the number of kills. AMENDS_TEST_SEED replays a failure."""
     kills = int(os.environ.get("AMENDS_TEST_KILLS", "3"))
     seed = int(os.environ.get("AMENDS_TEST_SEED", "0")) or random.randrange(1, 1 << 30)
     print(f"replay with AMENDS_TEST_SEED={seed} AMENDS_TEST_KILLS={kills}")  # noqa: T201  # a failing random test says how to replay it
@@ -169,7 +164,7 @@ async def test_f14_killed_again_and_again(tmp_path: Path) -> None:
 
 
 async def after(moment_s: float) -> None:
-    """A random moment: there is no condition to wait for, that is the test."""
+    """Wait for a time. The test needs a random moment, so there is no condition to wait for."""
     end_s = asyncio.get_running_loop().time() + moment_s
     while asyncio.get_running_loop().time() < end_s:
         await pause()

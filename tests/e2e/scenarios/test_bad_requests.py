@@ -1,4 +1,4 @@
-"""Requests that are wrong: refused with every fault at once, each with its path; nothing is stored, nothing breaks."""
+"""An invalid request is refused with all its field violations and stores nothing."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NASTY = "é\0\x1b[31m" * 100
 
 @pytest.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Inside]:
-    """A coordinator with small limits; at the end it still starts sagas, and whatever was refused left no row."""
+    """A coordinator with small limits. Teardown checks that it still works and stored no refused request."""
     async with inside(tmp_path, payload_limit_bytes=LIMIT_BYTES, stop_grace_s=0.1) as coordinator:
         await coordinator.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()))
         yield coordinator
@@ -45,7 +45,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Inside]:
 
 # Any: each field has its own type.
 def start(saga_id: str = "good", **fields: Any) -> pb.StartSagaRequest:
-    """A good request, but for `fields`."""
+    """Return a valid request with `fields` overridden."""
     anything = AnyMessage()
     anything.Pack(DoRequest(name="a"))
     given: dict[str, Any] = {"saga_id": saga_id, "definition_name": "errand", "input": anything, **fields}
@@ -53,12 +53,10 @@ def start(saga_id: str = "good", **fields: Any) -> pb.StartSagaRequest:
 
 
 def payload(kind: str, value: bytes = b"") -> AnyMessage:
-    """An Any of this type."""
     return AnyMessage(type_url=f"type.googleapis.com/{kind}", value=value)
 
 
-async def test_start_saga_says_all_its_faults_at_once(served: Inside) -> None:
-    """A malformed start names every field; nothing is stored."""
+async def test_start_saga_reports_all_violations(served: Inside) -> None:
     request = start(
         saga_id="a b/c",
         definition_name="Errand!",
@@ -97,8 +95,7 @@ async def test_start_saga_says_all_its_faults_at_once(served: Inside) -> None:
         ({"saga_id": "good\n"}, "INVALID_ARGUMENT", "INVALID_REQUEST"),
     ],
 )
-async def test_starts_that_are_refused(served: Inside, fields: dict[str, Any], code: str, reason: str) -> None:
-    """Unknown definitions, other types, bytes that don't parse, too many bytes, ids that are none."""
+async def test_invalid_start_is_refused(served: Inside, fields: dict[str, Any], code: str, reason: str) -> None:
     refusal = await refused(served.sagas.StartSaga(start(**fields)))
     assert (refusal.code.name, refusal.reason) == (code, reason)
     assert refusal.paths or refusal.resource
@@ -106,7 +103,7 @@ async def test_starts_that_are_refused(served: Inside, fields: dict[str, Any], c
 
 
 def broken_definition(count: int, text: str) -> saga_definition_pb2.SagaDefinition:
-    """A definition with some `5 * count` faults, which repeat a text."""
+    """Build a definition with about `5 * count` violations, each quoting a text."""
     definition = saga_definition_pb2.SagaDefinition(name=text, input_type=text, output_type=text)
     for _ in range(count):
         step = definition.steps.add(name=text, kind=99, after=[text], participant=text)
@@ -117,8 +114,8 @@ def broken_definition(count: int, text: str) -> saga_definition_pb2.SagaDefiniti
     return definition
 
 
-async def test_hundreds_of_faults_fit_into_one_answer(served: Inside) -> None:
-    """gRPC drops headers above 8 KiB: as many faults as fit are named, and how many more there are is said."""
+async def test_violations_are_truncated_to_fit_the_trailers(served: Inside) -> None:
+    """The gRPC header limit is 8 KiB, so the rest are only counted."""
     for count, text in ((60, "No"), (60, NASTY), (500, "x" * 1_000), (1, "語" * 20_000)):
         request = pb.RegisterSagaDefinitionRequest(definition=broken_definition(count, text))
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -131,7 +128,7 @@ async def test_hundreds_of_faults_fit_into_one_answer(served: Inside) -> None:
 
 
 def on_the_wire(error: grpc.aio.AioRpcError) -> int:
-    """How many bytes an answer's trailers take with a peer that knows base 64 only."""
+    """Return the size of the trailers when encoded as base64."""
     text = len((error.details() or "").encode())
     pairs = [
         (key, len(value) * (4 / 3 if isinstance(value, bytes) else 1)) for key, value in error.trailing_metadata() or ()
@@ -139,8 +136,7 @@ def on_the_wire(error: grpc.aio.AioRpcError) -> int:
     return text + int(sum(len(key) + size + 32 for key, size in pairs))
 
 
-async def test_a_small_definition_says_every_fault(served: Inside) -> None:
-    """All faults at once, odd spans of time among them; the definition isn't stored."""
+async def test_small_definition_reports_all_violations(served: Inside) -> None:
     definition = errand(name="odd")
     definition.timeout.CopyFrom(Duration(seconds=-1))
     definition.steps[0].action.timeout.CopyFrom(Duration(seconds=10**11))
@@ -166,8 +162,7 @@ async def test_a_small_definition_says_every_fault(served: Inside) -> None:
     assert unknown.reason == "DEFINITION_NOT_FOUND"
 
 
-async def test_a_definition_without_anything(served: Inside) -> None:
-    """Nothing at all, and nothing in it."""
+async def test_missing_or_empty_definition_is_refused(served: Inside) -> None:
     nothing = await refused(served.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest()))
     assert nothing.paths == ("definition",)
     request = pb.RegisterSagaDefinitionRequest(definition=saga_definition_pb2.SagaDefinition())
@@ -187,8 +182,7 @@ async def test_a_definition_without_anything(served: Inside) -> None:
     ],
     ids=str,
 )
-async def test_wait_saga_says_all_its_faults_at_once(served: Inside, timeout: Duration) -> None:
-    """An odd id and an odd timeout, together and each alone."""
+async def test_wait_saga_reports_all_violations(served: Inside, timeout: Duration) -> None:
     both = await refused(served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="?", wait_timeout=timeout)))
     assert (both.reason, both.paths) == ("INVALID_REQUEST", ("saga_id", "wait_timeout"))
     one = await refused(served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="x", wait_timeout=timeout)))
@@ -198,16 +192,15 @@ async def test_wait_saga_says_all_its_faults_at_once(served: Inside, timeout: Du
 
 
 @pytest.mark.parametrize("token", ["=", "é", "AAAA", "x" * 100_000, "MTIv", "OTk5OTk5OTk5OTk5OTk5OTk5OTk5L2E"])
-async def test_list_sagas_says_all_its_faults_at_once(served: Inside, token: str) -> None:
-    """States that are none, page sizes and tokens that are none."""
-    states: Any = [0, 2, 99]  # Any: open enums take numbers that aren't values, which the stubs don't
+async def test_list_sagas_reports_all_violations(served: Inside, token: str) -> None:
+    states: Any = [0, 2, 99]  # open enums accept unknown numbers, but the stubs do not
     refusal = await refused(served.sagas.ListSagas(pb.ListSagasRequest(states=states, page_size=-1, page_token=token)))
     assert refusal.paths == ("states[0]", "states[2]", "page_size", "page_token")
     assert (await refused(served.sagas.ListSagas(pb.ListSagasRequest(page_size=1_001)))).paths == ("page_size",)
 
 
 def announcement(**fields: object) -> registry_service_pb2.RegisterParticipantRequest:
-    """A good announcement, but for `fields`."""
+    """Return a valid registration with `fields` overridden."""
     given: dict[str, Any] = {
         "name": "steps",
         "services": [SERVICE],
@@ -219,12 +212,11 @@ def announcement(**fields: object) -> registry_service_pb2.RegisterParticipantRe
 
 
 async def announced_badly(served: Inside, **fields: object) -> Refusal:
-    """How an announcement is refused."""
+    """Return the error for an invalid registration."""
     return await refused(served.registry.RegisterParticipant(announcement(**fields)))
 
 
-async def test_register_participant_says_all_its_faults_at_once(served: Inside) -> None:
-    """A malformed announcement names every field; nothing is stored."""
+async def test_register_participant_reports_all_violations(served: Inside) -> None:
     instance = registry_service_pb2.ParticipantInstance(instance_id="a b", address="unix:/tmp/x", capacity=-1)
     files = scenario_files()
     files.file[0].source_code_info.location.add(leading_comments="x" * 33_000)
@@ -247,16 +239,15 @@ async def test_register_participant_says_all_its_faults_at_once(served: Inside) 
     assert (await announced_badly(served, descriptors=None)).reason == "PARTICIPANT_NOT_FOUND"
 
 
-async def test_addresses_that_are_none(served: Inside) -> None:
-    """No announcement makes us open anything but a connection to a host and port."""
+async def test_participant_address_must_be_host_and_port(served: Inside) -> None:
     no_ports = ["", "localhost", ":1", "a:0", "a:65536", "a:99999999999", "a:1\n"]
     for address in (*no_ports, "http://a:1", "dns:///a:1", "a:1,b:2", "a b:1", "[x]:1", "é:1"):
         instance = registry_service_pb2.ParticipantInstance(instance_id="i", address=address)
         assert (await announced_badly(served, instance=instance)).paths == ("instance.address",), address
 
 
-async def test_what_gRPC_itself_refuses(served: Inside) -> None:
-    """Too large for one message, no such method, a deadline that is over: the process stays as it is."""
+async def test_coordinator_survives_grpc_level_errors(served: Inside) -> None:
+    """Covers an oversized message, an unknown method and an expired deadline."""
     too_large = payload("scenario.v1.DoRequest", b"x" * (5 << 20))
     with pytest.raises(grpc.aio.AioRpcError) as large:
         await served.sagas.StartSaga(start(input=too_large))
@@ -279,10 +270,8 @@ NO_JSON = Duration(seconds=2**63 - 1, nanos=-1)
 @pytest.mark.parametrize(
     "delay", [Duration(seconds=-1, nanos=-1), NO_JSON], ids=["in range", "of which JSON knows nothing"]
 )
-async def test_odd_inputs_that_are_well_formed_are_kept(delay: Duration, tmp_path: Path) -> None:
-    """NUL, escapes, the largest numbers: a payload is bytes, and the client gets them back as they are; as bytes, where
-    people's tools could not show them.
-    """
+async def test_unusual_valid_input_is_preserved(delay: Duration, tmp_path: Path) -> None:
+    """A payload that tools cannot display is returned as bytes."""
     odd = ScenarioInput(amount=-(2**63), note="a\0b\x1b[31m\u202e" * 50, delay=delay)
     async with inside(tmp_path) as coordinator:
         definition = errand(name="odd")
@@ -309,8 +298,8 @@ async def test_odd_inputs_that_are_well_formed_are_kept(delay: Duration, tmp_pat
     assert dict(saga.labels) == labels
 
 
-async def test_a_large_announcement_holds_up_nobody(tmp_path: Path) -> None:
-    """L2: thousands of types take their time to check, and the coordinator goes on meanwhile."""
+async def test_large_registration_does_not_block_other_requests(tmp_path: Path) -> None:
+    """L2."""
     files = scenario_files()
     for number in range(10_000):
         files.file[0].message_type.add(name=f"Type{number}").field.add(name="text", number=1, type=9, label=1)

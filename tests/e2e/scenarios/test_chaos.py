@@ -1,4 +1,4 @@
-"""Many sagas of every shape with a truthful but unreliable participant: what is claimed is what happened."""
+"""Many sagas run against an unreliable participant, and their states match what happened."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ RETRY = Retry(
 
 
 def definition(shape: str, *, by_key: bool) -> AnySaga:
-    """A saga of this shape; `by_key`: its undos find their work by key, else they need the response."""
+    """Build a saga. Without `by_key`, its compensations need the action's response."""
     saga = Saga(f"{shape.lower()}-{int(by_key)}", input=ScenarioInput, timeout=timedelta(minutes=1))
     for number, kind in enumerate(shape):
         name = f"{kind.lower()}{number}"
@@ -81,7 +81,7 @@ def _undoable(saga: AnySaga, name: str, *, findable: bool, by_key: bool) -> None
 
 
 def unreliable() -> UnreliableSteps:
-    """The participant, with a seed that is printed and can be set."""
+    """Create the participant and print its seed."""
     seed = int(os.environ.get("AMENDS_TEST_SEED", "0")) or random.randrange(1, 1 << 30)
     print(f"replay with AMENDS_TEST_SEED={seed}")  # noqa: T201  # a failing random test says how to replay it
     return UnreliableSteps(chance=random.Random(seed))
@@ -95,20 +95,18 @@ async def start_all(client: SagaClient) -> None:
 
 
 async def judge_all(client: SagaClient, steps: UnreliableSteps) -> None:
-    """Wait until each saga rests, and judge it."""
+    """Wait for each saga to end or park, then verify it."""
     found = [await resting(client, f"s-{number}") for number in range(MANY)]
     for saga in found:
         judge(saga, steps)
     states = {saga.state for saga in found}
-    # Which sagas wait for a person in the end is up to chance and timing; that much was asked of them is not.
+    # Which sagas park depends on timing, so only the number of injected faults is checked.
     assert states >= {saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED}, f"too tame: {states}"
     assert steps.lost > MANY // 6, f"too tame: {steps.lost} answers were lost"
 
 
-async def test_truthful_and_unreliable(tmp_path: Path) -> None:
-    """S1 to S6, S8, L1: whatever is lost, garbled, late or refused, each saga ends or says what a person has to
-    decide, and the participant's memory agrees. AMENDS_TEST_SEED replays a failure.
-    """
+async def test_unreliable_participant(tmp_path: Path) -> None:
+    """S1 to S6, S8, L1: AMENDS_TEST_SEED replays a failure."""
     steps = unreliable()
     async with served(steps), inside(tmp_path, stop_grace_s=0.1) as here:
         await here.announce("raw", steps.address)
@@ -117,8 +115,8 @@ async def test_truthful_and_unreliable(tmp_path: Path) -> None:
 
 
 @pytest.mark.crash
-async def test_the_coordinator_is_killed_too(tmp_path: Path) -> None:
-    """F14, S1 to S6, S8, L1: the same while the coordinator is killed with kill -9 again and again."""
+async def test_unreliable_participant_and_killed_coordinator(tmp_path: Path) -> None:
+    """F14, S1 to S6, S8, L1."""
     steps = unreliable()
     process = coordinator(tmp_path)
     async with served(steps), stopped_at_the_end(process):
@@ -139,7 +137,6 @@ async def test_the_coordinator_is_killed_too(tmp_path: Path) -> None:
 
 @asynccontextmanager
 async def stopped_at_the_end(process: Process) -> AsyncGenerator[None]:
-    """Whatever happens, the process doesn't outlive its test."""
     try:
         yield
     finally:
@@ -148,7 +145,7 @@ async def stopped_at_the_end(process: Process) -> AsyncGenerator[None]:
 
 
 async def resting(client: SagaClient, saga_id: str) -> saga_pb2.Saga:
-    """The saga once it has ended or waits for a person."""
+    """Wait until the saga ends or needs an operator."""
     async with asyncio.timeout(BOUND_S):
         while True:
             saga = await client.get(saga_id)
@@ -195,7 +192,7 @@ def newest_first(saga: saga_pb2.Saga, steps: UnreliableSteps, keys: dict[str, st
 
 
 def keyed(saga: saga_pb2.Saga, steps: UnreliableSteps) -> None:
-    """S1, S2: each call was announced, attempts count up, one key for each step and direction."""
+    """S1, S2: each call has an intent, attempt numbers increase, and each step and direction has one key."""
     announced = {intent.idempotency_key: intent.attempt_count for intent in saga.intents}
     last: dict[str, int] = {}
     for seen in steps.seen:

@@ -1,6 +1,4 @@
-"""Many sagas of every shape, a network that holds back, doubles and loses, aborts at any time, late copies of
-everything and a person after the end: what is claimed is what happened.
-"""
+"""Saga states stay true under delayed, duplicated and lost calls, aborts and operator commands."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ pytestmark = pytest.mark.scenario
 MANY = 40
 ATTEMPT = timedelta(milliseconds=300)
 SLOW_S = 0.4
-"""The longest time that a call takes: some are still at work when their callers have given up."""
+"""The longest handler time. Some handlers outlast their callers."""
 
 SHORT = Retry(
     initial_delay=timedelta(milliseconds=5),
@@ -45,7 +43,7 @@ SHORT = Retry(
 )
 POLICIES = (CompensationFailurePolicy.CONTINUE, CompensationFailurePolicy.HALT)
 SHAPES = ("c c f", "c cf c", "cf P t", "c f p tt", "q c f t", "ff cc")
-"""Steps side by side stand together. c: compensatable; f: the same with a lookup; q: read-only; p, P: pivot without and
+"""Parallel steps are grouped. c: compensatable; f: compensatable with a lookup; q: read-only; p, P: pivot without and
 with a lookup; t: retriable.
 """
 
@@ -80,21 +78,22 @@ def _add(
 
 
 @dataclass(frozen=True, slots=True)
-class Chance:
-    """Everything that is left to chance, from one seed."""
+class RandomFaults:
+    """All random choices, from one seed."""
 
     dice: random.Random
 
     def fate(self, method: str, side: str) -> Fate:
-        """What becomes of a call. A participant that only knows keys doesn't remember what it refused, so that a copy
-        of a refused call would stand: it is not told twice.
+        """Choose a call's fault.
+
+        Calls to a key-only participant are not duplicated: it forgets rejections, so a duplicate could succeed.
         """
         doubled = Fate.PASS if "KeyService" in method and side.endswith("/action") else Fate.DOUBLED
         fates = (Fate.PASS, doubled, Fate.LATE, Fate.DROPPED, Fate.LOST, Fate.HELD, Fate.UNHEARD)
         return self.dice.choices(fates, (12, 2, 1, 1, 1, 1, 1))[0]
 
     def turn(self, side: str) -> Turn:
-        """What a participant does."""
+        """Choose the participant's behaviour."""
         refused = 1 if side.endswith("/action") else 4
         turn = self.dice.choices((OK, REFUSE, FAIL, LOSE), (12, refused, 1, 1))[0]
         if self.dice.random() < 0.2:
@@ -105,15 +104,15 @@ class Chance:
 
 
 @dataclass(slots=True)
-class Life:
+class SagaRun:
     """One saga, and whether an abort was accepted (None: none was asked for)."""
 
     saga_id: str
     saga: Timeline
     aborted: bool | None = None
 
-    async def live(self, stage: Stage, dice: random.Random) -> saga_pb2.Saga.State.ValueType:
-        """Start it, perhaps abort it somewhere, and wait until it rests; the state in which it does."""
+    async def run(self, stage: Stage, dice: random.Random) -> saga_pb2.Saga.State.ValueType:
+        """Start the saga, perhaps abort it, and return the state in which it ends or parks."""
         handle = await stage.start(self.saga, self.saga_id)
         if dice.random() < 0.3:
             for _ in range(dice.randrange(60)):
@@ -122,7 +121,7 @@ class Life:
         return (await stage.once(at_rest, self.saga_id)).state
 
     def check(self, stage: Stage, saga: saga_pb2.Saga) -> None:
-        """What it claims is what happened, and what was said about its abort is true."""
+        """Verify the saga and its abort result against the journal."""
         stage.judge(saga)
         if self.aborted:
             assert saga.state != saga_pb2.Saga.STATE_COMMITTED, f"S10: {self.saga_id} was aborted"
@@ -138,9 +137,10 @@ async def _abort(handle: SagaHandle[None]) -> bool:
     return True
 
 
-async def test_whatever_happens(ledger_url: str, tmp_path: Path) -> None:
-    """S1 to S6, S8, S10, L1: at rest, after every late copy has arrived, and after a truthful person has settled what
-    is left, the journal agrees. AMENDS_TEST_SEED replays a failure.
+async def test_network_faults_keep_every_promise(ledger_url: str, tmp_path: Path) -> None:
+    """S1 to S6, S8, S10, L1: checked at rest, after the late duplicates and after the repairs.
+
+    AMENDS_TEST_SEED replays a failure.
     """
     seed = int(os.environ.get("AMENDS_TEST_SEED", "0")) or random.randrange(1, 1 << 30)
     print(f"replay with AMENDS_TEST_SEED={seed}")  # noqa: T201  # a failing random test says how to replay it
@@ -148,12 +148,12 @@ async def test_whatever_happens(ledger_url: str, tmp_path: Path) -> None:
     sagas = [
         definition(shape, promise, policy) for shape in SHAPES for promise in (GUARDED, KEYED) for policy in POLICIES
     ]
-    lives = [Life(f"s-{number}", dice.choice(sagas)) for number in range(MANY)]
+    lives = [SagaRun(f"s-{number}", dice.choice(sagas)) for number in range(MANY)]
     async with staged(ledger_url, tmp_path, abort_grace_s=0.2) as stage:
-        chance = Chance(dice)
+        chance = RandomFaults(dice)
         stage.network.chance, stage.participant.chance = chance.fate, chance.turn
-        states = await asyncio.gather(*(life.live(stage, dice) for life in lives))
-        # Which sagas wait for a person is up to chance and timing.
+        states = await asyncio.gather(*(life.run(stage, dice) for life in lives))
+        # Which sagas park depends on timing.
         assert set(states) >= {saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED}, f"too tame: {states}"
         stage.network.chance = stage.participant.chance = None
         for side in list(stage.network.held):
@@ -164,12 +164,12 @@ async def test_whatever_happens(ledger_url: str, tmp_path: Path) -> None:
 
 
 def is_still(saga: saga_pb2.Saga) -> bool:
-    """Whether it is at rest, and no call goes on beside what waits for a person: the journal would be ahead of it."""
+    """Whether the saga is at rest with no call in flight. Otherwise the journal could be ahead of it."""
     return at_rest(saga) and all(intent.state != saga_pb2.Intent.STATE_PENDING for intent in saga.intents)
 
 
-async def settle(stage: Stage, life: Life) -> None:
-    """Retry every dead letter, newest first; where there is nothing to repeat say what the books say, until it ends."""
+async def settle(stage: Stage, life: SagaRun) -> None:
+    """Retry the dead letters, newest first, or resolve them truthfully, until the saga ends."""
     while True:
         saga = await stage.once(is_still, life.saga_id)
         life.check(stage, saga)

@@ -1,4 +1,4 @@
-"""The ledger's PostgreSQL goes and comes back under running sagas."""
+"""PostgreSQL restarts while sagas are running."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LEASE_S = 1.5
 
 
 async def serves(coordinator: Inside) -> bool:
-    """Whether the coordinator answers questions about sagas."""
+    """Whether the coordinator serves saga queries."""
     try:
         await coordinator.sagas.ListSagas(pb.ListSagasRequest(), timeout=5)
     except grpc.aio.AioRpcError:
@@ -40,12 +40,10 @@ async def serves(coordinator: Inside) -> bool:
     return True
 
 
-async def test_running_sagas_go_on_by_themselves(
+async def test_sagas_resume_after_database_restart(
     tmp_path: Path, postgres: PostgresServer, postgres_ledger: str
 ) -> None:
-    """S11, S12, L1: while the database is away a start is told to come again; when it is back every saga commits, none
-    is rolled back, and whatever was called again had the same key.
-    """
+    """S11, S12, L1: starts are retryable during the outage, and retries keep their keys."""
     async with (
         raw_steps({"b": [Reply(delay_s=0.5)]}) as participant,
         inside(

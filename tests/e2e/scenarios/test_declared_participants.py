@@ -1,4 +1,4 @@
-"""Static participants of the participants' file: there at every start, and nobody's hindrance when they are not."""
+"""Static participants declared in the participants file."""
 
 from __future__ import annotations
 
@@ -20,22 +20,19 @@ pytestmark = pytest.mark.scenario
 
 
 def declare(folder: Path, target: str, *more: str) -> str:
-    """A file with one participant; its path."""
+    """Write a file with one participant and return its path."""
     file = folder / "participants.toml"
     file.write_text("\n".join(("[participants.acme]", f'target = "{target}"', *more)))
     return str(file)
 
 
 async def targets(coordinator: Inside) -> dict[str, str]:
-    """Where participants are."""
     listed = await coordinator.registry.ListParticipants(pb.ListParticipantsRequest())
     return {each.name: each.connection.target for each in listed.participants}
 
 
-async def test_there_once_it_answers(tmp_path: Path) -> None:
-    """L2: one that is down at the start keeps nobody from starting; asked again, it is there once it is up. At the next
-    start it is known at once, and where the file says.
-    """
+async def test_unreachable_participant_does_not_block_startup(tmp_path: Path) -> None:
+    """L2: it is registered once it is up, and is known at the next start."""
     async with acme(tmp_path) as company:
         where = company.process.address
     async with inside(tmp_path, participants_file=declare(tmp_path, where)) as coordinator:
@@ -50,16 +47,14 @@ async def test_there_once_it_answers(tmp_path: Path) -> None:
         assert await targets(coordinator) == {"acme": "127.0.0.1:1"}
 
 
-async def test_described_by_a_file_beside_it(tmp_path: Path) -> None:
-    """Known from the first moment, whether it is up or not."""
+async def test_descriptor_file_registers_participant_at_startup(tmp_path: Path) -> None:
     (tmp_path / "acme.binpb").write_bytes(files_of(charges_pb2.DESCRIPTOR).SerializeToString())
     file = declare(tmp_path, "127.0.0.1:1", 'descriptors = "acme.binpb"')
     async with inside(tmp_path, participants_file=file) as coordinator:
         assert await targets(coordinator) == {"acme": "127.0.0.1:1"}
 
 
-async def test_a_file_with_faults(tmp_path: Path) -> None:
-    """It is told at the start, and nothing starts."""
+async def test_invalid_file_prevents_startup(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"\[participants.acme\] token_file: needs TLS"):
         async with inside(tmp_path, participants_file=declare(tmp_path, "a:1", 'token_file = "t"')):
             pass

@@ -1,4 +1,4 @@
-"""The operator's page as it is lived: `amends deadletter` and `amends saga` against a real coordinator."""
+"""Runs `amends deadletter` and `amends saga` against a real coordinator."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.scenario
 
 
 async def run(desk: Desk, *command: str) -> str:
-    """Run a command as a person does, in a process of its own; what it prints."""
+    """Run a command in a subprocess and return its output."""
     started = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", "from amends.cli import main; raise SystemExit(main())"),
         *(*command, "--coordinator", desk.coordinator.address),
@@ -33,7 +33,7 @@ async def run(desk: Desk, *command: str) -> str:
 
 
 async def test_detect_investigate_resolve(tmp_path: Path) -> None:
-    """docs/operating.md: what is parked is seen, looked into, and settled; the saga ends, with the name."""
+    """An operator lists, inspects and resolves a dead letter, and the audit names them."""
     async with begun(tmp_path, saga_of("PR"), {"b": [NO]}) as (desk, _):
         letter = await desk.open_letter("b")
         listed = await run(desk, "deadletter", "list")
@@ -62,7 +62,6 @@ async def test_detect_investigate_resolve(tmp_path: Path) -> None:
 
 
 async def test_terminate_and_retry(tmp_path: Path) -> None:
-    """A saga that does harm is stopped, and what is left of it is called one by one."""
     async with begun(tmp_path, saga_of("CR"), {"b": [NO]}) as (desk, steps):
         await desk.open_letter("b")
         assert "terminated; it is RUNNING" in await run(desk, "saga", "terminate", "s", "--reason", "harm")

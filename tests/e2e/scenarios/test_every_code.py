@@ -1,4 +1,4 @@
-"""What each gRPC code proves, as an action's answer and as a compensation's; and what silence leaves open."""
+"""The outcome of each gRPC status code, and of a timeout, for actions and compensations."""
 
 from __future__ import annotations
 
@@ -38,10 +38,8 @@ IMPATIENT = timedelta(milliseconds=100)
 NEXT_IS_REFUSED = {"no": [Reply(code=Code.FAILED_PRECONDITION)]}
 
 
-async def test_every_code_as_an_actions_answer(tmp_path: Path) -> None:
-    """S4: only a documented refusal proves that nothing happened; every other code leaves it unknown, and the step is
-    undone. No code parks a step whose undo finds its work by key.
-    """
+async def test_every_status_code_from_an_action(tmp_path: Path) -> None:
+    """S4: only a documented rejection proves no effect. Other codes are compensated."""
     plan = {code.name.lower(): [Reply(code=code, text=NO)] for code in Code if code is not Code.OK}
     async with raw_steps(plan) as steps, inside(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
@@ -59,10 +57,8 @@ async def test_every_code_as_an_actions_answer(tmp_path: Path) -> None:
     assert all(saga.unproven == (short(saga) == unknown) for saga in found.values())
 
 
-async def test_every_code_as_a_compensations_answer(tmp_path: Path) -> None:
-    """S4: only OK settles the undo of a step that happened; everything else is repeated within its budget and then
-    waits for a person, never claimed as undone.
-    """
+async def test_every_status_code_from_a_compensation(tmp_path: Path) -> None:
+    """S4: only OK succeeds. Other codes are retried, then parked."""
     codes = [code for code in Code if code is not Code.OK]
     plan = {f"undo_{code.name.lower()}": [Reply(code=code, text=NO)] for code in codes}
     async with raw_steps(plan | NEXT_IS_REFUSED) as steps, inside(tmp_path) as coordinator:
@@ -78,10 +74,8 @@ async def test_every_code_as_a_compensations_answer(tmp_path: Path) -> None:
     assert all(len(steps.calls(f"{name}/compensation")) > 1 for name in names)
 
 
-async def test_too_slow_until_the_budget_is_spent_undone_by_key(tmp_path: Path) -> None:
-    """F02, S4: an action that answers after its deadline every time may have happened: it is undone first, then the
-    one before; the one behind it was never called and is not undone.
-    """
+async def test_timed_out_action_is_compensated_by_key(tmp_path: Path) -> None:
+    """F02, S4: the later step never ran and is not compensated."""
     slow = Reply(delay_s=0.4)
     saga = Saga("slow", input=ScenarioInput)
     for name in ("a", "b", "c"):
@@ -100,10 +94,8 @@ async def test_too_slow_until_the_budget_is_spent_undone_by_key(tmp_path: Path) 
     assert steps.calls("b/compensation")[0].metadata["amends-action-key"] == "s/b/action"
 
 
-async def test_too_slow_and_the_undo_needs_the_missing_response(tmp_path: Path) -> None:
-    """S4: a compensation is never called with an empty id: the action parks as OUTCOME_UNKNOWN, the others are undone,
-    and the saga says that it needs a person.
-    """
+async def test_timed_out_action_parks_if_compensation_needs_its_response(tmp_path: Path) -> None:
+    """S4: the other steps are still compensated."""
     saga = Saga("slow", input=ScenarioInput)
     for name in ("a", "b"):
         step = saga.step(name, Do(name=name), timeout=IMPATIENT if name == "b" else None, retry=SHORT)
@@ -119,10 +111,8 @@ async def test_too_slow_and_the_undo_needs_the_missing_response(tmp_path: Path) 
     assert [seen.side for seen in steps.seen if seen.side.endswith("compensation")] == ["a/compensation"]
 
 
-async def test_a_seal_settles_what_silence_left_open(tmp_path: Path) -> None:
-    """S4: after an attempt that ended unknown an unsealed no means "not yet" and is repeated; a sealed one is final,
-    and then nothing is undone.
-    """
+async def test_only_sealed_rejection_settles_unknown_attempt(tmp_path: Path) -> None:
+    """S4."""
     lost, no = Reply(code=Code.UNAVAILABLE), Reply(code=Code.FAILED_PRECONDITION, text="no")
     sealed = Reply(code=Code.FAILED_PRECONDITION, text="no", trailers=(("amends-sealed", "1"),))
     plan = {"sealed": [lost, sealed], "unsealed": [lost, no], "sealed_later": [lost, no, sealed]}

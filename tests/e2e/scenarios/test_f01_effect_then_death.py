@@ -39,8 +39,8 @@ async def _is_listed(sagas: SagaServiceStub, request: ListSagasRequest) -> bool:
     return any(saga.saga_id == "f01" for saga in (await sagas.ListSagas(request)).sagas)
 
 
-async def test_f01_it_is_called_again_with_the_same_key_and_commits(tmp_path: Path) -> None:
-    """S2, S3: after its restart the key is answered from its memory: one effect."""
+async def test_f01_retry_uses_same_key_and_commits(tmp_path: Path) -> None:
+    """S2, S3."""
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         stage.script(b=["die", "ok"])
         handle = await client.start(steps("a", "b", "c"), ScenarioInput(), saga_id="f01")
@@ -52,8 +52,8 @@ async def test_f01_it_is_called_again_with_the_same_key_and_commits(tmp_path: Pa
         assert len([entry for entry in stage.journal.effects() if entry.step == "b"]) == 1
 
 
-async def test_f01_it_is_compensated_if_only_the_compensation_answers(tmp_path: Path) -> None:
-    """S4: an action that may have happened is undone by its key, and the step before it too."""
+async def test_f01_unknown_action_is_compensated_by_key(tmp_path: Path) -> None:
+    """S4."""
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         stage.script(b=["die", "unavailable"])
         saga = steps("a", "b", retry=SHORT, by_key=True)
@@ -67,8 +67,8 @@ async def test_f01_it_is_compensated_if_only_the_compensation_answers(tmp_path: 
         assert ended.unproven, "the participant proved neither that b happened nor that it never will"
 
 
-async def test_f01_while_neither_answers_it_stays_owed_and_ends_when_one_does(tmp_path: Path) -> None:
-    """S4, L1: an outage parks nothing; what is owed stays owed until it can be called."""
+async def test_f01_compensation_waits_out_an_outage(tmp_path: Path) -> None:
+    """S4, L1: an outage creates no dead letter."""
     async with (
         scene(tmp_path) as stage,
         SagaClient(stage.coordinator.address) as client,

@@ -1,4 +1,4 @@
-"""F02: a step applies its effect, then is silent past its deadline on every attempt until its budget is spent."""
+"""F02: a step applies its effect, but every attempt times out."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SEVERAL = Retry(
     maximum_delay=timedelta(milliseconds=50),
     total_timeout=8 * SILENT,
 )
-"""Long enough for a few attempts that nobody answers."""
+"""Long enough for a few timed-out attempts."""
 
 
 def definition(promise: Promise) -> Timeline:
@@ -37,10 +37,8 @@ def definition(promise: Promise) -> Timeline:
 
 
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])
-async def test_f02_it_is_compensated_first_then_the_one_before(tmp_path: Path, promise: Promise) -> None:
-    """S2, S4, S5: one effect however often it was tried, undone although it never answered; a step that was never
-    attempted gets no compensation.
-    """
+async def test_f02_timed_out_step_is_compensated_first(tmp_path: Path, promise: Promise) -> None:
+    """S2, S4, S5: its effect happens once. A step that never ran is not compensated."""
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
         stage.network.does("b/action", Fate.UNHEARD)
         await stage.start(definition(promise))

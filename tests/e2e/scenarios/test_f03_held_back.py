@@ -1,4 +1,4 @@
-"""F03: the network holds an action back, the coordinator gives up and compensates, and then the action arrives."""
+"""F03: a delayed action arrives after its compensation."""
 
 from __future__ import annotations
 
@@ -24,9 +24,7 @@ REFUSED = grpc.StatusCode.FAILED_PRECONDITION
 
 
 def held_back(*, pivot: bool = False, findable: bool = False) -> Timeline:
-    """Two steps, of which the second hears nothing for longer than it waits. Its undo needs no `by_key`: the barrier
-    finds its work.
-    """
+    """Two steps, of which the second times out. With a barrier its compensation needs no `by_key`."""
     saga = timeline("f03")
     first = saga.step("a", GUARDED.do(name="a"), timeout=ATTEMPT)
     first.compensated_by(GUARDED.undo(effect_id=first.response.effect_id))
@@ -40,8 +38,8 @@ def held_back(*, pivot: bool = False, findable: bool = False) -> Timeline:
     return saga
 
 
-async def test_f03_what_was_held_back_is_refused(rig: Rig, tmp_path: Path) -> None:
-    """S4: its compensation found nothing and left a mark, which refuses every late attempt: the body never runs."""
+async def test_f03_delayed_action_is_rejected(rig: Rig, tmp_path: Path) -> None:
+    """S4: the null compensation sealed the key, so the handler never runs."""
     async with barred(rig, tmp_path) as scene:
         scene.network.does("b/action", Fate.HELD)
         saga = await scene.rests(held_back())
@@ -52,8 +50,8 @@ async def test_f03_what_was_held_back_is_refused(rig: Rig, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("pivot", [False, True], ids=["compensatable", "pivot"])
-async def test_f03_a_lookup_shuts_the_door_and_ends_the_doubt(rig: Rig, tmp_path: Path, *, pivot: bool) -> None:
-    """S4, S6: its sealed NOT_FOUND settles the step at once: nothing is undone for it, and a pivot needs no person."""
+async def test_f03_sealed_lookup_settles_the_step(rig: Rig, tmp_path: Path, *, pivot: bool) -> None:
+    """S4, S6: it needs no compensation, and a pivot needs no operator."""
     async with barred(rig, tmp_path) as scene:
         scene.network.does("b/action", Fate.HELD)
         saga = await scene.rests(held_back(pivot=pivot, findable=True))

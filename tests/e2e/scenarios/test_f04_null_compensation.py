@@ -1,4 +1,4 @@
-"""F04: a compensation whose action was never seen comes twice, and then the action comes."""
+"""F04: a compensation arrives twice before its action."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def undone_by(promise: Promise) -> Timeline:
     return saga
 
 
-async def test_f04_at_its_own_participant_it_is_null(rig: Rig, tmp_path: Path) -> None:
-    """S4: both copies succeed at once without their body, and the action is refused for good: the end is proven."""
+async def test_f04_compensation_is_null_at_same_participant(rig: Rig, tmp_path: Path) -> None:
+    """S4: no handler runs, and the result is proven."""
     async with barred(rig, tmp_path) as scene:
         scene.network.does("b/action", Fate.LATE)
         scene.network.does("b/compensation", Fate.DOUBLED)
@@ -47,10 +47,8 @@ async def test_f04_at_its_own_participant_it_is_null(rig: Rig, tmp_path: Path) -
         assert rig.effects() == []
 
 
-async def test_f04_at_another_participant_its_body_runs_once(rig: Rig, tmp_path: Path) -> None:
-    """S4: who was not called with the action can't tell that it never ran, so nothing is null there: the body decides,
-    once for both copies, and the saga says that its end is unproven.
-    """
+async def test_f04_compensation_runs_once_at_other_participant(rig: Rig, tmp_path: Path) -> None:
+    """S4: that participant cannot know whether the action ran, so the saga is unproven."""
     async with barred(rig, tmp_path) as scene:
         scene.network.does("b/action", Fate.LATE)
         scene.network.does("b/compensation", Fate.DOUBLED)

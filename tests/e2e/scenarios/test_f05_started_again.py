@@ -1,4 +1,4 @@
-"""F05: StartSaga is sent again after the saga ended: at once, after a restart, after retention has emptied it."""
+"""F05: StartSaga is repeated after the saga ended, after a restart and after retention."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ REFUSED = {"no": [Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="card 411
 
 
 def changed(*names: str) -> ScenarioSaga:
-    """The definition of the same name with other content, so another version."""
+    """Build another version of the same definition."""
     return steps(*names, attempt_timeout=timedelta(seconds=3))
 
 
-async def test_f05_the_same_saga_as_it_ended_and_nobody_is_called(tmp_path: Path) -> None:
-    """S8, S9: one saga per id, for ever; ends never change."""
+async def test_f05_repeated_start_returns_ended_saga_without_calls(tmp_path: Path) -> None:
+    """S8, S9."""
     async with scene(tmp_path) as stage:
         stage.script(no=["reject"])
         async with SagaClient(stage.coordinator.address) as client:
@@ -64,8 +64,8 @@ async def test_f05_the_same_saga_as_it_ended_and_nobody_is_called(tmp_path: Path
         assert stage.journal.read() == before
 
 
-async def test_f05_another_default_version_and_other_labels_are_not_compared(ledger_url: str, tmp_path: Path) -> None:
-    """S9: the definition's name and the input are what counts; the saga keeps the version that it was started with."""
+async def test_f05_repeated_start_ignores_default_version_and_labels(ledger_url: str, tmp_path: Path) -> None:
+    """S9: only the definition name and the input are compared."""
     async with raw_steps(REFUSED) as participant, inside(tmp_path, ledger_url=ledger_url) as coordinator:
         await coordinator.announce("raw", participant.address)
         client = coordinator.client
@@ -92,10 +92,8 @@ def started_again(saga_id: str, definition: str, message: ScenarioInput) -> pb.S
     return pb.StartSagaRequest(saga_id=saga_id, definition_name=definition, input=payload)
 
 
-async def test_f05_after_retention_the_saga_still_says_how_it_ended(ledger_url: str, tmp_path: Path) -> None:
-    """F05, S8, S9: what is left of an emptied saga answers every start, wait and verb, also after a restart; no
-    participant is called, and no sentence of a participant is left.
-    """
+async def test_f05_purged_saga_keeps_its_result(ledger_url: str, tmp_path: Path) -> None:
+    """F05, S8, S9: it answers starts, waits and commands, and holds no participant text."""
     async with raw_steps(REFUSED) as participant:
         keeping: dict[str, object] = {"ledger_url": ledger_url, "lease_ttl_s": 1.0, "heartbeat_interval_s": 0.2}
         async with inside(tmp_path, retention_s=0.2, **keeping) as coordinator:
@@ -105,16 +103,16 @@ async def test_f05_after_retention_the_saga_still_says_how_it_ended(ledger_url: 
             for saga_id in ("good", "bad"):
                 await Desk(coordinator).once(lambda saga: saga.purged, saga_id)
             calls = len(participant.seen)
-            await says_how_it_ended(coordinator)
-            await is_found_whatever_the_default_version_takes(coordinator)
+            await check_results(coordinator)
+            await check_other_input_type(coordinator)
         async with inside(tmp_path, **keeping) as coordinator:
             await coordinator.announce("raw", participant.address)
-            await says_how_it_ended(coordinator)
-            await is_refused_what_would_change_it(coordinator)
+            await check_results(coordinator)
+            await check_commands(coordinator)
         assert len(participant.seen) == calls
 
 
-async def says_how_it_ended(coordinator: Inside) -> None:
+async def check_results(coordinator: Inside) -> None:
     """Starts and waits find both sagas as they ended, starts with another input are refused."""
     client = coordinator.client
     for saga in (GOOD, changed("a", "b")):
@@ -144,10 +142,8 @@ async def says_how_it_ended(coordinator: Inside) -> None:
         assert "4111" not in str(row)
 
 
-async def is_found_whatever_the_default_version_takes(coordinator: Inside) -> None:
-    """S9: inputs are compared by the definition that the saga was started with, also where the newest takes another
-    type.
-    """
+async def check_other_input_type(coordinator: Inside) -> None:
+    """S9: inputs are compared using the saga's own version, even if the newest has another input type."""
     newest = pb.RegisterSagaDefinitionRequest(definition=errand(name=GOOD.name))
     await coordinator.sagas.RegisterSagaDefinition(newest)
     answer = await coordinator.sagas.StartSaga(started_again("good", GOOD.name, INPUT))
@@ -156,8 +152,8 @@ async def is_found_whatever_the_default_version_takes(coordinator: Inside) -> No
     assert refusal.reason == "SAGA_ID_IN_USE"
 
 
-async def is_refused_what_would_change_it(coordinator: Inside) -> None:
-    """S8, S10: aborts are answered as ever; there is nothing to run or to terminate."""
+async def check_commands(coordinator: Inside) -> None:
+    """S8, S10: aborts get their usual result. Run-now and terminate are refused."""
     desk, before = Desk(coordinator), [await coordinator.client.get(saga_id) for saga_id in ("good", "bad")]
     with pytest.raises(PastPointOfNoReturnError):
         await coordinator.client.abort("good")

@@ -1,4 +1,4 @@
-"""F06: the same saga id with amount 10, then with amount 99; the same with an action's key at an SDK participant."""
+"""F06: one saga id, or one action key, is used with two different inputs."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.scenario
 
 
-async def test_f06_refused_and_the_first_unchanged(tmp_path: Path) -> None:
-    """S9: another input or definition under an id is refused, nothing new runs."""
+async def test_f06_conflicting_start_is_refused(tmp_path: Path) -> None:
+    """S9."""
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         saga = steps("a", "b")
         first = await (await client.start(saga, ScenarioInput(amount=10), saga_id="f06")).wait()
@@ -33,8 +33,8 @@ async def test_f06_refused_and_the_first_unchanged(tmp_path: Path) -> None:
         assert (await client.get("f06"), stage.journal.read()) == before
 
 
-async def test_f06_fifty_mixed_calls_at_once_make_one_saga(ledger_url: str, tmp_path: Path) -> None:
-    """S9: whichever input comes first is the saga; the others are told."""
+async def test_f06_concurrent_conflicting_starts_create_one_saga(ledger_url: str, tmp_path: Path) -> None:
+    """S9."""
     async with scene(tmp_path, AMENDS_LEDGER_URL=ledger_url) as stage, SagaClient(stage.coordinator.address) as client:
         saga = steps("a", "b")
         amounts = [10 if number % 2 else 99 for number in range(50)]
@@ -49,10 +49,8 @@ async def test_f06_fifty_mixed_calls_at_once_make_one_saga(ledger_url: str, tmp_
         assert [saga.saga_id async for saga in client.list()] == ["f06"]
 
 
-async def test_f06_an_actions_key_with_another_request_is_refused_by_its_participant(tmp_path: Path) -> None:
-    """F06, S2: whoever uses the key again with amount 99 runs nothing; a copy of a running call waits for its end, and
-    has no effect of its own.
-    """
+async def test_f06_participant_refuses_key_with_other_request(tmp_path: Path) -> None:
+    """F06, S2: a duplicate of a running call waits and has no effect."""
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         stage.script(b=["delay:400"])
         handle = await client.start(steps("a", "b"), ScenarioInput(amount=10), saga_id="f06")
@@ -69,7 +67,7 @@ async def test_f06_an_actions_key_with_another_request_is_refused_by_its_partici
 
 
 def as_step(step: str) -> tuple[tuple[str, str], ...]:
-    """What the coordinator sends with the action of this step."""
+    """Return the coordinator's metadata for a step's action."""
     return (
         ("idempotency-key", f"f06/{step}/action"),
         ("amends-key-uuid", "00000000-0000-5000-8000-000000000000"),
@@ -83,7 +81,6 @@ def as_step(step: str) -> tuple[tuple[str, str], ...]:
 
 
 async def code_of(call: Awaitable[DoResponse]) -> grpc.StatusCode:
-    """How a call ends."""
     try:
         await call
     except grpc.aio.AioRpcError as error:

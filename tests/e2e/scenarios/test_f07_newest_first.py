@@ -16,8 +16,8 @@ pytestmark = pytest.mark.scenario
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_f07_each_begins_after_the_one_before_it_ended(tmp_path: Path, seed: int) -> None:
-    """S5: newest first, one after the other."""
+async def test_f07_compensations_run_sequentially_in_reverse(tmp_path: Path, seed: int) -> None:
+    """S5."""
     dice = random.Random(seed)
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         slow = {f"undo_s{number}": [f"delay:{dice.randint(0, 500)}"] for number in range(1, 5)}

@@ -43,7 +43,7 @@ def definition(policy: CompensationFailurePolicy, retry: Retry) -> Timeline:
 
 
 def gaps_s(stage: Stage, step: str) -> list[float]:
-    """How long after the end of each attempt to undo a step the next one began."""
+    """Return the delays between a compensation's attempts."""
     calls = [e for e in stage.journal.read() if (e.step, e.direction) == (step, "compensation")]
     ends = [entry.time_s for entry in calls if entry.event == "end"]
     begins = [entry.time_s for entry in calls if entry.event == "begin"]
@@ -51,8 +51,8 @@ def gaps_s(stage: Stage, step: str) -> list[float]:
 
 
 @POLICIES
-async def test_f08_below_its_budget_it_is_repeated(tmp_path: Path, policy: CompensationFailurePolicy) -> None:
-    """L1, S5: with gaps whose lower bound doubles up to the cap; then the saga is COMPENSATED without any help."""
+async def test_f08_compensation_is_retried_with_backoff(tmp_path: Path, policy: CompensationFailurePolicy) -> None:
+    """L1, S5."""
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
         stage.participant.does("c/action", REFUSE)
         stage.participant.does("b/compensation", *(FAIL for _ in LOWER_BOUNDS_S), OK)
@@ -64,8 +64,8 @@ async def test_f08_below_its_budget_it_is_repeated(tmp_path: Path, policy: Compe
         assert [entry.step for entry in stage.journal.effects("compensation")] == ["b", "a"]
 
 
-async def test_f08_above_its_budget_continue_goes_on(tmp_path: Path) -> None:
-    """S4, L1: a dead letter at once, the older one is undone; COMPENSATED only once a person had it retried."""
+async def test_f08_continue_compensates_past_dead_letter(tmp_path: Path) -> None:
+    """S4, L1: the saga is COMPENSATED only after an operator's retry."""
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
         stage.participant.does("c/action", REFUSE)
         stage.participant.does("b/compensation", FAIL)
@@ -82,8 +82,8 @@ async def test_f08_above_its_budget_continue_goes_on(tmp_path: Path) -> None:
         assert stage.participant.effects("b") == 0
 
 
-async def test_f08_above_its_budget_halt_holds_the_first(tmp_path: Path) -> None:
-    """S4, S5: the oldest isn't touched until an operator has settled the second."""
+async def test_f08_halt_waits_for_dead_letter(tmp_path: Path) -> None:
+    """S4, S5."""
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
         stage.participant.does("c/action", REFUSE)
         stage.participant.does("b/compensation", FAIL)

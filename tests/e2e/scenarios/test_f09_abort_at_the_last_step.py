@@ -37,7 +37,7 @@ def definition() -> Timeline:
 
 
 async def accepted(handle: SagaHandle[None]) -> bool:
-    """Whether an abort is accepted; refused it is for the one reason that there can be."""
+    """Whether an abort is accepted. A refusal must have the expected reason."""
     try:
         await handle.abort("the customer left")
     except PastPointOfNoReturnError:
@@ -46,7 +46,7 @@ async def accepted(handle: SagaHandle[None]) -> bool:
 
 
 async def race(stage: Stage, saga_id: str, offset_s: float) -> bool:
-    """One run: let the last step end, abort so long after it (or before it), and see whether the answer was true."""
+    """Abort at an offset from the last step's end, and check the result."""
     loop, ends, asked = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
     stage.participant.turns[f"{saga_id}/b/action"] = [Turn(before=ends)]
     handle = await stage.start(definition(), saga_id)
@@ -63,8 +63,8 @@ async def race(stage: Stage, saga_id: str, offset_s: float) -> bool:
     return was_accepted
 
 
-async def test_f09_the_answer_is_true(ledger_url: str, tmp_path: Path) -> None:
-    """S6, S8, S10: accepted and everything undone, or refused and COMMITTED, never both; repeated, it is the same."""
+async def test_f09_abort_result_matches_final_state(ledger_url: str, tmp_path: Path) -> None:
+    """S6, S8, S10: a repeated abort gets the same result."""
     async with staged(ledger_url, tmp_path) as stage:
         answers: list[bool] = []
         for first in range(0, RUNS, AT_ONCE):

@@ -1,4 +1,4 @@
-"""F10: a step whose policy allows a back-off of 60 s is unavailable and waits; then the saga is aborted."""
+"""F10: a saga is aborted during a backoff of up to 60 s."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.scenario
 
 MINUTE = timedelta(seconds=60)
 SOON_S = 5.0
-"""Fivefold what it may take."""
+"""Five times the expected duration."""
 
 
 def definition(promise: Promise) -> Timeline:
@@ -35,10 +35,8 @@ def definition(promise: Promise) -> Timeline:
 
 
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])
-async def test_f10_it_rolls_back_at_once(ledger_url: str, tmp_path: Path, promise: Promise) -> None:
-    """S4, S10, L1: the compensation starts within about a second although the saga has left memory, nothing is
-    attempted afterwards, and the step counts as one that may have happened.
-    """
+async def test_f10_abort_interrupts_backoff(ledger_url: str, tmp_path: Path, promise: Promise) -> None:
+    """S4, S10, L1: the saga is reloaded, and the step is compensated without another attempt."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("b/action", FAIL)
         await stage.start(definition(promise))

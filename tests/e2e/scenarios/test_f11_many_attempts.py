@@ -1,6 +1,4 @@
-"""F11: a compensation that is unavailable for very many attempts, and then is back (tests/unit/core/test_budget.py has
-5,000 of them); policies that make no sense.
-"""
+"""F11: a compensation is unavailable for many attempts. Invalid retry policies are refused."""
 
 from __future__ import annotations
 
@@ -30,11 +28,11 @@ pytestmark = pytest.mark.scenario
 MANY = 60
 CAP_S = 0.02
 SLACK_S = 20.0
-"""What a busy machine may add to a gap; a delay that went on doubling would be longer from the fifteenth attempt on."""
+"""Allowance for a busy machine. An uncapped delay would exceed it from the fifteenth attempt on."""
 
 
 def definition() -> Timeline:
-    """A step whose undo is repeated at once and for long, and one that is refused."""
+    """A step whose compensation retries quickly and for long, then a rejected step."""
     saga = timeline("f11")
     retry = Retry(
         initial_delay=timedelta(milliseconds=1),
@@ -46,8 +44,8 @@ def definition() -> Timeline:
     return saga
 
 
-async def test_f11_delays_stay_in_the_cap_and_it_ends_after_recovery(tmp_path: Path) -> None:
-    """L1: nothing overflows, nothing grows: of the attempts the first 5 and the last 20 are kept, the rest counted."""
+async def test_f11_delays_and_history_stay_bounded(tmp_path: Path) -> None:
+    """L1: the first 5 and the last 20 attempts are kept."""
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
         stage.participant.does("b/action", REFUSE)
         stage.participant.does("a/compensation", *(FAIL for _ in range(MANY)), OK)
@@ -64,7 +62,6 @@ async def test_f11_delays_stay_in_the_cap_and_it_ends_after_recovery(tmp_path: P
 
 
 def test_f11_the_builder_refuses_a_cap_below_the_first_delay() -> None:
-    """Where it is written."""
     with pytest.raises(DefinitionError, match="longer than maximum_delay"):
         Retry(initial_delay=timedelta(seconds=2), maximum_delay=timedelta(seconds=1))
 
@@ -80,8 +77,7 @@ def test_f11_the_builder_refuses_a_cap_below_the_first_delay() -> None:
     ],
     ids=["cap-below-base", "cap-too-long", "negative", "no-duration", "overflow"],
 )
-async def test_f11_registration_refuses_silly_policies(tmp_path: Path, field: str, value: Duration) -> None:
-    """With the field's path, from whatever client they come."""
+async def test_f11_registration_refuses_invalid_policies(tmp_path: Path, field: str, value: Duration) -> None:
     silly = definition().definition()
     getattr(silly.steps[0].compensation.retry, field).CopyFrom(value)
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:

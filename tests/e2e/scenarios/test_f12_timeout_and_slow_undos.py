@@ -32,10 +32,8 @@ def definition() -> Timeline:
     return saga
 
 
-async def test_f12_forward_work_stops_and_every_undo_has_its_own_time(tmp_path: Path) -> None:
-    """S4, L1: the hanging call ends with the saga's deadline and isn't repeated; each compensation, and each try of it,
-    has its own full deadline, long after the saga's is over.
-    """
+async def test_f12_saga_timeout_stops_actions_but_not_compensations(tmp_path: Path) -> None:
+    """S4, L1: each compensation attempt has its own full deadline."""
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
         stage.network.does("c/action", Fate.HELD)
         for name in ("a", "b", "c"):

@@ -1,4 +1,4 @@
-"""F13: what is repeated, and what isn't."""
+"""F13: transient failures are retried and rejections are not."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ pytestmark = pytest.mark.scenario
 
 
 @pytest.mark.parametrize("behaviour", ["unavailable", "raise", "try-later"])
-async def test_f13_a_c_transient_failures_are_repeated_with_one_key(tmp_path: Path, behaviour: str) -> None:
-    """S2, S12: three calls, one key, COMMITTED; an exception's text never leaves the participant."""
+async def test_f13_transient_failures_are_retried_with_one_key(tmp_path: Path, behaviour: str) -> None:
+    """S2, S12: an exception's text never leaves the participant."""
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         stage.script(b=[behaviour, behaviour, "ok"])
         handle = await client.start(steps("a", "b"), ScenarioInput(), saga_id="f13")
@@ -29,8 +29,8 @@ async def test_f13_a_c_transient_failures_are_repeated_with_one_key(tmp_path: Pa
         assert "secret" not in str(saga)
 
 
-async def test_f13_b_a_refusal_is_final(tmp_path: Path) -> None:
-    """S4: one call, compensation at once."""
+async def test_f13_rejection_is_final(tmp_path: Path) -> None:
+    """S4."""
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         stage.script(b=["reject"])
         handle = await client.start(steps("a", "b"), ScenarioInput(), saga_id="f13")

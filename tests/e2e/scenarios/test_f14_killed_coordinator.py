@@ -28,7 +28,7 @@ async def _restart(stage: Scene, node_name: str) -> None:
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
 async def test_f14_after_start_saga_answered(tmp_path: Path, node_name: str) -> None:
-    """S11: what a client was told is durable."""
+    """S11: an acknowledged start is durable."""
     async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:
         async with SagaClient(stage.coordinator.address) as client:
             await client.start(steps("a", "b"), ScenarioInput(), saga_id="f14")
@@ -40,7 +40,7 @@ async def test_f14_after_start_saga_answered(tmp_path: Path, node_name: str) -> 
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
 async def test_f14_during_an_action(tmp_path: Path, node_name: str) -> None:
-    """S2, S12: the call is repeated with its key; the coordinator's own death rolls nothing back."""
+    """S2, S12: the call is retried with its key, and nothing is rolled back."""
     async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:
         stage.script(b=["hold", "ok"])
         saga = steps("a", "b", attempt_timeout=timedelta(seconds=30))
@@ -56,7 +56,7 @@ async def test_f14_during_an_action(tmp_path: Path, node_name: str) -> None:
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
 async def test_f14_between_reply_and_record(tmp_path: Path, node_name: str) -> None:
-    """S1, S2: the reply is lost with the coordinator; the step is settled by the participant's memory of the key."""
+    """S1, S2: the participant replays the lost response."""
     async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:
         stage.script(b=["delay:300", "ok"])
         saga = steps("a", "b", attempt_timeout=timedelta(seconds=30))
@@ -75,7 +75,7 @@ async def test_f14_between_reply_and_record(tmp_path: Path, node_name: str) -> N
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
 async def test_f14_during_a_compensation(tmp_path: Path, node_name: str) -> None:
-    """S4, S5: backward recovery goes on where it was; every undo once."""
+    """S4, S5: the rollback resumes, and each compensation takes effect once."""
     async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:
         stage.script(c=["reject"], undo_b=["hold", "ok"])
         saga = steps("a", "b", "c", attempt_timeout=timedelta(seconds=30))

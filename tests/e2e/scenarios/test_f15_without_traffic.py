@@ -1,4 +1,4 @@
-"""F15: kill -9 with 20 sagas half done; restart; no request at all."""
+"""F15: the coordinator is killed during 20 sagas and gets no request after its restart."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ pytestmark = [pytest.mark.scenario, pytest.mark.crash]
 COUNT = 20
 
 
-async def test_f15_all_twenty_end(tmp_path: Path) -> None:
-    """L1: every saga ends without traffic and without help."""
+async def test_f15_sagas_recover_without_traffic(tmp_path: Path) -> None:
+    """L1."""
 
     def ended() -> int:
         with closing(sqlite3.connect(f"file:{tmp_path / 'ledger.db'}?mode=ro", uri=True)) as connection:

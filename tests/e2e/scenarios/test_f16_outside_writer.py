@@ -1,4 +1,4 @@
-"""F16: fifty sagas at once, and somebody outside who writes to the ledger all the time, on both databases."""
+"""F16: fifty sagas run while an external client keeps writing to the ledger."""
 
 from __future__ import annotations
 
@@ -32,14 +32,13 @@ BOUND = timedelta(seconds=60)
 
 
 @dataclass(slots=True)
-class Meddler:
-    """An outsider on PostgreSQL: takes the rows of some running sagas, keeps them for a moment, and writes to them."""
+class RowLocker:
+    """A PostgreSQL client that briefly locks and updates the rows of running sagas."""
 
     url: str
     writes: Writes = field(default_factory=Writes)
 
     def run(self) -> None:
-        """Go on until stopped."""
         with psycopg.connect(self.url) as connection:
             while not self.writes.stopped.wait(EVERY_S):
                 connection.execute(
@@ -52,9 +51,8 @@ class Meddler:
 
 
 @contextmanager
-def meddling(url: str) -> Generator[Writes]:
-    """Somebody writes to the rows of sagas all the time."""
-    meddler = Meddler(url)
+def locking_rows(url: str) -> Generator[Writes]:
+    meddler = RowLocker(url)
     thread = threading.Thread(target=meddler.run)
     thread.start()
     try:
@@ -65,10 +63,10 @@ def meddling(url: str) -> Generator[Writes]:
 
 
 def writing(ledger_url: str, data: Path) -> AbstractContextManager[Writes]:
-    """Somebody who writes to this ledger from outside, as its kind of database lets him."""
+    """Start the external writer that suits the database."""
     if ledger_url.startswith("sqlite"):
         return writing_steadily(data / "ledger.db", every_s=EVERY_S)
-    return meddling(ledger_url)
+    return locking_rows(ledger_url)
 
 
 async def test_f16_nothing_fails_or_stalls(tmp_path: Path, ledger_url: str, capsys: pytest.CaptureFixture[str]) -> None:

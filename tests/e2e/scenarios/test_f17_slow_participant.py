@@ -1,4 +1,4 @@
-"""F17: a hundred sagas whose participant sleeps, and whoever else wants something meanwhile, on both databases."""
+"""F17: the API stays responsive while a hundred sagas wait for a slow participant."""
 
 from __future__ import annotations
 
@@ -26,38 +26,36 @@ pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 COUNT = 100
 ATTEMPT = timedelta(seconds=100)
-"""Nobody gives up: the participant sleeps until it is woken."""
+"""Long enough that no call times out."""
 
 PROMISED_S = 0.5
 SLACK = 5
-"""A machine that does other things may keep single answers waiting."""
+"""A busy machine may delay single responses."""
 
 
-async def took(request: Awaitable[object]) -> float:
-    """How long an answer takes, in seconds."""
+async def latency(request: Awaitable[object]) -> float:
+    """Return a request's latency in seconds."""
     loop = asyncio.get_running_loop()
     begun_s = loop.time()
     await request
     return loop.time() - begun_s
 
 
-async def asked_meanwhile(coordinator: Inside, known: saga_pb2.Saga) -> list[float]:
-    """How long answers take: a start, a saga, a list, ten times, all three at once."""
+async def api_latencies(coordinator: Inside, known: saga_pb2.Saga) -> list[float]:
+    """Measure ten rounds of concurrent start, get and list requests."""
     times: list[float] = []
     for number in range(10):
         start = pb.StartSagaRequest(saga_id=f"late-{number}", definition_name=known.definition_name, input=known.input)
         times += await asyncio.gather(
-            took(coordinator.sagas.StartSaga(start)),
-            took(coordinator.sagas.GetSaga(pb.GetSagaRequest(saga_id=f"s-{number}"))),
-            took(coordinator.sagas.ListSagas(pb.ListSagasRequest(page_size=10))),
+            latency(coordinator.sagas.StartSaga(start)),
+            latency(coordinator.sagas.GetSaga(pb.GetSagaRequest(saga_id=f"s-{number}"))),
+            latency(coordinator.sagas.ListSagas(pb.ListSagasRequest(page_size=10))),
         )
     return times
 
 
-async def test_f17_a_participant_that_sleeps_holds_up_nobody(tmp_path: Path, ledger_url: str) -> None:
-    """F17, L2: all hundred calls are under way together, no connection of the ledger is held by them, and reads and
-    starts are answered at once.
-    """
+async def test_f17_slow_participant_does_not_block_the_api(tmp_path: Path, ledger_url: str) -> None:
+    """F17, L2: in-flight calls hold no ledger connection."""
     woken = asyncio.Event()
     plan = {"a": [Reply(until=woken)]}
     async with raw_steps(plan) as participant, inside(tmp_path, ledger_url=ledger_url) as coordinator:
@@ -68,7 +66,7 @@ async def test_f17_a_participant_that_sleeps_holds_up_nobody(tmp_path: Path, led
         await eventually(lambda: participant.has_seen(COUNT), what="all calls are under way", bound_s=30)
         known = await handles[0].get()
         assert known.state == saga_pb2.Saga.STATE_RUNNING, "no call has ended yet"
-        times = await asked_meanwhile(coordinator, known)
+        times = await api_latencies(coordinator, known)
         assert median(times) < PROMISED_S
         assert max(times) < PROMISED_S * SLACK
         states = [saga.state async for saga in coordinator.client.list()]

@@ -1,4 +1,4 @@
-"""F19: a saga ends with the definition that it began with, whatever is registered or announced while it runs."""
+"""F19: a running saga keeps the definition version that it started with."""
 
 from __future__ import annotations
 
@@ -45,15 +45,14 @@ class PerSaga(RawSteps):
     """A raw participant whose plan is for "saga/step/direction"."""
 
     def reply_to(self, seen: Seen) -> Reply:
-        """The one reply that is planned just now; all is well where there is none."""
         return self.plan.get(f"{seen.metadata['amends-saga-id']}/{seen.side}", [Reply()])[0]
 
     def sides(self, saga_id: str) -> list[str]:
-        """The different calls of one saga, in the order in which they came first."""
+        """Return a saga's distinct calls, in order of first arrival."""
         return list(dict.fromkeys(each.side for each in self.of(saga_id)))
 
     def began(self) -> set[tuple[str, str]]:
-        """All calls so far: of which saga, and which of its calls."""
+        """Return the saga and the name of every call so far."""
         return {(each.metadata["amends-saga-id"], each.side) for each in self.seen}
 
     def of(self, saga_id: str) -> list[Seen]:
@@ -62,7 +61,7 @@ class PerSaga(RawSteps):
 
 
 def trip(version: str, steps: str) -> Saga[ScenarioInput, None]:
-    """A saga of such steps; every request says which version it was built by."""
+    """Build a saga whose requests name their definition version."""
     saga = Saga("trip", input=ScenarioInput, timeout=timedelta(hours=1))
     for name in steps:
         step = saga.step(name, Do(name=version, amount=saga.input.amount), timeout=BOUND, retry=PATIENT)
@@ -101,7 +100,7 @@ async def announce(process: Process, steps: PerSaga, described: FileDescriptorSe
 
 
 async def start_by_name(client: SagaClient, saga_id: str) -> str:
-    """Start a saga of the default version, as a client that knows only the name; the version."""
+    """Start a saga by definition name and return the version used."""
     request = pb.StartSagaRequest(saga_id=saga_id, definition_name="trip")
     request.input.Pack(ScenarioInput(amount=7))
     async with grpc.aio.insecure_channel(client.target) as channel:
@@ -109,7 +108,7 @@ async def start_by_name(client: SagaClient, saga_id: str) -> str:
 
 
 async def begin(process: Process, steps: PerSaga, **at: str) -> str:
-    """Start sagas of the first version, and wait until each is at the call that it is named with; the version."""
+    """Start sagas of the first version, wait until each reaches its call, and return the version."""
     async with SagaClient(process.address) as client:
         for saga_id in at:
             await client.start(FIRST, ScenarioInput(amount=7), saga_id=saga_id)
@@ -152,7 +151,7 @@ async def test_f19_running_sagas_keep_their_version_through_restarts(tmp_path: P
                 assert steps.sides(saga_id) == sides
                 assert built_by(steps, saga_id) == {"ABC"}
             assert steps.sides("longer") == ["a/action", "x/action", "b/action", "c/action"]
-            # Who asks for the old version gets it; that moves nothing, even as the first thing after the restart.
+            # Requesting the old version does not change the default, even right after a restart.
             assert isinstance(await client.run(FIRST, ScenarioInput(amount=7), saga_id="again"), Committed)
             assert (steps.sides("again"), built_by(steps, "again")) == (FORWARD, {"ABC"})
             newest = await start_by_name(client, "new")
@@ -163,7 +162,7 @@ async def test_f19_running_sagas_keep_their_version_through_restarts(tmp_path: P
 
 
 def built_by(steps: PerSaga, saga_id: str) -> set[str]:
-    """Which versions built a saga's requests, and that they are whole."""
+    """Check a saga's requests and return the versions that built them."""
     found: set[str] = set()
     for each in steps.of(saga_id):
         if each.side.endswith("/action"):
@@ -178,7 +177,7 @@ def built_by(steps: PerSaga, saga_id: str) -> set[str]:
 
 
 def grown(file: FileDescriptorProto) -> None:
-    """A change that breaks nobody: a field and a method more."""
+    """Make a compatible change: add a field and a method."""
     message = next(each for each in file.message_type if each.name == "DoRequest")
     message.field.add(name="urgent", number=9, type=8, label=1)
     method = file.service[0].method.add()
@@ -187,7 +186,7 @@ def grown(file: FileDescriptorProto) -> None:
 
 
 def shrunk(file: FileDescriptorProto) -> None:
-    """A change that breaks who calls it: the undo and the field that it finds its work by are gone."""
+    """Make a breaking change: remove the compensation and its id field."""
     message = next(each for each in file.message_type if each.name == "UndoRequest")
     del message.field[0]
     del file.service[0].method[1]
@@ -197,9 +196,7 @@ def shrunk(file: FileDescriptorProto) -> None:
 async def test_f19_new_descriptors_change_no_running_saga(
     tmp_path: Path, change: Callable[[FileDescriptorProto], None], faults: tuple[str, ...]
 ) -> None:
-    """F19: a participant's deploy changes no running saga, nor what is registered; only what is registered afterwards
-    and says nothing of its types goes by what is announced.
-    """
+    """F19: new descriptors affect only later definitions that carry no types."""
     described = scenario_files()
     change(next(each for each in described.file if each.name == DESCRIPTOR.name))
     async with on_stage(tmp_path) as (process, steps):
@@ -220,9 +217,7 @@ async def test_f19_new_descriptors_change_no_running_saga(
 
 
 async def faults_without_types(process: Process, carried: str) -> tuple[str, ...]:
-    """What is wrong with the first version where it goes by what is announced; if nothing, it is another version than
-    the one that carries its types.
-    """
+    """Register the first version without its types and return the violations. If valid, it gets a new version."""
     definition = FIRST.definition()
     definition.ClearField("descriptors")
     for step in definition.steps:

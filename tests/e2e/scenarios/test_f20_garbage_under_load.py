@@ -1,7 +1,4 @@
-"""F20: garbage is collected every 10 ms under load, so that a task which only the loop knows would be lost.
-
-Drivers made to raise are in tests/unit/engine/test_bad_days.py.
-"""
+"""F20: garbage collection runs every 10 ms under load, which would destroy an unreferenced task."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ MANY = 20
 
 
 def definition(end: str) -> Timeline:
-    """Two side by side, then one that succeeds or is refused."""
+    """Two parallel steps, then one that succeeds or is rejected."""
     saga = timeline(f"f20-{end}")
     sides = [undoable(saga, name, GUARDED, after=()) for name in ("a", "b")]
     undoable(saga, end, GUARDED, after=sides)
@@ -35,8 +32,8 @@ def definition(end: str) -> Timeline:
     return saga
 
 
-async def test_f20_no_saga_stops(tmp_path: Path) -> None:
-    """L1, L2: those that go on and those that roll back all end, also those that are in back-off or waited for."""
+async def test_f20_every_saga_ends(tmp_path: Path) -> None:
+    """L1, L2."""
     over = asyncio.Event()
 
     async def collect() -> None:

@@ -1,6 +1,4 @@
-"""A participant that hangs every call, or is full or down, with thousands of sagas queued behind it: others notice
-nothing, memory stays bounded, and once it is back everything ends.
-"""
+"""Thousands of sagas queue for a hung, full or dead participant without affecting other sagas."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 QUEUED, FEW = int(os.environ.get("SAGAS", "1500")), 300
-"""SAGAS=5000 asks for more; memory is bounded the same, it only takes longer to start and to end them."""
+"""Set SAGAS=5000 for a longer run with the same memory bound."""
 
 ROOM = 200
 SHARE = ROOM // 2
@@ -40,15 +38,15 @@ STARTS_AT_ONCE = 32
 GROWTH_MIB = 64
 LEASE_S = 600
 TASKS_OF_ONE = 10
-"""More than a saga's driver, its call and what gRPC makes of that at both ends."""
+"""An upper bound for a saga's driver, its call and gRPC's tasks at both ends."""
 
 BOUND_S = 120.0
 SLACK, SLACK_S = 4, 0.05
-"""A machine that does other things may be slower for a while, but not as slow as one that waits for the participant."""
+"""Tolerates a busy machine, but not a wait for the hung participant."""
 
 
 def at(participant: str) -> Saga[ScenarioInput, None]:
-    """A saga of one step at a participant, that is patient."""
+    """Build a one-step saga with long timeouts."""
     saga = Saga(f"at-{participant}", input=ScenarioInput, timeout=timedelta(minutes=10))
     patient = Retry(total_timeout=timedelta(minutes=5))
     step = saga.step("a", Do(name="a"), participant=participant, timeout=timedelta(seconds=1), retry=patient)
@@ -63,20 +61,17 @@ def in_memory() -> int:
 
 
 def resident_mib() -> float:
-    """How much memory this process takes."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
 @dataclass(slots=True)
-class Most:
-    """The greatest values that were seen."""
-
+class Peaks:
     sagas: int = 0
     tasks: int = 0
 
     async def watch(self) -> None:
-        """Look again and again, until cancelled."""
+        """Sample until cancelled."""
         while True:
             self.sagas = max(self.sagas, in_memory())
             self.tasks = max(self.tasks, len(asyncio.all_tasks()))
@@ -84,9 +79,9 @@ class Most:
 
 
 @asynccontextmanager
-async def watched() -> AsyncGenerator[Most]:
+async def watched() -> AsyncGenerator[Peaks]:
     """Watch how many sagas and tasks there are."""
-    most = Most()
+    most = Peaks()
     watching = asyncio.create_task(most.watch())
     try:
         yield most
@@ -133,8 +128,8 @@ async def ended(coordinator: Inside) -> None:
 @pytest.mark.parametrize(
     ("how", "count"), [("hung", QUEUED), ("full", FEW), ("down", FEW)], ids=["hung", "full and hung", "down"]
 )
-async def test_sagas_of_others_do_not_wait_for_a_participant_that_hangs(tmp_path: Path, how: str, count: int) -> None:
-    """L1, L2: as quick as before, with memory and tasks within the participant's share however many queue up."""
+async def test_hung_participant_does_not_delay_other_sagas(tmp_path: Path, how: str, count: int) -> None:
+    """L1, L2: memory and tasks stay within the participant's quota."""
     async with AsyncExitStack() as stack:
         quick = await stack.enter_async_context(raw_steps())
         hung = await stack.enter_async_context(raw_steps({"a": [Reply(delay_s=BOUND_S)]}))

@@ -1,4 +1,4 @@
-"""Everything that has a limit: at it all is well, beyond it there is a defined end, and the coordinator goes on."""
+"""Behaviour at and beyond each limit."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def copying(name: str) -> Saga[ScenarioInput, ScenarioOutput]:
 
 
 async def test_payloads_at_the_limit_and_beyond(tmp_path: Path) -> None:
-    """L1, L2: an input at the limit runs, one byte more is refused and stored nowhere; a request that would grow larger
-    is never sent, nor is what was to be sent beside it, and its step counts as refused; a response beyond it proves
-    nothing.
+    """L1, L2: an oversized input is refused, and an oversized response is an unknown outcome.
+
+    An oversized request counts as rejected. Neither it nor its parallel calls are sent.
     """
     most = LIMIT_BYTES - 10
     full = Reply(body=DoResponse(effect_id="x" * most).SerializeToString())
@@ -139,15 +139,13 @@ async def test_sixty_four_steps(tmp_path: Path) -> None:
     assert undone == list(reversed(names))
 
 
-async def test_odd_deadlines_of_clients(tmp_path: Path) -> None:
-    """S11: over already, no time at all, a thousand years: each call is answered or ends, and a start that was not
-    heard of is a saga all the same or none at all.
-    """
+async def test_extreme_client_deadlines(tmp_path: Path) -> None:
+    """S11: every call ends, and an unanswered start creates a whole saga or none."""
     async with raw_steps() as participant, inside(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         await coordinator.client.run(steps("a"), ScenarioInput(), saga_id="first")
         known = await coordinator.client.get("first")
-        timeouts_s = (-1.0, 0.0, 1e-6, 1e-3, 1e8, float(2**62))  # gRPC itself takes the last one for none at all
+        timeouts_s = (-1.0, 0.0, 1e-6, 1e-3, 1e8, float(2**62))  # gRPC treats the last one as no deadline
         codes = [
             await code_of(coordinator, replaced(f"s-{number}", known), timeout_s)
             for number, timeout_s in enumerate(timeouts_s)
@@ -165,7 +163,6 @@ def replaced(saga_id: str, known: saga_pb2.Saga) -> pb.StartSagaRequest:
 
 
 async def code_of(coordinator: Inside, request: pb.StartSagaRequest, timeout_s: float) -> grpc.StatusCode:
-    """How a start with this deadline ends."""
     try:
         await coordinator.sagas.StartSaga(request, timeout=timeout_s)
     except grpc.aio.AioRpcError as error:
@@ -173,12 +170,8 @@ async def code_of(coordinator: Inside, request: pb.StartSagaRequest, timeout_s: 
     return grpc.StatusCode.OK
 
 
-async def test_a_participants_words_are_escaped_and_bounded_wherever_they_go(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """L2: terminal escapes, NUL, text that runs backwards: in rows, dead letters, failures, lists and the log they are
-    plain, at most 2 KiB, and on one line.
-    """
+async def test_participant_text_is_escaped_and_truncated(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """L2: rows, lists and logs hold one plain line of at most 2 KiB."""
     info = AnyMessage()
     info.Pack(error_details_pb2.ErrorInfo(reason=NASTY[:1_000], domain="bank"))
     details = bytes(status_pb2.Status(code=9, details=[info]).SerializeToString())

@@ -1,4 +1,4 @@
-"""What a lookup proves about an action whose own answer never came."""
+"""What a lookup proves about an action with an unknown outcome."""
 
 from __future__ import annotations
 
@@ -69,8 +69,8 @@ def undone(seen: list[str]) -> list[str]:
 
 @pytest.mark.parametrize("pivot", [False, True])
 @pytest.mark.parametrize("lookup", [[FOUND], [LOST, FOUND], [Reply(body=b"\xff garbage"), FOUND]])
-async def test_ok_means_that_it_happened(tmp_path: Path, *, pivot: bool, lookup: list[Reply]) -> None:
-    """S3: the lookup's answer takes the place of the action's, its response too."""
+async def test_ok_lookup_supplies_the_action_response(tmp_path: Path, *, pivot: bool, lookup: list[Reply]) -> None:
+    """S3."""
     async with raw_steps({"b": [LOST], "find_b": lookup}) as steps, inside(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         handle = await coordinator.client.start(saga_of(pivot=pivot), ScenarioInput(), saga_id="s")
@@ -85,8 +85,8 @@ async def test_ok_means_that_it_happened(tmp_path: Path, *, pivot: bool, lookup:
 
 
 @pytest.mark.parametrize("pivot", [False, True])
-async def test_a_sealed_not_found_means_that_it_never_will(tmp_path: Path, *, pivot: bool) -> None:
-    """S4, S6: the step counts as rejected; what was before it is undone, it is not."""
+async def test_sealed_not_found_rejects_the_step(tmp_path: Path, *, pivot: bool) -> None:
+    """S4, S6."""
     async with raw_steps({"b": [LOST], "find_b": [SEALED]}) as steps, inside(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         handle = await coordinator.client.start(saga_of(pivot=pivot), ScenarioInput(), saga_id="s")
@@ -97,8 +97,8 @@ async def test_a_sealed_not_found_means_that_it_never_will(tmp_path: Path, *, pi
     assert not found.point_of_no_return_passed
 
 
-async def test_an_unsealed_not_found_proves_nothing_and_the_undo_finds_it_by_key(tmp_path: Path) -> None:
-    """S4, V2: it may still arrive, so it is undone, and the end is marked unproven."""
+async def test_unsealed_not_found_is_compensated_by_key(tmp_path: Path) -> None:
+    """S4, V2: the action may still arrive, so the saga is unproven."""
     async with raw_steps({"b": [LOST], "find_b": [MISSING]}) as steps, inside(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         handle = await coordinator.client.start(saga_of(by_key=True), ScenarioInput(), saga_id="s")
@@ -109,8 +109,8 @@ async def test_an_unsealed_not_found_proves_nothing_and_the_undo_finds_it_by_key
 
 
 @pytest.mark.parametrize("lookup", [MISSING, LOST, Reply(body=b"\xff"), Reply(code=grpc.StatusCode.UNIMPLEMENTED)])
-async def test_where_nothing_is_proven_a_person_decides(tmp_path: Path, lookup: Reply) -> None:
-    """S4: the undo needs the response that never came: parked as OUTCOME_UNKNOWN, the older step undone."""
+async def test_unknown_action_parks_if_compensation_needs_its_response(tmp_path: Path, lookup: Reply) -> None:
+    """S4."""
     async with raw_steps({"b": [LOST], "find_b": [lookup]}) as steps, inside(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         handle = await coordinator.client.start(saga_of(), ScenarioInput(), saga_id="s")
@@ -122,8 +122,8 @@ async def test_where_nothing_is_proven_a_person_decides(tmp_path: Path, lookup: 
     assert undone([seen.side for seen in steps.seen]) == ["a"]
 
 
-async def test_a_pivot_is_never_guessed(tmp_path: Path) -> None:
-    """S6, V1: an unproven pivot parks; the saga stays RUNNING, nothing is undone, attention is asked for."""
+async def test_unknown_pivot_parks(tmp_path: Path) -> None:
+    """S6, V1: the saga stays RUNNING and nothing is compensated."""
     async with raw_steps({"b": [LOST], "find_b": [MISSING]}) as steps, inside(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         await coordinator.client.start(saga_of(pivot=True), ScenarioInput(), saga_id="s")
@@ -135,7 +135,7 @@ async def test_a_pivot_is_never_guessed(tmp_path: Path) -> None:
 
 
 async def parked(client: SagaClient) -> saga_pb2.Saga:
-    """The saga once a dead letter is open; the test's own timeout bounds it."""
+    """Wait until the saga has an open dead letter."""
     while not (found := await client.get("s")).attention_required:
         await pause()
     return found

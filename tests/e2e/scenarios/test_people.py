@@ -1,6 +1,4 @@
-"""What people do to sagas, over real gRPC: retry and resolve what is parked, abort, terminate; every refusal with its
-reason, every deed in the audit.
-"""
+"""Operator commands over gRPC: retry, resolve, abort and terminate, with their errors and audit entries."""
 
 from __future__ import annotations
 
@@ -86,7 +84,7 @@ async def begun(
     *,
     ledger_url: str | None = None,
 ) -> AsyncGenerator[tuple[Desk, RawSteps]]:
-    """A coordinator, a participant that does what is planned, and saga "s" on its way."""
+    """Start a coordinator, a scripted participant and saga "s"."""
     given = {} if ledger_url is None else {"ledger_url": ledger_url}
     async with raw_steps(plan) as steps, inside(data, **given) as coordinator:
         await coordinator.announce("raw", steps.address)
@@ -112,8 +110,8 @@ async def test_a_retry_gives_a_fresh_budget(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeline
-async def test_v14_a_resolved_retriable(ledger_url: str, tmp_path: Path) -> None:
-    """V14, S3: a retriable step that a person resolved lets the saga commit, with the person's name."""
+async def test_v14_resolved_retriable_step_lets_saga_commit(ledger_url: str, tmp_path: Path) -> None:
+    """V14, S3."""
     async with begun(tmp_path, saga_of("PR"), {"b": [NO]}, ledger_url=ledger_url) as (desk, steps):
         letter = await desk.open_letter("b")
         refusal = await refused(desk.stub.ResolveDeadLetter(resolution(letter, "HAPPENED")))
@@ -141,8 +139,8 @@ async def test_v14_a_resolved_retriable(ledger_url: str, tmp_path: Path) -> None
 
 
 @pytest.mark.timeline
-async def test_v14_a_waived_retriable(ledger_url: str, tmp_path: Path) -> None:
-    """V14: a retriable step that did not happen is waived by name, and the saga goes forward without it."""
+async def test_v14_waived_retriable_step_is_skipped(ledger_url: str, tmp_path: Path) -> None:
+    """V14."""
     async with begun(tmp_path, saga_of("PRR"), {"b": [NO]}, ledger_url=ledger_url) as (desk, _):
         await desk.resolve(await desk.open_letter("b"), "DID_NOT_HAPPEN")
         ended = await desk.stands("COMMITTED")
@@ -151,7 +149,7 @@ async def test_v14_a_waived_retriable(ledger_url: str, tmp_path: Path) -> None:
 
 @pytest.mark.timeline
 async def test_v18_a_compensation_that_did_not_happen_is_still_owed(ledger_url: str, tmp_path: Path) -> None:
-    """V18, S4: that a compensation did not happen settles nothing: it is refused; undone by hand settles it."""
+    """V18, S4: that resolution is refused. Only a manual compensation settles the step."""
     async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO]}, ledger_url=ledger_url) as (desk, _):
         letter = await desk.open_letter("a", "compensation")
         failed = await desk.stands("COMPENSATION_FAILED")
@@ -166,7 +164,7 @@ async def test_v18_a_compensation_that_did_not_happen_is_still_owed(ledger_url: 
 
 @pytest.mark.timeline
 async def test_v18_an_unknown_action_that_happened_is_compensated(ledger_url: str, tmp_path: Path) -> None:
-    """V18, S4: an action of which a person says that it happened is undone, with the response that they give."""
+    """V18, S4: the compensation uses the response that the operator supplies."""
     async with begun(tmp_path, saga_of("CC", by_key=False), {"b": [LOST]}, ledger_url=ledger_url) as (desk, steps):
         letter = await desk.open_letter("b")
         await desk.stands("COMPENSATION_FAILED")
@@ -179,8 +177,8 @@ async def test_v18_an_unknown_action_that_happened_is_compensated(ledger_url: st
 
 
 @pytest.mark.timeline
-async def test_v19_two_operators(ledger_url: str, tmp_path: Path) -> None:
-    """V19: the second who acts on a dead letter is told that it is closed, and nothing of theirs is done."""
+async def test_v19_second_operator_finds_dead_letter_closed(ledger_url: str, tmp_path: Path) -> None:
+    """V19."""
     async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO, NO, Reply()]}, ledger_url=ledger_url) as (
         desk,
         steps,
@@ -196,8 +194,8 @@ async def test_v19_two_operators(ledger_url: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeline
-async def test_v20_terminate_then_retries_in_the_wrong_order(ledger_url: str, tmp_path: Path) -> None:
-    """V20, S5: after a termination only what a person retries is called, and only once what depends on it is undone."""
+async def test_v20_retries_after_terminate_keep_compensation_order(ledger_url: str, tmp_path: Path) -> None:
+    """V20, S5."""
     plan = {"c": [Reply(delay_s=30)]}
     async with begun(tmp_path, saga_of("CCC"), plan, ledger_url=ledger_url) as (desk, steps):
         await desk.once(lambda saga: len(saga.intents) == 3)
@@ -219,8 +217,8 @@ async def test_v20_terminate_then_retries_in_the_wrong_order(ledger_url: str, tm
         ]
 
 
-async def test_a_pivot_that_a_person_denies_rolls_back(tmp_path: Path) -> None:
-    """V1, S6: past the point of no return nothing is compensated until a named person says that the pivot never was."""
+async def test_pivot_resolved_as_not_happened_rolls_back(tmp_path: Path) -> None:
+    """V1, S6."""
     async with begun(tmp_path, saga_of("CP"), {"b": [LOST]}) as (desk, steps):
         letter = await desk.open_letter("b")
         refusal = await refused(desk.abort())
@@ -234,8 +232,8 @@ async def test_a_pivot_that_a_person_denies_rolls_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeline
-async def test_v13_an_abort_is_sent_again(ledger_url: str, tmp_path: Path) -> None:
-    """V13, S10: an accepted abort is accepted again, before and after the saga ended, and leaves one audit entry."""
+async def test_v13_abort_is_idempotent(ledger_url: str, tmp_path: Path) -> None:
+    """V13, S10: it leaves one audit entry."""
     async with begun(tmp_path, saga_of("CC", retry=LONG), {"b": [LOST]}, ledger_url=ledger_url) as (desk, steps):
         await desk.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
         answers = [await desk.abort(), await desk.abort()]
@@ -248,8 +246,7 @@ async def test_v13_an_abort_is_sent_again(ledger_url: str, tmp_path: Path) -> No
         assert len(steps.calls("b/compensation")) == 1, "it counts as may-have-happened"
 
 
-async def test_run_now(tmp_path: Path) -> None:
-    """A saga that waits a minute for its next attempt makes it at once when a person asks."""
+async def test_run_now_skips_backoff(tmp_path: Path) -> None:
     async with begun(tmp_path, saga_of("C", retry=LONG), {"a": [LOST, Reply()]}) as (desk, steps):
         await desk.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
         await desk.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id="s"))
@@ -270,8 +267,10 @@ async def test_run_now(tmp_path: Path) -> None:
         pytest.param(LOST, "DID_NOT_HAPPEN", "", "COMPENSATED", id="the participant is away"),
     ],
 )
-async def test_the_participant_is_asked_first(tmp_path: Path, lookup: Reply, found: str, reason: str, end: str) -> None:
-    """S4: where the participant can settle it, it is asked before a person's word is taken, and its answer stands."""
+async def test_lookup_overrides_operator_resolution(
+    tmp_path: Path, lookup: Reply, found: str, reason: str, end: str
+) -> None:
+    """S4."""
     plan = {"b": [LOST], "find_b": [LOST]}
     async with begun(tmp_path, saga_of("CF", sealing=True), plan) as (desk, steps):
         letter = await desk.open_letter("b")
@@ -288,10 +287,8 @@ async def test_the_participant_is_asked_first(tmp_path: Path, lookup: Reply, fou
         assert not steps.calls("b/compensation")
 
 
-async def test_what_was_undone_by_hand_is_not_undone_again(tmp_path: Path) -> None:
-    """S4: the participant that has the action would say that it happened, and the saga would go on from that; so it is
-    not asked, and the step is settled.
-    """
+async def test_manually_compensated_step_is_not_looked_up(tmp_path: Path) -> None:
+    """S4: a lookup would find the action and cause a second compensation."""
     async with begun(tmp_path, saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (desk, steps):
         letter = await desk.open_letter("b")
         before = len(steps.calls("b/lookup"))
@@ -304,8 +301,7 @@ async def test_what_was_undone_by_hand_is_not_undone_again(tmp_path: Path) -> No
         assert len(steps.calls("a/compensation")) == 1
 
 
-async def test_nobody_is_asked_before_a_word_that_is_refused(tmp_path: Path) -> None:
-    """A resolution that can't be taken changes nothing, so the participant isn't asked either."""
+async def test_refused_resolution_makes_no_lookup(tmp_path: Path) -> None:
     async with begun(tmp_path, saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (desk, steps):
         letter = await desk.open_letter("b")
         before = len(steps.calls("b/lookup"))
@@ -336,8 +332,7 @@ async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
         assert [node.fenced for node in nodes] == [False]
 
 
-async def test_what_is_not_there(tmp_path: Path) -> None:
-    """Every method names what it didn't find."""
+async def test_not_found_errors_name_the_resource(tmp_path: Path) -> None:
     async with inside(tmp_path) as coordinator:
         desk = Desk(coordinator)
         for call, reason in (

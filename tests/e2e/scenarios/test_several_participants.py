@@ -1,4 +1,4 @@
-"""Several participants of one service: the step says which one it is for, by name or by a field of the saga's input."""
+"""A step selects one of several participants of a service, by name or by an input field."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def choosing() -> Saga[ScenarioInput, None]:
 
 
 async def saga_once_not_sent(coordinator: Inside, saga_id: str) -> saga_pb2.Saga:
-    """The saga, once its last call was tried and never handed to anybody; the test's own timeout bounds it."""
+    """Wait until the saga's last attempt is NOT_SENT."""
     while not (saga := await coordinator.client.get(saga_id)).intents[-1].last_error:
         await pause()
     return saga
 
 
 def rows_of_chosen(data: Path) -> list[tuple[str, str]]:
-    """Sagas with the participants that their inputs chose, as an operator asks for them with plain SQL."""
+    """Query the selected participants with SQL."""
     with closing(sqlite3.connect(data / "ledger.db")) as connection:
         found: list[tuple[str, str]] = connection.execute(
             "select saga_id, participant from saga_participant order by 1, 2"
@@ -84,8 +84,8 @@ async def test_all_calls_of_a_step_go_to_the_participant_that_the_input_names(tm
     assert rows_of_chosen(tmp_path) == [("s", "one")]
 
 
-async def test_a_saga_that_waits_for_room_can_be_found_by_the_participant_it_chose(tmp_path: Path) -> None:
-    """What an input chose is stored with the saga, also when nobody drives it yet; two steps may choose one."""
+async def test_queued_saga_is_found_by_selected_participant(tmp_path: Path) -> None:
+    """The selection is stored at the start. Two steps may share one."""
     saga = Saga("choosing", input=ScenarioInput)
     saga.read_only("a", Do(name="a"), participant=saga.input.note)
     saga.read_only("b", Do(name="b"), participant=saga.input.note)
@@ -95,8 +95,8 @@ async def test_a_saga_that_waits_for_room_can_be_found_by_the_participant_it_cho
         assert rows_of_chosen(tmp_path) == [("s-0", "one"), ("s-1", "two"), ("s-2", "one")]
 
 
-async def test_a_participant_that_nobody_knows_is_waited_for(tmp_path: Path) -> None:
-    """L1: a name that nobody has waits like a participant that is down, and no other one is called in its place."""
+async def test_saga_waits_for_unknown_participant(tmp_path: Path) -> None:
+    """L1: no other participant is called instead."""
     saga = choosing()
     async with raw_steps() as two, raw_steps() as three, inside(tmp_path) as coordinator:
         await coordinator.announce("two", two.address)
@@ -111,10 +111,8 @@ async def test_a_participant_that_nobody_knows_is_waited_for(tmp_path: Path) -> 
     assert [seen.side for seen in two.seen] == ["b/action"]
 
 
-async def test_of_two_participants_none_is_called_until_there_is_one(tmp_path: Path) -> None:
-    """S2: one key could reach both, so nothing is sent and the saga waits, listed, with a sentence that mends it; sagas
-    that name one go on (L2), and so does this one, once a single participant is left.
-    """
+async def test_ambiguous_participant_blocks_the_call(tmp_path: Path) -> None:
+    """S2: one key could reach both. Sagas that name one continue (L2)."""
     saga = steps("a", "b", timeout=timedelta(minutes=5))
     async with raw_steps() as one, raw_steps() as two, inside(tmp_path) as coordinator:
         await coordinator.announce("one", one.address)
@@ -137,10 +135,8 @@ async def test_of_two_participants_none_is_called_until_there_is_one(tmp_path: P
     assert {row.participant for row in found.intents} == {"two"}
 
 
-async def test_what_took_its_place_is_not_called_for_it(tmp_path: Path) -> None:
-    """S2, S4: the participant that was called with an action is away, another one serves the method: neither the
-    repeated action nor the undo goes there, also after a restart; both reach the first one when it is back, elsewhere.
-    """
+async def test_retry_and_compensation_stay_with_original_participant(tmp_path: Path) -> None:
+    """S2, S4: also after a restart and a change of address."""
     saga = steps("a", "b", by_key=True)
     async with raw_steps() as other:
         async with inside(tmp_path) as coordinator:
@@ -160,8 +156,7 @@ async def test_what_took_its_place_is_not_called_for_it(tmp_path: Path) -> None:
     assert back.seen[1].metadata["amends-action-target"] == "same"
 
 
-async def test_an_undo_that_is_due_after_the_move(tmp_path: Path) -> None:
-    """The old process is gone, the new one has another address and serves more: the undos of old sagas reach it."""
+async def test_compensation_reaches_moved_participant(tmp_path: Path) -> None:
     saga = steps("a", "b")
     async with inside(tmp_path) as coordinator:
         async with raw_steps({"b": [NO], "undo_a": [LOST]}) as before:
@@ -176,10 +171,8 @@ async def test_an_undo_that_is_due_after_the_move(tmp_path: Path) -> None:
     assert after.seen[0].metadata["idempotency-key"] == before.calls("a/compensation")[0].metadata["idempotency-key"]
 
 
-async def test_a_participant_that_serves_something_else_now(tmp_path: Path) -> None:
-    """L1: where it no longer serves the method the undo waits and says so, whoever serves it now; it is called as soon
-    as the participant serves the method again.
-    """
+async def test_compensation_waits_until_participant_serves_method_again(tmp_path: Path) -> None:
+    """L1."""
     saga = steps("a", "b")
     plan = {"b": [NO], "undo_a": [LOST]}
     async with inside(tmp_path) as coordinator, raw_steps(plan) as raw, raw_steps() as other:

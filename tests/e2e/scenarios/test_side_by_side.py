@@ -1,4 +1,4 @@
-"""Steps side by side, through the builder, a real coordinator and a real participant; and what follows a rollback."""
+"""Parallel steps and `on_compensated` steps, end to end."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TIMEOUT = timedelta(seconds=5)
 
 
 def diamond() -> ScenarioSaga:
-    """first, then left beside right, then the pivot; when it is rolled back, two words one after another."""
+    """Build first, then left and right in parallel, then a pivot, plus two `on_compensated` steps."""
     saga: ScenarioSaga = Saga("diamond", input=ScenarioInput, output=ScenarioOutput)
 
     def undoable(name: str, after: Sequence[Step[DoRequest, DoResponse]] | None) -> Step[DoRequest, DoResponse]:
@@ -47,14 +47,12 @@ def span(journal: Journal, step: str, direction: str = "action") -> tuple[float,
     return begin[0], end[-1]
 
 
-def said_it_all(saga: saga_pb2.Saga) -> bool:
-    """Whether both words have been said."""
+def follow_ups_done(saga: saga_pb2.Saga) -> bool:
     done = {each.step for each in saga.intents if each.state == saga_pb2.Intent.STATE_SUCCEEDED}
     return {"told", "also"} <= done
 
 
-async def test_steps_that_do_not_wait_for_each_other_overlap(tmp_path: Path) -> None:
-    """Promise: a step begins when all that it waits for has succeeded, and not only when the one before it has."""
+async def test_independent_steps_overlap(tmp_path: Path) -> None:
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         stage.script(left=["delay:600"], right=["delay:600"])
         handle = await client.start(diamond(), ScenarioInput(), saga_id="diamond")
@@ -65,15 +63,15 @@ async def test_steps_that_do_not_wait_for_each_other_overlap(tmp_path: Path) -> 
         assert span(stage.journal, "pivot")[0] >= max(left[1], right[1])
 
 
-async def test_they_are_undone_before_what_they_waited_for_and_then_it_is_told(tmp_path: Path) -> None:
-    """S5: a step is undone after all that waited for it; what follows the rollback knows why, and comes last."""
+async def test_compensation_order_and_on_compensated_steps(tmp_path: Path) -> None:
+    """S5: `on_compensated` steps run last and receive the failure."""
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
         stage.script(pivot=["reject"], undo_left=["delay:300"], undo_right=["delay:300"])
         handle = await client.start(diamond(), ScenarioInput(), saga_id="diamond")
         assert isinstance(await handle.wait(), Compensated)
         undone = [span(stage.journal, step, "compensation") for step in ("left", "right", "first")]
         assert undone[2][0] >= max(undone[0][1], undone[1][1])
-        ended = await stage.saga_once(client, "diamond", said_it_all)
+        ended = await stage.saga_once(client, "diamond", follow_ups_done)
         entries = [each for each in stage.journal.read() if each.step in ("told", "also") and each.event == "effect"]
         assert [(each.step, each.name) for each in entries] == [("told", "SCRIPTED"), ("also", "SCRIPTED")]
         assert entries[0].time_s >= undone[2][1]

@@ -1,4 +1,4 @@
-"""F14 with starts in lists: the coordinator is killed while a stream carries many starts that wait for their ends."""
+"""F14: the coordinator is killed while a stream carries batched starts."""
 
 from __future__ import annotations
 
@@ -24,10 +24,8 @@ COUNT = 12
 BOUND = timedelta(seconds=60)
 
 
-async def test_f14_a_stream_of_starts_dies_with_its_coordinator(tmp_path: Path) -> None:
-    """S9, S11, L1: each start that was under way is sent again with its id, to whoever answers then; every saga runs
-    once, and its end reaches the one who waits for it.
-    """
+async def test_f14_batched_starts_survive_coordinator_kill(tmp_path: Path) -> None:
+    """S9, S11, L1: each saga runs once and its caller gets the result."""
     async with scene(tmp_path) as stage:
         saga = steps("a", "b")
         client = await ListingClient(stage.coordinator.address, unavailable_timeout=BOUND).__aenter__()

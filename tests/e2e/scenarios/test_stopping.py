@@ -1,4 +1,4 @@
-"""A coordinator that is told to stop lets go at once of what only waits, and says what it can't reach."""
+"""Graceful shutdown of the coordinator."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.scenario
 GRACE_S = 30.0
 
 
-async def test_a_saga_that_only_waits_does_not_hold_up_a_stop(tmp_path: Path) -> None:
-    """L1: nothing is under way, so nothing is waited for; the next start goes on with the saga."""
+async def test_idle_saga_does_not_delay_shutdown(tmp_path: Path) -> None:
+    """L1: the saga resumes after the restart."""
     async with scene(tmp_path, AMENDS_STOP_GRACE_S=str(GRACE_S)) as stage:
         saga = steps("a")
         async with SagaClient(stage.coordinator.address) as client:

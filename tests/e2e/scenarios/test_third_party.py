@@ -1,4 +1,4 @@
-"""A service that knows nothing of us as a step: no annotation, no metadata, only its own requests and codes."""
+"""A third-party service as a participant, without annotations or amends metadata."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def charging(name: str, *accounts: str, participant: str = "acme", retry: Retry 
     """A saga that charges accounts one after the other."""
     saga = Saga(name, input=ScenarioInput, timeout=timedelta(minutes=1))
     for number, account in enumerate(accounts, start=1):
-        # The company dedupes on a field of its own: that is where the key goes.
+        # The service deduplicates on its own request field, so the key goes there.
         charge = CreateCharge(request_id=saga.key_uuid, account=account, price=Price(currency="EUR", amount=5))
         step = saga.step(
             f"charge{number}", charge, codes=REPEATED, timeout=ATTEMPT, retry=retry, participant=participant
@@ -59,20 +59,20 @@ def charging(name: str, *accounts: str, participant: str = "acme", retry: Retry 
 
 @dataclass(frozen=True, slots=True)
 class Acme:
-    """The company: its process, and its books as they stand on its disk."""
+    """The service's process and its data folder."""
 
     process: Process
     data: Path
 
     def charge(self, saga_id: str, step: str) -> Charge | None:
-        """What it has under the key of a saga's step."""
+        """Return the charge stored under a step's key."""
         file = self.data / f"{key_uuid('default', f'{saga_id}/{step}/action')}.charge"
         return Charge.FromString(file.read_bytes()) if file.exists() else None
 
 
 @asynccontextmanager
 async def acme(folder: Path, *arguments: str) -> AsyncGenerator[Acme]:
-    """The company's process on a free port; stopped at the end."""
+    """Run the service on a free port."""
     data = folder / "charges"
     data.mkdir(exist_ok=True)
     command = ["tests.e2e.scenarios.third_party", "--port", "{port}", "--data", str(data), *arguments]
@@ -85,16 +85,16 @@ async def acme(folder: Path, *arguments: str) -> AsyncGenerator[Acme]:
     assert "Traceback" not in process.log_text(), process.log_text()
 
 
-async def make_known(coordinator: Inside, target: str) -> pb.Participant:
-    """Add the company as a static participant; it is asked what it serves."""
+async def register_acme(coordinator: Inside, target: str) -> pb.Participant:
+    """Register the service as a static participant, using reflection."""
     request = pb.RegisterParticipantRequest(name="acme", connection=pb.StaticConnection(target=target))
     return (await coordinator.registry.RegisterParticipant(request)).participant
 
 
-async def test_it_takes_part_by_reflection(tmp_path: Path) -> None:
-    """A saga of it commits: described by its own reflection, deduped by the key in its own field (S2)."""
+async def test_registration_by_reflection(tmp_path: Path) -> None:
+    """S2: the service deduplicates on the key in its own field."""
     async with acme(tmp_path) as company, inside(tmp_path) as coordinator:
-        known = await make_known(coordinator, company.process.address)
+        known = await register_acme(coordinator, company.process.address)
         handle = await coordinator.client.start(charging("paid", "good", "good"), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Committed)
         assert all(company.charge("s", step) is not None for step in ("charge1", "charge2"))
@@ -103,11 +103,11 @@ async def test_it_takes_part_by_reflection(tmp_path: Path) -> None:
     assert known.connection.target == company.process.address
 
 
-async def test_it_takes_part_by_a_descriptor_file(tmp_path: Path) -> None:
-    """Without reflection it is described by its files; asked without them it is refused with what to do."""
+async def test_registration_by_descriptor_file(tmp_path: Path) -> None:
+    """Without reflection or a file, the error says what to do."""
     async with acme(tmp_path, "--silent") as company, inside(tmp_path) as coordinator:
         with pytest.raises(grpc.aio.AioRpcError, match=r"has no server reflection.*--descriptors FILE") as refused:
-            await make_known(coordinator, company.process.address)
+            await register_acme(coordinator, company.process.address)
         assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
         request = pb.RegisterParticipantRequest(
             name="acme",
@@ -120,12 +120,10 @@ async def test_it_takes_part_by_a_descriptor_file(tmp_path: Path) -> None:
         assert company.charge("s", "charge1") is not None
 
 
-async def test_a_lost_answer_is_looked_up(tmp_path: Path) -> None:
-    """S3: charged, the answer lost, the repeat told that it was there already: the lookup has the answer, and one
-    charge was made.
-    """
+async def test_lost_response_is_looked_up(tmp_path: Path) -> None:
+    """S3: the retry gets ALREADY_EXISTS, and the account is charged once."""
     async with acme(tmp_path) as company, inside(tmp_path) as coordinator:
-        await make_known(coordinator, company.process.address)
+        await register_acme(coordinator, company.process.address)
         patient = Retry(initial_delay=timedelta(milliseconds=20), total_timeout=BOUND)
         lost = charging("lost", "lost-answer", retry=patient)
         handle = await coordinator.client.start(lost, ScenarioInput(), saga_id="s")
@@ -142,12 +140,10 @@ async def test_a_lost_answer_is_looked_up(tmp_path: Path) -> None:
     assert saga.unproven  # the action was retried, and no guarantee is declared
 
 
-async def test_an_undo_of_nothing(tmp_path: Path) -> None:
-    """S4: never known to have happened, its undo finds nothing: compensated, and marked as not proven, because such a
-    company takes a request that arrives late.
-    """
+async def test_compensation_that_finds_nothing_is_unproven(tmp_path: Path) -> None:
+    """S4: the service would still accept a late request."""
     async with acme(tmp_path) as company, inside(tmp_path) as coordinator:
-        await make_known(coordinator, company.process.address)
+        await register_acme(coordinator, company.process.address)
         handle = await coordinator.client.start(charging("down", "good", "down"), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Compensated)
         saga = await handle.get()
@@ -160,10 +156,9 @@ async def test_an_undo_of_nothing(tmp_path: Path) -> None:
     assert (first.refunded, second, saga.unproven) == (True, None, True)
 
 
-async def test_a_refused_later_step_is_undone(tmp_path: Path) -> None:
-    """A clear no of the second step gives the first one's money back."""
+async def test_later_rejection_refunds_first_charge(tmp_path: Path) -> None:
     async with acme(tmp_path) as company, inside(tmp_path) as coordinator:
-        await make_known(coordinator, company.process.address)
+        await register_acme(coordinator, company.process.address)
         handle = await coordinator.client.start(charging("no", "good", "declined"), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Compensated)
         failure = (await handle.get()).failure
@@ -173,14 +168,12 @@ async def test_a_refused_later_step_is_undone(tmp_path: Path) -> None:
     assert charge.refunded
 
 
-async def test_undone_where_it_has_moved_to(tmp_path: Path) -> None:
-    """L1: it moves while a saga runs; the undo of work done at the old place is called at the new one, also after a
-    restart of the coordinator.
-    """
+async def test_compensation_uses_new_address(tmp_path: Path) -> None:
+    """L1: also after a coordinator restart."""
     async with inside(tmp_path) as coordinator, acme(tmp_path) as company:
-        await make_known(coordinator, company.process.address)
+        await register_acme(coordinator, company.process.address)
         saga = charging("moved", "good")
-        # Nobody serves the second step, so the saga waits with its first charge made.
+        # The second step has no participant, so the saga waits after its first charge.
         later = saga.step("later", CreateCharge(request_id=saga.key_uuid), participant="nobody")
         later.compensated_by(RefundCharge(request_id=saga.action_key_uuid))
         handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")

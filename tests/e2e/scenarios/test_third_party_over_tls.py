@@ -1,4 +1,4 @@
-"""A third party that wants TLS, our certificate, a token and a header; and secrets that change while sagas run."""
+"""A third-party service that requires mutual TLS, a token and a header."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def charging() -> Saga[ScenarioInput, None]:
 
 
 def known(target: str) -> pb.RegisterParticipantRequest:
-    """The company over TLS, with everything that it wants."""
+    """Describe the service with all its credentials."""
     tls = pb.TlsOptions(
         ca_file="ca.pem", client_certificate_file="shop.pem", client_key_file="shop.key", server_name=HOST
     )
@@ -56,7 +56,7 @@ def known(target: str) -> pb.RegisterParticipantRequest:
 
 
 def stored(folder: Path) -> bytes:
-    """All that the ledger has on its disk."""
+    """Return the contents of the ledger's files."""
     return b"".join(file.read_bytes() for file in folder.glob("ledger.db*"))
 
 
@@ -66,10 +66,9 @@ async def once(handle: SagaHandle[None], holds: Callable[[saga_pb2.Intent], bool
         await pause()
 
 
-async def test_over_tls_with_secrets_that_change(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The wrong authority: nothing is sent. The right one, put there while the saga waits, is used; so is the right
-    token once the wrong one was refused. No secret shows anywhere.
-    """
+async def test_rotated_ca_and_token_are_used_and_never_leaked(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     right, wrong, secrets = Authority(tmp_path / "right"), Authority(tmp_path / "wrong"), tmp_path / "secrets"
     certificate, key = right.issue("server")
     secrets.mkdir()

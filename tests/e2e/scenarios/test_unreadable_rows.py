@@ -1,4 +1,4 @@
-"""Rows that somebody has damaged by hand: each stops its own saga, is told, and goes on once it is mended."""
+"""A corrupt row stops only its own saga, which resumes once the row is repaired."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.scenario
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """One value of one row, replaced. `on_postgresql`: another one there, which keeps columns to their kinds."""
+    """One corrupted value. PostgreSQL enforces column types, so `on_postgresql` replaces it there."""
 
     table: LiteralString
     column: LiteralString
@@ -56,22 +56,20 @@ DAMAGES: Mapping[str, Damage] = {
 """A saga for each."""
 
 SHOWN_IN_LISTS = frozenset({"intent", "attempts", "attempt", "step", "input"})
-"""Lists show sagas without their calls, so what is wrong with these doesn't matter to them."""
+"""Lists omit intents, so these corruptions do not affect them."""
 
 
 class Rows:
-    """The database as somebody with SQL sees it, who minds no foreign keys."""
+    """Direct SQL access that ignores foreign keys."""
 
     def __init__(self, url: str) -> None:
         self._url = url
         self._is_sqlite = url.startswith("sqlite")
 
     def value(self, damage: Damage, key: str) -> object:
-        """What stands there."""
         return self._ask(f"SELECT {damage.column} FROM {damage.table} WHERE {KEYS[damage.table]} = {self._mark}", key)
 
     def put(self, damage: Damage, key: str, value: object) -> None:
-        """Write something else there."""
         self._ask(
             f"UPDATE {damage.table} SET {damage.column} = {self._mark} WHERE {KEYS[damage.table]} = {self._mark}",
             value,
@@ -79,7 +77,7 @@ class Rows:
         )
 
     def damage(self, damage: Damage, key: str) -> object:
-        """Damage a row; what stood there."""
+        """Corrupt a row and return the old value."""
         before = self.value(damage, key)
         other = None if self._is_sqlite else damage.on_postgresql
         self.put(damage, key, damage.value if other is None else other)
@@ -117,10 +115,8 @@ def saga_of(kind: str) -> ScenarioSaga:
     return steps("a", kind)
 
 
-async def test_damaged_rows_stop_their_own_sagas_until_they_are_mended(ledger_url: str, tmp_path: Path) -> None:
-    """L1, L2, S12: a saga whose rows can't be read gets a dead letter, is rolled back by nobody, and keeps nobody
-    waiting; mended and retried it ends as if nothing had been.
-    """
+async def test_corrupt_row_parks_its_saga_until_repaired(ledger_url: str, tmp_path: Path) -> None:
+    """L1, L2, S12: the saga is not rolled back and blocks no other."""
     rows = Rows(ledger_url)
     settings: dict[str, object] = {"ledger_url": ledger_url, "lease_ttl_s": 1.0, "heartbeat_interval_s": 0.2}
     async with raw_steps() as participant:
@@ -133,10 +129,10 @@ async def test_damaged_rows_stop_their_own_sagas_until_they_are_mended(ledger_ur
             assert isinstance(await coordinator.client.handle(saga_of("good"), "good").wait(BOUND), Committed)
             await all_have_dead_letters(coordinator)
             for kind in DAMAGES:
-                await is_told_and_refused(coordinator, kind)
+                await check_saga_errors(coordinator, kind)
             listed = {saga.saga_id async for saga in coordinator.client.list()}
             assert listed == {"good", *(kind for kind in DAMAGES if kind in SHOWN_IN_LISTS)}
-            await definition_is_told(coordinator)
+            await check_definition_error(coordinator)
             called = {call.metadata["amends-saga-id"] for call in participant.seen}
             assert called == {"good", "input"}, "what was announced is called; its input is read for what follows"
             for kind, damage in DAMAGES.items():
@@ -163,8 +159,8 @@ async def all_have_dead_letters(coordinator: Inside) -> None:
         await pause()
 
 
-async def is_told_and_refused(coordinator: Inside, kind: str) -> None:
-    """A look at the saga says that it can't be read and what to do; a person can neither resolve nor retry it."""
+async def check_saga_errors(coordinator: Inside, kind: str) -> None:
+    """Reading the saga explains the corruption. Resolve and retry are refused."""
     letter_id = (await unreadable(coordinator))[kind]
     desk = Desk(coordinator)
     retry = operator_service_pb2.RetryDeadLetterRequest(dead_letter_id=letter_id, reason="x")
@@ -188,8 +184,8 @@ async def is_told_and_refused(coordinator: Inside, kind: str) -> None:
         assert "amends deadletter" in told.message
 
 
-async def definition_is_told(coordinator: Inside) -> None:
-    """Whoever asks for the damaged definition hears that it can't be read, and lists of the others are as ever."""
+async def check_definition_error(coordinator: Inside) -> None:
+    """Reading the corrupt definition fails, and the others can still be listed."""
     damaged, an_input = saga_of("content").name, AnyMessage()
     an_input.Pack(ScenarioInput())
     for call in (
@@ -224,10 +220,8 @@ DAMAGED_PARTICIPANTS: Mapping[str, Damage] = {
 }
 
 
-async def test_damaged_participants_hold_up_no_start(ledger_url: str, tmp_path: Path) -> None:
-    """L2: a coordinator starts whatever stands in participants' rows, knows the others, and those again as soon as they
-    announce themselves.
-    """
+async def test_corrupt_participant_rows_do_not_block_startup(ledger_url: str, tmp_path: Path) -> None:
+    """L2: registering again repairs them."""
     rows = Rows(ledger_url)
     async with raw_steps() as raw:
         async with inside(tmp_path, ledger_url=ledger_url) as coordinator:

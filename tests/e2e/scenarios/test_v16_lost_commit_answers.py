@@ -1,4 +1,4 @@
-"""V16: a lost commit answer alone never rolls back a healthy saga; whole sagas over real gRPC, on both databases."""
+"""V16: a lost commit acknowledgement never rolls back a healthy saga."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ BOUND = timedelta(seconds=60)
 
 
 class LossyCommits:
-    """Commits of which every second answer is lost after the database has done what it was asked."""
+    """Loses the acknowledgement of every second successful commit."""
 
     def __init__(self, dialect: type[PostgresqlDialect | SqliteDialect]) -> None:
         self._commit = dialect.commit
@@ -38,8 +38,7 @@ class LossyCommits:
         self.lost = 0
 
     def commit(self, dialect: PostgresqlDialect | SqliteDialect, connection: Connection) -> None:
-        """Stands in for the dialect's own."""
-        self._commit(dialect, connection)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType] it is its own
+        self._commit(dialect, connection)
         self.commits += 1
         if self.commits % 2:
             self.lost += 1
@@ -47,7 +46,7 @@ class LossyCommits:
 
 
 async def test_v16_every_saga_commits(tmp_path: Path, ledger_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """V16, S2, S12: every second answer to a commit gets lost; each saga commits, and each call is made once."""
+    """V16, S2, S12: each call is made once."""
     kind = SqliteDialect if ledger_url.startswith("sqlite") else PostgresqlDialect
     lossy = LossyCommits(kind)
 

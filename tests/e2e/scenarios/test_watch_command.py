@@ -1,4 +1,4 @@
-"""`amends saga watch` as a process of its own, in a pipe and on a terminal, while the coordinator restarts."""
+"""Runs `amends saga watch` in a pipe and on a terminal while the coordinator restarts."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SAGA = steps("a", "b", attempt_timeout=timedelta(seconds=30))
 
 
 class Terminal:
-    """The command on a terminal of its own."""
+    """Reads a pseudo-terminal."""
 
     def __init__(self, screen: int) -> None:
         self._drawn = ""
@@ -45,7 +45,7 @@ class Terminal:
 
     @property
     def seen(self) -> str:
-        """Everything that was drawn, one over the other, without colours."""
+        """All output so far, without colours."""
         return CONTROL.sub("", self._drawn)
 
     def _read(self) -> None:
@@ -55,13 +55,12 @@ class Terminal:
             self.close()
 
     def close(self) -> None:
-        """Look at it no more."""
         asyncio.get_running_loop().remove_reader(self._screen)
 
 
 @asynccontextmanager
 async def on_a_terminal(*arguments: str) -> AsyncGenerator[tuple[Terminal, asyncio.subprocess.Process]]:
-    """`amends saga watch` with these arguments; ended if it hasn't by itself."""
+    """Run `amends saga watch` on a pseudo-terminal."""
     screen, inner = pty.openpty()
     environment = {**os.environ, "TERM": "xterm", "COLUMNS": "120", "LINES": "30"}
     command = [sys.executable, "-m", "amends.cli", "saga", "watch", *arguments]
@@ -82,19 +81,17 @@ async def on_a_terminal(*arguments: str) -> AsyncGenerator[tuple[Terminal, async
 
 @asynccontextmanager
 async def coordinator(data: Path, participant: RawSteps, port: int = 0) -> AsyncGenerator[Inside]:
-    """A coordinator that knows the participant; the next one on its port goes on with its ledger."""
+    """Run a coordinator with the participant registered. Restarts reuse the ledger."""
     async with inside(data, port=port) as found:
         await found.announce("raw", participant.address)
         yield found
 
 
 def port_of(found: Inside) -> int:
-    """Where it listens."""
     return int(found.address.rpartition(":")[2])
 
 
-async def test_in_a_pipe_it_tells_every_change_to_the_end(tmp_path: Path) -> None:
-    """The coordinator restarts meanwhile; each change has one line, and the exit code is that of a committed saga."""
+async def test_pipe_gets_one_line_per_change(tmp_path: Path) -> None:
     async with raw_steps({"b": [HELD, Reply()]}) as participant:
         async with coordinator(tmp_path, participant) as first:
             await first.client.start(SAGA, ScenarioInput(), saga_id="w")
@@ -118,8 +115,7 @@ async def test_in_a_pipe_it_tells_every_change_to_the_end(tmp_path: Path) -> Non
     assert process.returncode == 0
 
 
-async def test_on_a_terminal_it_is_drawn_live(tmp_path: Path) -> None:
-    """One saga's tree grows until it ends, over a restart; a list shows bars and what appears, until Ctrl-C."""
+async def test_terminal_is_redrawn_live(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         participant = await stack.enter_async_context(raw_steps({"b": [HELD, Reply()]}))
         async with coordinator(tmp_path, participant) as first:

@@ -1,4 +1,4 @@
-"""A saga is watched while its coordinator is killed, or told to stop, and started again on the same port."""
+"""A watch survives a killed or stopped coordinator."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ BOUND_S = 60
 PATIENCE = timedelta(seconds=BOUND_S)
 
 
-class Told:
-    """What a client is told of a saga that it watches."""
+class Watcher:
+    """Collects the updates of a watched saga."""
 
     def __init__(self, client: SagaClient, saga_id: str) -> None:
         self.sagas: list[saga_pb2.Saga] = []
@@ -38,7 +38,7 @@ class Told:
             self.sagas.append(saga)
 
     async def all(self) -> list[saga_pb2.Saga]:
-        """Everything, once the stream has ended by itself."""
+        """Wait for the stream to end and return all updates."""
         await asyncio.wait_for(self._watching, BOUND_S)
         return self.sagas
 
@@ -52,13 +52,13 @@ def check(sagas: list[saga_pb2.Saga]) -> None:
 
 
 @pytest.mark.crash
-async def test_nothing_is_missed_and_nothing_is_told_twice(tmp_path: Path) -> None:
-    """S11: what a watcher was told survives a kill -9 of the coordinator; it goes on with the next one to the end."""
+async def test_watch_delivers_each_change_once_across_a_kill(tmp_path: Path) -> None:
+    """S11."""
     async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address, unavailable_timeout=PATIENCE) as client:
         stage.script(b=["hold", "ok"])
         saga = steps("a", "b", "c", attempt_timeout=timedelta(seconds=30))
         await client.start(saga, ScenarioInput(), saga_id="w")
-        told = Told(client, "w")
+        told = Watcher(client, "w")
         await eventually(lambda: len(stage.journal.effects()) == 2, what="b takes effect", bound_s=30)
         await eventually(lambda: bool(told.sagas) and len(told.sagas[-1].intents) == 2, what="b is told")
         before = len(told.sagas)
@@ -70,13 +70,13 @@ async def test_nothing_is_missed_and_nothing_is_told_twice(tmp_path: Path) -> No
         assert sagas[-1] == await client.get("w")
 
 
-async def test_a_coordinator_that_stops_sends_watchers_to_the_next_one(tmp_path: Path) -> None:
-    """A stop waits for no watcher and says that it stops; they come back to the one that follows."""
+async def test_watchers_reconnect_after_graceful_stop(tmp_path: Path) -> None:
+    """The stop does not wait for them."""
     async with AsyncExitStack() as stack:
         async with inside(tmp_path) as first:
             client = await stack.enter_async_context(SagaClient(first.address, unavailable_timeout=PATIENCE))
             await client.start(steps("a", "b"), ScenarioInput(), saga_id="w")
-            told = Told(client, "w")
+            told = Watcher(client, "w")
             await eventually(lambda: bool(told.sagas), what="the saga as it is")
         async with raw_steps() as participant, inside(tmp_path, port=int(first.address.rpartition(":")[2])) as second:
             await second.announce("raw", participant.address)

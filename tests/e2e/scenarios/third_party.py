@@ -1,11 +1,11 @@
-"""A payment company as a process of its own that has never heard of sagas: `python -m tests.e2e.scenarios.third_party`.
+"""A payment service that knows nothing about sagas, run as a process.
 
-It dedupes on a field of its own requests, says ALREADY_EXISTS to a repeat and NOT_FOUND where there is nothing, and
-reads nothing of what the coordinator sends beside the request. What it does depends on the account:
+It deduplicates on its own request field, returns ALREADY_EXISTS for a duplicate and ignores amends metadata. The
+account name selects a fault:
 
-    declined       refuses for good
-    down           answers UNAVAILABLE before it does anything
-    lost-answer    charges, and never answers the request that did it
+    declined       rejects the charge
+    down           returns UNAVAILABLE without charging
+    lost-answer    charges, but never answers that request
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from acme.v1.charges_pb2 import (
     RefundChargeResponse,
 )
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]  # their messages are not read through it
+Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 SERVICE = charges_pb2.DESCRIPTOR.services_by_name["ChargeService"].full_name
 
 
@@ -48,7 +48,6 @@ class Charges(charges_pb2_grpc.ChargeServiceServicer):
         self._credentials = credentials
 
     async def CreateCharge(self, request: CreateChargeRequest, context: Context) -> Charge:
-        """Charge an account."""
         await self._admit(context)
         if request.account == "declined":
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "the card was declined")
@@ -64,12 +63,10 @@ class Charges(charges_pb2_grpc.ChargeServiceServicer):
         return charge
 
     async def GetCharge(self, request: GetChargeRequest, context: Context) -> Charge:
-        """Tell of a charge."""
         await self._admit(context)
         return await self._found(request.request_id, context)
 
     async def RefundCharge(self, request: RefundChargeRequest, context: Context) -> RefundChargeResponse:
-        """Give the money back."""
         await self._admit(context)
         charge = await self._found(request.request_id, context)
         charge.refunded = True
@@ -121,7 +118,6 @@ async def serve(arguments: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    """Read the arguments and serve."""
     if any(name.split(".")[0] in ("amends", "amends_coordinator") for name in sys.modules):
         raise AssertionError("a third party knows nothing of us")
     parser = argparse.ArgumentParser(description=__doc__)

@@ -1,1 +1,1 @@
-"""The timelines of semantics that once broke a simpler rule, each played again over real gRPC on both databases."""
+"""Event orders that break a naive coordinator, run over real gRPC on both databases."""

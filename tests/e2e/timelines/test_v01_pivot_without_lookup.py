@@ -1,4 +1,4 @@
-"""V1: the pivot's outcome is unknown and nobody can be asked."""
+"""V1: the pivot's outcome is unknown and it has no lookup."""
 
 from __future__ import annotations
 
@@ -38,12 +38,10 @@ def definition(promise: Promise, fate: Fate) -> Timeline:
 
 @pytest.mark.parametrize("promise", [GUARDED, KEYED, UNPROMISED], ids=["barrier", "key", "none"])
 @pytest.mark.parametrize("fate", [Fate.DROPPED, Fate.UNHEARD])
-async def test_v01_it_is_parked_and_nothing_is_compensated(
+async def test_v01_pivot_parks_and_nothing_is_compensated(
     ledger_url: str, tmp_path: Path, promise: Promise, fate: Fate
 ) -> None:
-    """S6: whether the pivot was carried out or never came, the saga stays RUNNING with a dead letter, and what came
-    before it stands.
-    """
+    """S6: the saga stays RUNNING, whether or not the pivot ran."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("p/action", fate)
         await stage.start(definition(promise, fate))

@@ -1,4 +1,4 @@
-"""V2 and V3: the lookup says NOT_FOUND while the delayed request is on its way, and then it arrives."""
+"""V2 and V3: a lookup returns NOT_FOUND, and then the delayed request arrives."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def undoable_late(promise: Promise) -> Timeline:
 
 
 def running_late() -> Timeline:
-    """A step, and one that is still at work when its caller's time is over."""
+    """Two steps, of which the second outlasts its deadline."""
     saga = timeline("v02-runs")
     undoable(saga, "a", GUARDED)
     undoable(saga, "b", GUARDED, timeout=SILENT, retry=SHORT)
@@ -49,9 +49,7 @@ def pivot_late(promise: Promise) -> Timeline:
 
 
 async def test_v02_an_unsealed_not_found_proves_nothing(ledger_url: str, tmp_path: Path) -> None:
-    """S4: the step is compensated although the lookup found nothing; the barrier's mark then refuses the late request,
-    so that nothing of it stands.
-    """
+    """S4: the step is compensated, and the barrier then rejects the late request."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.barrier.seals = False
         stage.network.does("b/action", Fate.LATE)
@@ -65,8 +63,8 @@ async def test_v02_an_unsealed_not_found_proves_nothing(ledger_url: str, tmp_pat
         assert (stage.participant.ever("b"), stage.participant.effects("a")) == (0, 0)
 
 
-async def test_v02_a_sealed_not_found_closes_the_door(ledger_url: str, tmp_path: Path) -> None:
-    """S4: the lookup itself leaves the mark: no undo is needed, and the late request is refused."""
+async def test_v02_sealed_not_found_rejects_late_request(ledger_url: str, tmp_path: Path) -> None:
+    """S4: no compensation is needed."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("b/action", Fate.LATE)
         await stage.start(undoable_late(GUARDED))
@@ -78,7 +76,7 @@ async def test_v02_a_sealed_not_found_closes_the_door(ledger_url: str, tmp_path:
 
 
 async def test_v02_without_a_barrier_the_end_is_unproven(ledger_url: str, tmp_path: Path) -> None:
-    """S4: a participant that only knows keys lets the late request stand; the saga never claimed a proof."""
+    """S4: a key-only participant accepts the late request."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("b/action", Fate.LATE)
         await stage.start(undoable_late(KEYED))
@@ -117,8 +115,8 @@ async def test_v03_a_sealed_not_found_proves_that_the_pivot_never_will_happen(le
         assert (stage.participant.ever("p"), stage.participant.effects("a")) == (0, 0)
 
 
-async def test_v02_a_copy_that_still_runs_is_waited_for(ledger_url: str, tmp_path: Path) -> None:
-    """S4, S5: while the late copy is at work the compensation is answered ABORTED and repeated, and undoes it then."""
+async def test_v02_compensation_waits_for_running_duplicate(ledger_url: str, tmp_path: Path) -> None:
+    """S4, S5: it gets ABORTED and is retried."""
     async with staged(ledger_url, tmp_path) as stage:
         works = asyncio.Event()
         stage.participant.does("b/action", Turn(before=works))

@@ -1,4 +1,4 @@
-"""V4: an abort arrives between a step's record and the pivot's intent: one decision, which waits for the same batch."""
+"""V4: an abort races with the decision that records the pivot's intent."""
 
 from __future__ import annotations
 
@@ -38,29 +38,27 @@ ADA = Actor(actor="test", claimed_actor="ada", reason="the customer left")
 
 
 class CountingLedger(SqlLedger):
-    """The real ledger, which tells what is on its way into it."""
+    """A SQL ledger that counts pending writes."""
 
     decisions = 0
     aborts = 0
     held_back: asyncio.Event | None = None
-    """Decisions don't reach the ledger before it is set."""
+    """Decisions wait for this event."""
 
     async def append(self, write: Write) -> int:
-        """See the port."""
         self.decisions += 1
         if self.held_back is not None:
             await self.held_back.wait()
         return await super().append(write)
 
     async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
-        """See the port."""
         self.aborts += 1
         return await super().request_abort(saga_id, failure=failure, audit=audit)
 
 
 @contextmanager
-def nothing_gets_through(ledger_url: str) -> Generator[None]:
-    """The ledger's writer is held up meanwhile, so that what is sent to it waits together."""
+def writer_blocked(ledger_url: str) -> Generator[None]:
+    """Block the ledger's writer so that writes queue up in one batch."""
     file = sqlite_file(ledger_url)
     if file is not None:
         with writes_blocked(file):
@@ -91,9 +89,7 @@ async def abort(stage: Rig) -> bool:
 
 
 async def test_v04_an_abort_between_the_decision_and_its_write(ledger_url: str) -> None:
-    """S6, S10: a decision that announces the pivot was made before the abort and is written after it: the abort stands,
-    the decision is made again, and the pivot is never called.
-    """
+    """S6, S10: the abort wins, the decision is made again, and the pivot is never called."""
     ledger = CountingLedger(dialect_of(ledger_url))
     async with rig(ledger) as stage:
         kept = await ledger.put_definition(stored(definition()))
@@ -109,10 +105,8 @@ async def test_v04_an_abort_between_the_decision_and_its_write(ledger_url: str) 
 
 
 @pytest.mark.parametrize("abort_first", [True, False])
-async def test_v04_one_of_them_is_true(ledger_url: str, *, abort_first: bool) -> None:
-    """S6, S10: accepted, and the pivot is never called; or refused, and the saga commits; and the same again when it is
-    asked for again.
-    """
+async def test_v04_either_abort_or_pivot_wins(ledger_url: str, *, abort_first: bool) -> None:
+    """S6, S10: a repeated abort gets the same result."""
     ledger = CountingLedger(dialect_of(ledger_url))
     called, answered = asyncio.Event(), asyncio.Event()
 
@@ -126,7 +120,7 @@ async def test_v04_one_of_them_is_true(ledger_url: str, *, abort_first: bool) ->
         kept = await ledger.put_definition(stored(definition()))
         await stage.engine.start(StartRequest(saga_id=S, definition=kept, input=b""))
         await called.wait()
-        with nothing_gets_through(ledger_url):
+        with writer_blocked(ledger_url):
             plug = asyncio.create_task(ledger.heartbeat(SystemClock().now()))
             first = asyncio.create_task(abort(stage)) if abort_first else None
             await eventually(lambda: ledger.aborts == abort_first, what="the abort waits")

@@ -30,8 +30,8 @@ def definition(promise: Promise) -> Timeline:
 
 
 @pytest.mark.parametrize("refusal", [REFUSE, SEALED], ids=["refused", "sealed"])
-async def test_v05_it_is_repeated_then_parked(ledger_url: str, tmp_path: Path, refusal: Turn) -> None:
-    """S3, S6: whatever the refusal says, the saga stays RUNNING with a dead letter and nothing is compensated."""
+async def test_v05_rejected_step_is_retried_then_parked(ledger_url: str, tmp_path: Path, refusal: Turn) -> None:
+    """S3, S6: nothing is compensated."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("r/action", refusal)
         await stage.start(definition(KEYED))
@@ -44,10 +44,8 @@ async def test_v05_it_is_repeated_then_parked(ledger_url: str, tmp_path: Path, r
 
 
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])
-async def test_v05_it_goes_on_once_it_is_not_refused_any_more(
-    ledger_url: str, tmp_path: Path, promise: Promise
-) -> None:
-    """S3: a participant that keeps the barrier's rules never seals a retriable step's refusal, so it commits."""
+async def test_v05_saga_commits_once_step_is_accepted(ledger_url: str, tmp_path: Path, promise: Promise) -> None:
+    """S3: a barrier never seals a retriable step's rejection."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("r/action", REFUSE, REFUSE, OK)
         await stage.start(definition(promise))

@@ -27,7 +27,7 @@ WAYS = {
 
 
 def definition(way: str) -> Timeline:
-    """A step, the pivot, and a retriable step; all of one name for each way."""
+    """A step, the pivot and a retriable step, named after the case."""
     saga = timeline(f"v06-{way}")
     undoable(saga, f"a_{way.replace('-', '_')}", GUARDED)
     for kind, add in (("p", saga.pivot), ("r", saga.retriable)):
@@ -37,9 +37,7 @@ def definition(way: str) -> Timeline:
 
 
 async def test_v06_forward_only(ledger_url: str, tmp_path: Path) -> None:
-    """S2, S6: whether the call in flight was carried out or never came, it is made again with its key; every effect
-    happens once, and nothing is compensated.
-    """
+    """S2, S6: the in-flight call is retried with its key, and every effect happens once."""
     async with killable(ledger_url, tmp_path) as here:
         stage = here.stage
         waited_for: list[str] = []

@@ -1,4 +1,4 @@
-"""V7: the pivot succeeds and asks for the saga to be rolled back: too late."""
+"""V7: the pivot succeeds and requests an abort."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def definition(timeout: timedelta = ATTEMPT) -> Timeline:
 
 @pytest.mark.parametrize("step", ["p", "r"])
 @pytest.mark.parametrize("fates", [(Fate.PASS,), (Fate.UNHEARD, Fate.PASS)], ids=["heard", "repeated"])
-async def test_v07_it_only_tells_a_person(ledger_url: str, tmp_path: Path, step: str, fates: tuple[Fate, ...]) -> None:
-    """S6: a dead letter ABORT_TOO_LATE with the reason, also where the answer comes with a repeated call; COMMITTED,
-    and nothing is undone.
-    """
+async def test_v07_late_abort_only_opens_dead_letter(
+    ledger_url: str, tmp_path: Path, step: str, fates: tuple[Fate, ...]
+) -> None:
+    """S6: the saga commits, also when the abort comes with a retried call."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does(f"{step}/action", ASKS)
         stage.network.does(f"{step}/action", *fates)
@@ -49,8 +49,8 @@ async def test_v07_it_only_tells_a_person(ledger_url: str, tmp_path: Path, step:
         ]
 
 
-async def test_v07_before_the_pivot_it_is_obeyed(ledger_url: str, tmp_path: Path) -> None:
-    """S4: the step that asks for it has succeeded, and is compensated too."""
+async def test_v07_abort_before_pivot_rolls_back(ledger_url: str, tmp_path: Path) -> None:
+    """S4: the requesting step is compensated too."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("a/action", ASKS, OK)
         await stage.start(definition())

@@ -1,4 +1,4 @@
-"""V8: an abort, or a sibling's refusal, while a call is in flight, which lands later."""
+"""V8: a rollback begins while a call is in flight."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ pytestmark = pytest.mark.timeline
 COMPENSATED, COMPENSATING = saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_COMPENSATING
 GRACE_S = 0.5
 SOON_S = 10.0
-"""Many times the grace, and half of what the call's own deadline leaves it."""
+"""Much longer than the grace period, and half of the call's timeout."""
 
 
 def definition() -> Timeline:
-    """A step, and two side by side after it."""
+    """One step, then two parallel steps."""
     saga = timeline("v08")
     first = undoable(saga, "a", GUARDED)
     undoable(saga, "b", GUARDED, after=[first])
@@ -37,7 +37,7 @@ def definition() -> Timeline:
 
 
 async def begin_to_roll_back(stage: Stage, how: str, until: asyncio.Event) -> None:
-    """Have the saga roll back while b is at work, or its answer on its way; c is refused, or the saga aborted."""
+    """Reject c or abort the saga while b is in flight."""
     if how == "sibling":
         stage.participant.does("c/action", Turn(before=until, instead=REFUSE.instead))
     await stage.start(definition())
@@ -53,10 +53,10 @@ async def begin_to_roll_back(stage: Stage, how: str, until: asyncio.Event) -> No
 
 @pytest.mark.parametrize("how", ["abort", "sibling"])
 @pytest.mark.parametrize("landing", [OK, REFUSE, FAIL], ids=["succeeds", "refused", "lost"])
-async def test_v08_it_is_waited_for(ledger_url: str, tmp_path: Path, how: str, landing: Turn) -> None:
-    """S4, S5, S10: no compensation starts while it is in flight, not even a sibling's; once it has landed it is undone
-    if it happened or may have happened, and never called again.
-    """
+async def test_v08_compensations_wait_for_in_flight_call(
+    ledger_url: str, tmp_path: Path, how: str, landing: Turn
+) -> None:
+    """S4, S5, S10: the call is then compensated if it may have run, and never retried."""
     lands, refused = asyncio.Event(), asyncio.Event()
     async with staged(ledger_url, tmp_path, abort_grace_s=20) as stage:
         stage.participant.does("b/action", Turn(before=lands, instead=landing.instead))
@@ -73,10 +73,8 @@ async def test_v08_it_is_waited_for(ledger_url: str, tmp_path: Path, how: str, l
 
 
 @pytest.mark.parametrize("how", ["abort", "sibling"])
-async def test_v08_but_not_for_ever(ledger_url: str, tmp_path: Path, how: str) -> None:
-    """S4, S5: after the grace it is cancelled, which is unknown: it is undone, and its request that lands after the
-    saga's end is refused by the barrier.
-    """
+async def test_v08_call_is_cancelled_after_grace_period(ledger_url: str, tmp_path: Path, how: str) -> None:
+    """S4, S5: it is compensated, and the barrier rejects the late request."""
     async with staged(ledger_url, tmp_path, abort_grace_s=GRACE_S) as stage:
         stage.network.does("b/action", Fate.HELD)
         await begin_to_roll_back(stage, how, asyncio.Event())
@@ -91,7 +89,7 @@ async def test_v08_but_not_for_ever(ledger_url: str, tmp_path: Path, how: str) -
 
 
 async def test_v08_an_abort_while_the_only_call_is_in_flight(ledger_url: str, tmp_path: Path) -> None:
-    """S10: accepted, and the answer stays the same when it is asked for again, before and after the end."""
+    """S10: the abort is accepted, also when repeated before and after the end."""
     lands = asyncio.Event()
     saga = timeline("v08-alone")
     undoable(saga, "a", KEYED, retry=LONG)

@@ -26,7 +26,7 @@ CONTINUE, HALT = CompensationFailurePolicy.CONTINUE, CompensationFailurePolicy.H
 
 
 def definition(policy: CompensationFailurePolicy) -> Timeline:
-    """A step, two side by side after it, and one that is refused."""
+    """One step, two parallel steps, then a rejected step."""
     saga: Timeline = Saga(f"v09-{policy.name.lower()}", input=TimelineInput, compensation_failure_policy=policy)
     first = undoable(saga, "a", GUARDED)
     sides = [undoable(saga, name, GUARDED, after=[first], undo_retry=SHORT) for name in ("b", "c")]
@@ -35,7 +35,7 @@ def definition(policy: CompensationFailurePolicy) -> Timeline:
 
 
 async def settle(stage: Stage, how: str) -> None:
-    """Do what a person does with the dead letter of b's compensation."""
+    """Retry or resolve the dead letter of b's compensation."""
     letter = await stage.desk.open_letter("b", "compensation")
     if how == "resolved":
         await stage.desk.resolve(letter, "UNDONE_BY_HAND")
@@ -50,10 +50,8 @@ def undone(stage: Stage) -> list[str]:
 
 
 @pytest.mark.parametrize("how", ["resolved", "retried"])
-async def test_v09_continue_goes_on_meanwhile(ledger_url: str, tmp_path: Path, how: str) -> None:
-    """S4, S5: the older one runs past the dead letter; settling that while it runs disturbs nothing, the saga is
-    COMPENSATED once both are settled and not before, and each is undone once.
-    """
+async def test_v09_continue_compensates_past_dead_letter(ledger_url: str, tmp_path: Path, how: str) -> None:
+    """S4, S5: the saga is COMPENSATED only when both are settled."""
     works = asyncio.Event()
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("d/action", REFUSE)
@@ -73,10 +71,8 @@ async def test_v09_continue_goes_on_meanwhile(ledger_url: str, tmp_path: Path, h
 
 
 @pytest.mark.parametrize("how", ["resolved", "retried"])
-async def test_v09_halt_holds_the_older_ones(ledger_url: str, tmp_path: Path, how: str) -> None:
-    """S4, S5: what had begun ends; nothing older begins before a person has settled the dead letter; and a side by side
-    one that still runs then holds it back too.
-    """
+async def test_v09_halt_blocks_earlier_compensations(ledger_url: str, tmp_path: Path, how: str) -> None:
+    """S4, S5: they wait for the dead letter and for running parallel compensations."""
     works = asyncio.Event()
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("d/action", REFUSE)
@@ -93,8 +89,8 @@ async def test_v09_halt_holds_the_older_ones(ledger_url: str, tmp_path: Path, ho
         assert undone(stage)[-1] == "a"
 
 
-async def test_v09_halt_waits_for_a_person(ledger_url: str, tmp_path: Path) -> None:
-    """S4: once everything that had begun is settled the saga is COMPENSATION_FAILED, with what is owed counted."""
+async def test_v09_halt_waits_for_operator(ledger_url: str, tmp_path: Path) -> None:
+    """S4: the saga is COMPENSATION_FAILED and counts the compensations owed."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("d/action", REFUSE)
         stage.participant.does("b/compensation", REFUSE)

@@ -31,8 +31,8 @@ def definition() -> Timeline:
     return saga
 
 
-async def test_v10_before_the_retriable_step_it_is_accepted(ledger_url: str, tmp_path: Path) -> None:
-    """S6, S10: the retriable step is never called, the one before it is undone."""
+async def test_v10_abort_before_retriable_step_is_accepted(ledger_url: str, tmp_path: Path) -> None:
+    """S6, S10."""
     works = asyncio.Event()
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("a/action", Turn(before=works))
@@ -46,10 +46,8 @@ async def test_v10_before_the_retriable_step_it_is_accepted(ledger_url: str, tmp
         assert (stage.participant.ever("a"), stage.participant.effects("a")) == (1, 0)
 
 
-async def test_v10_past_it_it_is_refused(ledger_url: str, tmp_path: Path) -> None:
-    """S6, S10: from the retriable step's intent on nothing is changed by it, however often it is asked for, and the
-    saga commits.
-    """
+async def test_v10_abort_after_retriable_intent_is_refused(ledger_url: str, tmp_path: Path) -> None:
+    """S6, S10."""
     works = asyncio.Event()
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("r/action", Turn(before=works))

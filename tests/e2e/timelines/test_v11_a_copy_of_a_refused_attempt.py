@@ -1,4 +1,4 @@
-"""V11: the saga rolled back because a step was refused, and has ended; then a copy of the refused attempt arrives."""
+"""V11: a duplicate of a rejected attempt arrives after the rollback."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def definition(*, pivot: bool) -> Timeline:
 
 
 @pytest.mark.parametrize("pivot", [False, True], ids=["compensatable", "pivot"])
-async def test_v11_the_copy_is_refused_too(ledger_url: str, tmp_path: Path, *, pivot: bool) -> None:
-    """S4: the barrier keeps refusals and seals them, so that the copy is refused although it could be served by now."""
+async def test_v11_duplicate_is_rejected_too(ledger_url: str, tmp_path: Path, *, pivot: bool) -> None:
+    """S4: the barrier sealed the rejection, although the request could now succeed."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("b/action", REFUSE, OK)
         stage.network.does("b/action", Fate.DOUBLED)

@@ -1,4 +1,4 @@
-"""V12: the participant purged its marks, and then a dead letter is retried."""
+"""V12: a dead letter is retried after the participant purged its keys."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.timeline
 
 WINDOW = timedelta(milliseconds=600)
-"""How long the participant remembers keys: longer than the budgets take."""
+"""The idempotency window, longer than the retry budgets."""
 
 EXPIRED = (grpc.StatusCode.FAILED_PRECONDITION, "KEY_EXPIRED")
 
 
 def undo_forgotten() -> Timeline:
-    """A step whose undo is done, unheard, again and again; and one that is refused."""
+    """A step whose compensation responses are lost, then a rejected step."""
     saga = timeline("v12")
     step = saga.step("a", KEYED.do(name="a"), timeout=ATTEMPT)
     step.compensated_by(KEYED.undo(name="a"), by_key=True, timeout=ATTEMPT, retry=SHORT, idempotency_window=WINDOW)
@@ -52,10 +52,8 @@ async def once_the_window_is_over(saga: saga_pb2.Saga, step: str, direction: str
     await eventually(lambda: datetime.now(tz=UTC) > end, what="the window is over")
 
 
-async def test_v12_a_compensation_is_not_repeated_with_a_forgotten_key(ledger_url: str, tmp_path: Path) -> None:
-    """S2, S4: it may have been carried out, and repeated it could be carried out twice: KEY_EXPIRED, nothing is called,
-    and it stays for a person; forced, it is called, and the saga says that its end is unproven.
-    """
+async def test_v12_compensation_is_not_retried_with_expired_key(ledger_url: str, tmp_path: Path) -> None:
+    """S2, S4: it could run twice. A forced retry marks the saga unproven."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("b/action", REFUSE)
         stage.network.does("a/compensation", Fate.LOST)
@@ -78,8 +76,8 @@ async def test_v12_a_compensation_is_not_repeated_with_a_forgotten_key(ledger_ur
         assert saga.unproven
 
 
-async def test_v12_a_pivot_is_not_repeated_with_a_forgotten_key(ledger_url: str, tmp_path: Path) -> None:
-    """S6: what was done once is not done twice; a person who knows that it happened says so."""
+async def test_v12_pivot_is_not_retried_with_expired_key(ledger_url: str, tmp_path: Path) -> None:
+    """S6: an operator resolves it instead."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("p/action", Fate.LOST)
         await stage.start(pivot_forgotten(findable=False))
@@ -95,8 +93,8 @@ async def test_v12_a_pivot_is_not_repeated_with_a_forgotten_key(ledger_url: str,
         assert (len(stage.journal.begun("p")), stage.participant.ever("p")) == (called, 1)
 
 
-async def test_v12_with_a_lookup_that_is_asked_instead(ledger_url: str, tmp_path: Path) -> None:
-    """S6: a retry after the window repeats the lookup, never the action."""
+async def test_v12_retry_with_expired_key_uses_lookup(ledger_url: str, tmp_path: Path) -> None:
+    """S6."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("p/action", Fate.LOST)
         stage.network.does("p/lookup", Fate.DROPPED)

@@ -1,4 +1,4 @@
-"""V15: a branch that could be refused beside the pivot: its refusal would come when nothing can be undone any more."""
+"""V15: no step runs in parallel with a pivot, because its rejection would come too late to roll back."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def definition() -> Timeline:
 
 
 def pulled_out(saga: Timeline, step: str, *, past_the_pivot: bool) -> saga_definition_pb2.SagaDefinition:
-    """The definition with a branch that the pivot doesn't wait for; or one that is announced behind it."""
+    """Build the definition with a branch that the pivot does not wait for, or that is declared after it."""
     data = saga.definition()
     (pivot,) = (each for each in data.steps if each.name == "p")
     kept = [name for name in pivot.after if name != step]
@@ -47,10 +47,10 @@ def pulled_out(saga: Timeline, step: str, *, past_the_pivot: bool) -> saga_defin
 
 @pytest.mark.parametrize("step", ["b", "q"])
 @pytest.mark.parametrize("past_the_pivot", [False, True])
-async def test_v15_it_is_refused_at_registration(
+async def test_v15_registration_refuses_step_parallel_to_pivot(
     ledger_url: str, tmp_path: Path, step: str, *, past_the_pivot: bool
 ) -> None:
-    """S6: refused with the field's path and nothing stored; as it was meant the same definition is taken."""
+    """S6."""
     async with staged(ledger_url, tmp_path) as stage:
         assert stage.here is not None
         request = RegisterSagaDefinitionRequest(
@@ -63,8 +63,8 @@ async def test_v15_it_is_refused_at_registration(
         await stage.here.sagas.RegisterSagaDefinition(request)
 
 
-def test_v15_the_builder_says_so_on_the_line() -> None:
-    """S6: the mistake is found where it is made."""
+def test_v15_builder_refuses_step_parallel_to_pivot() -> None:
+    """S6."""
     saga = timeline("v15-builder")
     first = undoable(saga, "a", GUARDED)
     undoable(saga, "b", GUARDED, after=[first])
@@ -73,7 +73,7 @@ def test_v15_the_builder_says_so_on_the_line() -> None:
 
 
 async def test_v15_the_pivot_waits_for_every_branch(ledger_url: str, tmp_path: Path) -> None:
-    """S6: while one of them can still be refused the pivot isn't announced; refused, everything is undone."""
+    """S6."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("b/action", REFUSE)
         await stage.start(definition())

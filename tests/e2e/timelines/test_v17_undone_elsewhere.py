@@ -1,4 +1,4 @@
-"""V17: the undo, or the lookup, runs at another participant and says NOT_FOUND while the action is still on its way."""
+"""V17: another participant handles the compensation or lookup while the action is delayed."""
 
 from __future__ import annotations
 
@@ -29,10 +29,8 @@ def definition() -> Timeline:
     return saga
 
 
-async def test_v17_it_is_never_proven_compensated(ledger_url: str, tmp_path: Path) -> None:
-    """S4: no barrier reaches from one participant to another: the late action stands, and the saga says that its end is
-    unproven. The other participant is told that it didn't see the action.
-    """
+async def test_v17_compensation_elsewhere_is_unproven(ledger_url: str, tmp_path: Path) -> None:
+    """S4: a barrier does not span participants, so the late action takes effect."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("b/action", Fate.LATE)
         stage.participant.does("b/compensation", MISSING)
@@ -51,7 +49,7 @@ async def test_v17_it_is_never_proven_compensated(ledger_url: str, tmp_path: Pat
 
 
 def looked_up_elsewhere() -> Timeline:
-    """A step whose lookup is another participant's, which keeps the barrier's rules and seals what it doesn't find."""
+    """A step whose lookup goes to another participant with a barrier."""
     saga = timeline("v17-lookup")
     step = saga.step("b", KEYED.do(name="b"), timeout=ATTEMPT, retry=SHORT)
     step.compensated_by(KEYED.undo(name="b"), by_key=True, timeout=ATTEMPT, retry=LONG)
@@ -60,9 +58,7 @@ def looked_up_elsewhere() -> Timeline:
 
 
 async def test_v17_the_seal_of_another_participant_proves_nothing(ledger_url: str, tmp_path: Path) -> None:
-    """S4: only the participant that was called with the action can promise never to run it, so what another one doesn't
-    find may have happened: it is undone, and the saga says that its end is unproven.
-    """
+    """S4: only the action's own participant can promise never to run it."""
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("b/action", Fate.LATE)
         await stage.start(looked_up_elsewhere())

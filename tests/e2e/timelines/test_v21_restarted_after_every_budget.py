@@ -1,4 +1,4 @@
-"""V21: kill -9, and a restart after twice every budget."""
+"""V21: the coordinator is down for twice the length of every retry budget."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FATES = (Fate.UNHEARD, Fate.HELD)
 
 
 def definition(name: str) -> Timeline:
-    """Two steps whose budgets are over in a moment."""
+    """Two steps with very short retry budgets."""
     saga = timeline(f"v21-{name}")
     undoable(saga, f"a{name}", GUARDED, retry=SHORT)
     undoable(saga, f"b{name}", GUARDED, retry=SHORT, findable=True)
@@ -32,9 +32,7 @@ def definition(name: str) -> Timeline:
 
 
 async def test_v21_no_healthy_saga_is_rolled_back(ledger_url: str, tmp_path: Path) -> None:
-    """S12: time in which nobody drove a saga costs nothing: whichever call was in flight, carried out or not, it is
-    made again after the restart, and every saga commits.
-    """
+    """S12: downtime uses no retry budget."""
     async with killable(ledger_url, tmp_path) as here:
         stage = here.stage
         names = [f"{step}{number}" for step in "abp" for number in range(len(FATES))]

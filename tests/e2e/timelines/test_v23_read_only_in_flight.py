@@ -22,7 +22,7 @@ pytestmark = pytest.mark.timeline
 
 GRACE_S = 20.0
 SOON_S = 5.0
-"""Fivefold what it may take; far less than the grace and the call's own deadline."""
+"""Five times the expected duration, and far less than the grace period and the call's timeout."""
 
 
 def definition() -> Timeline:
@@ -34,10 +34,10 @@ def definition() -> Timeline:
 
 
 @pytest.mark.parametrize("fates", [(Fate.HELD,), (Fate.DROPPED, Fate.HELD)], ids=["first", "after-an-unknown-one"])
-async def test_v23_it_is_dropped_at_once(ledger_url: str, tmp_path: Path, fates: tuple[Fate, ...]) -> None:
-    """S4, S5, S10: nothing waits for it: no grace, no lookup, no dead letter; what came before it is undone at once,
-    and the end is proven. When it lands later nobody cares.
-    """
+async def test_v23_read_only_call_is_dropped_immediately(
+    ledger_url: str, tmp_path: Path, fates: tuple[Fate, ...]
+) -> None:
+    """S4, S5, S10: it needs no grace period, lookup or dead letter."""
     async with staged(ledger_url, tmp_path, abort_grace_s=GRACE_S) as stage:
         stage.network.does("q/action", *fates)
         await stage.start(definition())

@@ -1,4 +1,4 @@
-"""Everything that a saga's author writes, done right: mypy and pyright, both strict, have nothing to say about it."""
+"""Correct SDK usage, which strict mypy and pyright must accept."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ takes_a_method(Book)
 
 
 async def start_and_wait(client: SagaClient) -> str:
-    """The whole life of a saga, as its starter sees it."""
+    """Start a saga and read its result."""
     handle = await client.start(trip, PlanTrip(destination="Oslo"), saga_id="trip-1", labels={"team": "travel"})
     assert_type(handle, SagaHandle[TripPlanned])
     match await handle.wait(timedelta(seconds=30)):
@@ -162,7 +162,7 @@ async def start_and_wait(client: SagaClient) -> str:
 
 
 async def follow(client: SagaClient) -> None:
-    """Results, sagas without an output, and sagas that somebody else started."""
+    """Read results, including sagas without an output and sagas started elsewhere."""
     assert_type(await client.handle(trip, "trip-1").result(), TripPlanned)
     assert_type(await (await client.start(errand, QuoteRequest())).result(), None)
     assert_type(await client.get("trip-1"), saga_pb2.Saga)
@@ -171,7 +171,7 @@ async def follow(client: SagaClient) -> None:
 
 
 def refuse(sold_out: bool) -> str:
-    """The ways to say no."""
+    """Reject a call."""
     try:
         if sold_out:
             raise Rejected("sold out", reason="SOLD_OUT", code=StatusCode.OUT_OF_RANGE)
@@ -181,7 +181,7 @@ def refuse(sold_out: bool) -> str:
 
 
 def serve(own: list[grpc.aio.ServerInterceptor]) -> None:
-    """The ways to serve."""
+    """Serve a participant."""
     ParticipantServer("travel", coordinator="localhost:7070", threads=4, interceptors=own)
     grpc.aio.server(interceptors=[*own, StepInterceptor("travel", capacity=4)])
     grpc.server(ThreadPoolExecutor(), interceptors=[SyncStepInterceptor("travel", capacity=4)])
@@ -193,7 +193,7 @@ def serve(own: list[grpc.aio.ServerInterceptor]) -> None:
 
 
 class TripWorld:
-    """What a fault matrix is given beside a saga and its input."""
+    """The world of a fault matrix."""
 
     async def __aenter__(self) -> TripWorld:
         return self
@@ -202,11 +202,11 @@ class TripWorld:
         pass
 
     def participants(self) -> Mapping[str, Sequence[object]]:
-        """Who takes part."""
+        """Return the participants."""
         return {"travel": []}
 
     async def check(self, end: End) -> None:
-        """What must be true in the end."""
+        """Check the final state."""
         assert isinstance(end, Committed | Compensated)
 
 

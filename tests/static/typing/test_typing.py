@@ -20,24 +20,23 @@ MYPY_ERROR = re.compile(r"^(.+?):(\d+): error: (.*)$", re.MULTILINE)
 FIRST_RUN_TIMEOUT_S = 300
 
 Found = dict[str, set[int]]
-"""Per file name the lines that a checker finds fault with."""
+"""The lines with errors, by file name."""
 
 
 @pytest.fixture(scope="module", params=["mypy", "pyright"])
 def found(request: pytest.FixtureRequest) -> Found:
-    """What one of the two checkers says of both files."""
+    """One checker's errors in both files."""
     return mypy() if request.param == "mypy" else pyright()
 
 
 @pytest.mark.timeout(FIRST_RUN_TIMEOUT_S)
 def test_the_good_file_is_accepted(found: Found) -> None:
-    """Typed SDK: what is right needs no cast and no ignore."""
+    """Correct code needs no cast or ignore."""
     assert found.get(GOOD.name, set()) == set()
 
 
 @pytest.mark.timeout(FIRST_RUN_TIMEOUT_S)
 def test_every_planted_mistake_is_rejected_and_nothing_else(found: Found) -> None:
-    """Typed SDK: no field path, request, response, input or end of a saga is a guess."""
     marks = {number: line for number, line in enumerate(BAD.read_text("utf-8").splitlines(), 1) if MARK.search(line)}
     assert len(marks) >= 20
     missed = [marks[number] for number in sorted(marks.keys() - found[BAD.name])]
@@ -46,7 +45,7 @@ def test_every_planted_mistake_is_rejected_and_nothing_else(found: Found) -> Non
 
 
 def mypy() -> Found:
-    """mypy with the project's own settings, which are strict; naming the files overrules that it leaves them out."""
+    """Run mypy with the project's strict settings."""
     cache = CHECKOUT / ".mypy_cache" / "typing"
     ran = run([sys.executable, "-m", "mypy", f"--cache-dir={cache}", "--no-error-summary", str(GOOD), str(BAD)])
     assert ran.stderr == ""
@@ -57,7 +56,7 @@ def mypy() -> Found:
 
 
 def pyright() -> Found:
-    """pyright with the settings beside this file: the project's, which leave bad.py out, can't be overruled."""
+    """Run pyright with the settings in this folder, because the project's settings exclude these files."""
     ran = run([sys.executable, "-m", "pyright", "--project", str(HERE), "--outputjson"])
     report: dict[str, Any] = json.loads(ran.stdout)  # pyright's own report, of which two fields are read
     assert report["summary"]["filesAnalyzed"] == 2

@@ -1,1 +1,1 @@
-"""Shared test helpers: scenarios."""
+"""Coordinators, scripted participants and the oracle for end-to-end tests."""

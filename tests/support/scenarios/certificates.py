@@ -1,4 +1,4 @@
-"""Certificates for one test, made by the `openssl` command; where there is none the test says so and is skipped."""
+"""Creates test certificates with `openssl`. Tests skip if it is missing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A participant that writes HTTP/2 by hand, so that it can say what no gRPC library would say."""
+"""A participant that writes raw HTTP/2 frames, to send responses that no gRPC library would."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ OK_HEADERS: Fields = ((b":status", b"200"), (b"content-type", b"application/grpc
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wire:
-    """What is written for each call: headers, the bytes of the body as they are, trailers; then perhaps a reset, or the
-    end of the connection. Whoever connects hears nothing for the first `late_s` seconds.
+    """A raw response: headers, body and trailers, then an optional reset or disconnect.
+
+    A new connection gets no data for `late_s` seconds.
     """
 
     headers: Fields | None = OK_HEADERS
@@ -36,7 +37,7 @@ class Wire:
 
 
 def message(data: bytes, *, compressed: int = 0, length: int | None = None) -> bytes:
-    """A gRPC message with its five bytes in front; `length` lies about its size."""
+    """Frame a gRPC message. `length` overrides the size in its five-byte prefix."""
     return bytes((compressed,)) + (len(data) if length is None else length).to_bytes(4, "big") + data
 
 
@@ -57,7 +58,7 @@ async def tcp_server(talk: Talk) -> AsyncGenerator[str]:
             task.cancel()
         await asyncio.gather(*talking, return_exceptions=True)
         for writer in talking.values():
-            writer.close()  # of one that was cancelled before it began to talk
+            writer.close()  # its task may have been cancelled before it started
 
 
 @asynccontextmanager

@@ -26,18 +26,17 @@ STOP_BOUND_S = 20
 
 @dataclass(slots=True)
 class Faults:
-    """What asyncio itself complained about: exceptions that nobody looked at, tasks that were destroyed."""
+    """Collects asyncio's reports of unretrieved exceptions and destroyed tasks."""
 
     told: list[dict[str, Any]] = field(default_factory=list[dict[str, Any]])  # Any: asyncio's own context
 
     def hear(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Remember one complaint."""
         self.told.append(context)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inside:
-    """A coordinator that answers at `address`, and a client of it."""
+    """An in-process coordinator and its client."""
 
     address: str
     client: SagaClient
@@ -53,7 +52,7 @@ class Inside:
         return await self.registry.RegisterParticipant(request)
 
     async def withdraw(self, name: str, instance_id: str = "i-1") -> None:
-        """Take one instance out at once."""
+        """Deregister one instance."""
         request = registry_service_pb2.DeregisterParticipantRequest(name=name, instance_id=instance_id)
         await self.registry.DeregisterParticipant(request)
 
@@ -71,7 +70,7 @@ def announcement(
 
 @asynccontextmanager
 async def inside(data: Path, **given: object) -> AsyncGenerator[Inside]:
-    """A coordinator that is up, with its ledger in `data`; stopped at the end, and nothing was left unlooked at."""
+    """Run a coordinator with its ledger in `data`. Fail on exit if asyncio reported an error."""
     quick: dict[str, object] = {
         "ledger_url": f"sqlite:///{data / 'ledger.db'}",
         "port": 0,

@@ -32,7 +32,7 @@ class Journal:
         self.path = path
 
     def write(self, entry: Entry) -> None:
-        """Append an entry; it is with the operating system when this returns, so a killed process loses nothing."""
+        """Append and flush an entry, so that a killed process loses nothing."""
         with self.path.open("a", encoding="utf-8") as file:
             file.write(json.dumps(asdict(entry)) + "\n")
 
@@ -48,7 +48,7 @@ class Journal:
         return [e for e in self.read() if (e.event, e.name, e.direction) == ("begin", name, direction)]
 
     def ended(self, name: str, direction: str = "action") -> bool:
-        """Whether a call of one step and direction has ended, however."""
+        """Whether a call of one step and direction has ended, with any outcome."""
         return any((e.event, e.name, e.direction) == ("end", name, direction) for e in self.read())
 
     def effects(self, direction: str = "action") -> list[Entry]:
@@ -57,5 +57,5 @@ class Journal:
 
 
 def now_s() -> float:
-    """The machine's clock: entries of several processes are compared."""
+    """Return a time that is comparable across processes."""
     return time.time()

@@ -1,10 +1,9 @@
-"""Judges a saga by the participants' journal, which stands outside the system: does the claim match what happened?
+"""Verifies a saga's state against the participants' journal.
 
-1. COMMITTED: every action's effect once, no undo. COMPENSATED: every effect that happened was undone once, after it
-   happened, and after those of the steps that depend on its step. Otherwise whatever is left is owed, and a person is
-   told.
-2. No two calls with one key at the same time; one key per step and direction; no call without an earlier intent.
-3. A saga that hasn't ended has a due time or a person who was told.
+1. COMMITTED: each effect happened once and none was compensated.
+2. COMPENSATED: each effect was compensated once, after it happened and after the steps that depend on it.
+3. Any other saga counts what it still owes, and has a due time or a dead letter.
+4. Each step and direction has one key, no two calls with a key overlap, and every call has an earlier intent.
 """
 
 from __future__ import annotations
@@ -35,13 +34,7 @@ UNANSWERED = frozenset({"no answer", "cancelled"})
 
 
 def judge(saga: saga_pb2.Saga, journal: Journal, definition: Saga[Any, Any] | None = None) -> None:
-    """Fail with a sentence if the journal contradicts the saga.
-
-    Args:
-        saga: the saga as it claims to be.
-        journal: what the participants wrote down.
-        definition: says which steps depend on which; without it each depends on those before it. Any: its own types.
-    """
+    """Fail if the journal contradicts the saga. Without `definition`, each step depends on all earlier ones."""
     entries = [entry for entry in journal.read() if entry.saga_id == saga.saga_id]
     done = [entry for entry in entries if entry.event == "effect" and entry.direction == "action"]
     undone = [entry for entry in entries if entry.event == "effect" and entry.direction == "compensation"]
@@ -51,7 +44,7 @@ def judge(saga: saga_pb2.Saga, journal: Journal, definition: Saga[Any, Any] | No
     elif saga.state == saga_pb2.Saga.STATE_COMPENSATED:
         _compensated(saga, done, undone)
     else:
-        _says_what_is_left(saga, done, undone)
+        _unfinished(saga, done, undone)
     _one_key_each(entries)
     _never_two_at_once(entries)
     _no_undo_beside_an_action(saga, entries)
@@ -70,9 +63,7 @@ def _ancestors(saga: saga_pb2.Saga, definition: Saga[Any, Any] | None) -> Ancest
 
 
 def _passed_over(saga: saga_pb2.Saga, definition: Saga[Any, Any] | None) -> set[str]:
-    """The steps that a saga goes on past: those where there was nothing to undo by then, whatever arrives later, and
-    unless it halts those that were parked for a while.
-    """
+    """Return the steps that do not block a rollback: those with nothing to undo and, under CONTINUE, parked ones."""
     nothing = saga_pb2.Intent.STATE_NOTHING_TO_UNDO
     found = {intent.step for intent in saga.intents if intent.state == nothing}
     halts = definition is not None and definition.compensation_failure_policy is CompensationFailurePolicy.HALT
@@ -109,15 +100,15 @@ def _committed(saga: saga_pb2.Saga, done: list[Entry], undone: list[Entry], read
 
 
 def _compensated(saga: saga_pb2.Saga, done: list[Entry], undone: list[Entry]) -> None:
-    """Every effect was undone. Where the end rests on an assumption, a late one may stand: the saga says so."""
+    """Every effect was compensated. A late effect may remain only in an unproven saga."""
     by_hand = {intent.step for intent in saga.intents if intent.state == saga_pb2.Intent.STATE_RESOLVED}
     steps = {entry.step for entry in undone}
     left = [entry.step for entry in done if entry.step not in steps | by_hand]
     assert not left or saga.unproven, f"COMPENSATED, yet this stands: {left}"
 
 
-def _says_what_is_left(saga: saga_pb2.Saga, done: list[Entry], undone: list[Entry]) -> None:
-    """L1: neither ended nor forgotten, and what is left undone is owed."""
+def _unfinished(saga: saga_pb2.Saga, done: list[Entry], undone: list[Entry]) -> None:
+    """L1: an unfinished saga is not abandoned, and counts the compensations that it owes."""
     open_letters = [letter for letter in saga.dead_letters if not letter.HasField("close_time")]
     assert saga.attention_required is bool(open_letters)
     assert saga.HasField("due_time") or open_letters, "L1: it doesn't end, nobody looks at it, and nobody is told"
@@ -138,9 +129,7 @@ def _one_key_each(entries: list[Entry]) -> None:
 
 
 def _never_two_at_once(entries: list[Entry]) -> None:
-    """No two calls with one key at the same time. A call whose process died has no end; the next beginning closes
-    it.
-    """
+    """Calls with one key never overlap. A call whose process died ends when the next one begins."""
     running: dict[str, int] = {}
     for entry in entries:
         if entry.event == "begin":
@@ -152,8 +141,9 @@ def _never_two_at_once(entries: list[Entry]) -> None:
 
 
 def _no_undo_beside_an_action(saga: saga_pb2.Saga, entries: list[Entry]) -> None:
-    """S5: no compensation begins while a call of an action or lookup is in flight. One that nobody waited for any more
-    ends without an answer, as late as it likes; or with one, where a process stood still at its deadline.
+    """S5: no compensation begins while an action or lookup is in flight.
+
+    An abandoned call may end at any time, even with a response if a process was paused at its deadline.
     """
     given_up = {
         (intent.step, intent.direction, attempt.number): attempt.end_time.ToMicroseconds() / 1e6

@@ -1,4 +1,4 @@
-"""Other people's processes that use the ledger's file."""
+"""External writers to a SQLite ledger."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def writes_blocked(ledger: Path) -> Generator[None]:
-    """Nobody can commit to the ledger meanwhile: an outsider holds SQLite's write lock."""
+    """Hold SQLite's write lock."""
     with closing(sqlite3.connect(ledger, isolation_level=None, timeout=20)) as connection:
         connection.execute("BEGIN IMMEDIATE")
         try:
@@ -26,7 +26,7 @@ def writes_blocked(ledger: Path) -> Generator[None]:
 
 @dataclass(slots=True)
 class Writes:
-    """How many writes an outsider has made."""
+    """Counts the external writes."""
 
     count: int = 0
     stopped: threading.Event = field(default_factory=threading.Event)
@@ -34,7 +34,7 @@ class Writes:
 
 @contextmanager
 def writing_steadily(ledger: Path, *, every_s: float) -> Generator[Writes]:
-    """An outsider writes to the file again and again, and holds the lock for a while each time."""
+    """Write to the file repeatedly, holding the lock for a while each time."""
     writes = Writes()
     thread = threading.Thread(target=_write, args=(ledger, every_s, writes))
     thread.start()

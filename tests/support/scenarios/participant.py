@@ -12,7 +12,7 @@ from tests.support.scenarios.steps import ScriptedSteps
 
 
 async def serve(coordinator: str, port: int, data: Path) -> None:
-    """Serve until SIGTERM; the journal and the script stand in `data`."""
+    """Serve until SIGTERM, with the journal and the script in `data`."""
     server = ParticipantServer("steps", coordinator=coordinator, port=port)
     server.add(ScriptedSteps(Journal(data / "journal.jsonl"), data / "script.json"))
     await server.start()

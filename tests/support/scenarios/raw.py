@@ -40,7 +40,7 @@ class Reply:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
-    """One call as it came in."""
+    """A received call."""
 
     method: str
     metadata: dict[str, str]
@@ -54,7 +54,7 @@ class Seen:
 
 @dataclass(slots=True)
 class RawSteps:
-    """Answers by plan: "step/direction" maps to one reply for each call; the last holds for all further ones."""
+    """`plan` maps "step/direction" to one reply per call. The last reply repeats."""
 
     plan: dict[str, list[Reply]] = field(default_factory=dict[str, list[Reply]])
     seen: list[Seen] = field(default_factory=list[Seen])
@@ -66,12 +66,11 @@ class RawSteps:
         return [each for each in self.seen if each.side == side]
 
     def has_seen(self, count: int) -> bool:
-        """Whether so many calls came in."""
+        """Whether at least this many calls arrived."""
         return len(self.seen) >= count
 
     # Any: grpcio's stubs describe handlers of the synchronous server only, and bytes pass through as they are.
     def handler(self, method: str) -> Callable[[bytes, Any], Any]:
-        """What serves one method."""
 
         async def handle(request: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> bytes | None:
             metadata = {key: value for key, value in context.invocation_metadata() or () if isinstance(value, str)}
@@ -82,7 +81,7 @@ class RawSteps:
         return handle
 
     def reply_to(self, seen: Seen) -> Reply:
-        """What the plan says; all is well where it says nothing."""
+        """Return the planned reply, or OK if there is none."""
         replies = self.plan.get(seen.side)
         if not replies:
             return Reply()

@@ -1,4 +1,4 @@
-"""Saga definitions of the scenarios, and the scene on which they are played."""
+"""Saga definitions and a two-process setup for scenarios."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ QUICK = Retry(
     maximum_delay=timedelta(milliseconds=200),
     total_timeout=timedelta(seconds=20),
 )
-"""Repeats soon and for long enough to live through a restart on a busy machine."""
+"""Retries quickly, and for long enough to survive a restart on a busy machine."""
 
 
 def steps(
@@ -46,7 +46,7 @@ def steps(
     by_key: bool = False,
     timeout: timedelta = timedelta(minutes=5),
 ) -> ScenarioSaga:
-    """A saga of compensatable steps, one after the other. With `by_key` an undo finds its work by the action's key."""
+    """Build a chain of compensatable steps. With `by_key`, compensations use the action's key."""
     saga: ScenarioSaga = Saga(
         "-".join(("scenario", *names)), input=ScenarioInput, output=ScenarioOutput, timeout=timeout
     )
@@ -62,7 +62,7 @@ def steps(
 
 
 class Scene:
-    """A coordinator and a scripted participant as processes, with all they write in one folder."""
+    """A coordinator and a scripted participant as processes that share a data folder."""
 
     def __init__(self, data: Path, **settings: str) -> None:
         self.data = data
@@ -79,7 +79,6 @@ class Scene:
         (self.data / "script.json").write_text(json.dumps(keyed))
 
     async def start(self) -> None:
-        """Start both."""
         await self.coordinator.start()
         await self.start_participant()
 
@@ -92,7 +91,7 @@ class Scene:
     async def saga_once(
         self, client: SagaClient, saga_id: str, condition: Callable[[saga_pb2.Saga], bool], bound_s: float = 30.0
     ) -> saga_pb2.Saga:
-        """The saga, once a condition holds for it."""
+        """Poll the saga until a condition holds."""
         end_s = time.monotonic() + bound_s
         while not condition(saga := await client.get(saga_id)):
             if time.monotonic() > end_s:
@@ -101,7 +100,6 @@ class Scene:
         return saga
 
     async def close(self) -> None:
-        """Stop whatever runs."""
         for process in (self.participant, self.coordinator):
             if process is not None and process.running:
                 await process.stop()
@@ -109,7 +107,7 @@ class Scene:
 
 @asynccontextmanager
 async def scene(data: Path, **settings: str) -> AsyncGenerator[Scene]:
-    """A scene that is up; everything of it is stopped at the end."""
+    """Run both processes until the block ends."""
     stage = Scene(data, **settings)
     try:
         await stage.start()

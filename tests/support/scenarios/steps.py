@@ -1,18 +1,18 @@
-"""A participant that does what a script tells it, once per key, and writes a journal.
+"""An idempotent participant that follows a script and writes a journal.
 
-The script is a JSON file that may change while the process runs: it maps "name/direction" to one behaviour for each
-attempt, the last of which holds for all further ones. Without an entry everything goes well.
+The script is a JSON file that may change while the process runs. It maps "name/direction" to one behaviour per attempt.
+The last behaviour repeats, and the default is "ok".
 
-    ok             do it and answer
-    reject         refuse for good
-    unavailable    answer UNAVAILABLE before doing anything
-    try-later      say that it did not begin
-    raise          raise an unexpected exception before doing anything
-    hold           do it, then never answer: the caller's deadline or death ends the call
-    die            do it, then kill the own process before answering
-    delay:MS       do it, and answer MS milliseconds later
-    abort          do it, and ask for the saga to be rolled back
-    nul            refuse with a message that holds NUL and escape characters
+    ok             apply the effect and respond
+    reject         reject the call
+    unavailable    return UNAVAILABLE without an effect
+    try-later      report that the call did not start
+    raise          raise an unexpected exception without an effect
+    hold           apply the effect and never respond
+    die            apply the effect and kill this process
+    delay:MS       apply the effect and respond MS milliseconds later
+    abort          apply the effect and request a rollback
+    nul            reject with NUL and escape characters in the message
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from scenario.v1.scenario_pb2 import (
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer
 from tests.support.scenarios.journal import Entry, Journal, now_s
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]  # their messages are not read through it
+Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 
 class ScriptedSteps(StepServiceServicer):
@@ -53,27 +53,23 @@ class ScriptedSteps(StepServiceServicer):
         self._memory = {entry.key: entry.effect_id for entry in journal.read() if entry.event == "effect"}
 
     async def Do(self, request: DoRequest, context: Context) -> DoResponse:
-        """Make an effect."""
         return DoResponse(effect_id=await self._call(request.name, context), name=request.name)
 
     async def Undo(self, request: UndoRequest, context: Context) -> UndoResponse:
-        """Undo an effect."""
         await self._call(request.name, context, undone=request.effect_id)
         return UndoResponse()
 
     async def Find(self, request: FindRequest, context: Context) -> FindResponse:
-        """Tell what became of the action's key."""
         effect_id = self._memory.get(current_step().action_key or "")
         if effect_id is None:
             raise Rejected("this key is not known", reason="UNKNOWN_KEY", code=grpc.StatusCode.NOT_FOUND)
         return FindResponse(effect_id=effect_id, name=request.name)
 
     async def DoFindable(self, request: DoFindableRequest, context: Context) -> FindResponse:
-        """Make an effect that can be looked up."""
         return FindResponse(effect_id=await self._call(request.name, context), name=request.name)
 
     async def _call(self, name: str, context: Context, *, undone: str = "") -> str:
-        """Journal the call's beginning and end around what the script says."""
+        """Run the scripted behaviour, recording the call's start and end."""
         step = current_step()
         self._write("begin", name, step, deadline_left_s=step.time_remaining())
         outcome = "cancelled"
@@ -107,7 +103,7 @@ class ScriptedSteps(StepServiceServicer):
         return effect_id
 
     def _take_effect(self, name: str, step: StepContext, undone: str) -> str:
-        """Once per key: a repeated key is answered from memory; an undo whose action never came undoes nothing."""
+        """Apply an effect once per key. A compensation without its action does nothing."""
         known = self._memory.get(step.key)
         if known is not None:
             return known

@@ -1,1 +1,1 @@
-"""Shared test helpers: timelines."""
+"""A faulty network and a scripted participant for tests that control the order of events."""

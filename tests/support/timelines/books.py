@@ -1,9 +1,9 @@
-"""What a participant remembers by key, and what each kind of promise makes of it: written by hand, without the SDK.
+"""The three idempotency guarantees, implemented independently of the SDK.
 
-Three rules of the world, each a class: `BarrierBooks` (once per key; another request under a key, or a copy that is
-still running, is answered ABORTED; an undo that comes first leaves a mark, and the action that comes after it is
-refused; refusals are kept and sealed), `KeyBooks` (once per key, nothing else), `PlainBooks` (every call has an
-effect).
+* `BarrierStore` runs a key once and seals rejections. It returns ABORTED for another request under a key or for a
+  running duplicate. An early compensation blocks its action.
+* `KeyStore` only runs a key once.
+* `PlainStore` runs every call.
 """
 
 from __future__ import annotations
@@ -24,9 +24,7 @@ BEFORE_PIVOT = frozenset({"compensatable", "pivot"})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Said:
-    """An answer: OK, or a code with trailers. `effect`: the work was done; `abort`: it asks for the saga to be rolled
-    back.
-    """
+    """OK, or a code with trailers. `effect` means that the work ran, and `abort` requests a rollback."""
 
     code: grpc.StatusCode = Code.OK
     text: str = ""
@@ -36,13 +34,12 @@ class Said:
 
     @property
     def ok(self) -> bool:
-        """Whether it is done."""
         return self.code is Code.OK
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Asked:
-    """A call as it came in."""
+    """A received call."""
 
     key: str
     action_key: str
@@ -53,19 +50,19 @@ class Asked:
 
 
 class Books(Protocol):
-    """How a promise answers a call; `work` does what there is to do, and is called only where it is to be done."""
+    """Decides whether a call runs its `work`, and what it returns."""
 
     async def answer(self, asked: Asked, work: Callable[[], Awaitable[Said]]) -> Said:
         """Answer a call."""
         ...
 
     def forget(self) -> None:
-        """Lose everything: the participant purged its memory."""
+        """Purge all keys."""
         ...
 
 
-class Standing(Enum):
-    """What is known under a key."""
+class KeyState(Enum):
+    """A key's state."""
 
     RUNNING = "a copy is running"
     DONE = "done"
@@ -77,7 +74,7 @@ class Standing(Enum):
 class Row:
     """A guard row."""
 
-    standing: Standing
+    standing: KeyState
     request: bytes = b""
     said: Said = field(default_factory=Said)
 
@@ -97,36 +94,34 @@ class BarrierBooks:
     seals: bool = True
 
     async def answer(self, asked: Asked, work: Callable[[], Awaitable[Said]]) -> Said:
-        """See the protocol."""
         if asked.direction == "lookup":
             return self._find(asked)
         row = self.rows.get(asked.key)
         if row is not None:
             return _repeated(row, asked)
         if asked.direction == "compensation" and asked.target == "same":
-            action = self.rows.setdefault(asked.action_key, Row(Standing.CLOSED))
-            if action.standing is Standing.RUNNING:
+            action = self.rows.setdefault(asked.action_key, Row(KeyState.CLOSED))
+            if action.standing is KeyState.RUNNING:
                 return RUNS
-            if action.standing is not Standing.DONE:
-                self.rows[asked.key] = Row(Standing.DONE, asked.request)
+            if action.standing is not KeyState.DONE:
+                self.rows[asked.key] = Row(KeyState.DONE, asked.request)
                 return Said()
         return await self._run(asked, work)
 
     def forget(self) -> None:
-        """See the protocol."""
         self.rows.clear()
 
     async def _run(self, asked: Asked, work: Callable[[], Awaitable[Said]]) -> Said:
-        row = self.rows[asked.key] = Row(Standing.RUNNING, asked.request)
+        row = self.rows[asked.key] = Row(KeyState.RUNNING, asked.request)
         try:
             said = await work()
         except BaseException:
             del self.rows[asked.key]  # rolled back: as if it had never come
             raise
         if said.ok:
-            row.standing = Standing.DONE
+            row.standing = KeyState.DONE
         elif said.code is Code.FAILED_PRECONDITION and asked.direction == "action" and asked.kind in BEFORE_PIVOT:
-            row.standing, said = Standing.REFUSED, replace(said, trailers=SEAL)
+            row.standing, said = KeyState.REFUSED, replace(said, trailers=SEAL)
         else:
             del self.rows[asked.key]
         row.said = said
@@ -134,33 +129,32 @@ class BarrierBooks:
 
     def _find(self, asked: Asked) -> Said:
         row = self.rows.get(asked.action_key)
-        if row is not None and row.standing is Standing.RUNNING:
+        if row is not None and row.standing is KeyState.RUNNING:
             return RUNS
-        if row is not None and row.standing is Standing.DONE:
+        if row is not None and row.standing is KeyState.DONE:
             return row.said
         if not self.seals or asked.kind not in BEFORE_PIVOT:
             return MISSING
-        self.rows.setdefault(asked.action_key, Row(Standing.CLOSED))
+        self.rows.setdefault(asked.action_key, Row(KeyState.CLOSED))
         return NEVER
 
 
 def _repeated(row: Row, asked: Asked) -> Said:
-    if row.standing is Standing.RUNNING:
+    if row.standing is KeyState.RUNNING:
         return RUNS
-    if row.standing is Standing.CLOSED:
+    if row.standing is KeyState.CLOSED:
         return CLOSED
     return row.said if row.request == asked.request else OTHER
 
 
 @dataclass(slots=True)
 class KeyBooks:
-    """Once per key; a refusal isn't kept, an undo finds its work by the action's key or finds nothing."""
+    """Runs a key once. Rejections are not stored, and compensations use the action's key."""
 
     done: dict[str, Said] = field(default_factory=dict[str, Said])
     running: set[str] = field(default_factory=set[str])
 
     async def answer(self, asked: Asked, work: Callable[[], Awaitable[Said]]) -> Said:
-        """See the protocol."""
         if asked.direction == "lookup":
             return self.done.get(asked.action_key, MISSING)
         if asked.key in self.done:
@@ -179,18 +173,16 @@ class KeyBooks:
         return said
 
     def forget(self) -> None:
-        """See the protocol."""
         self.done.clear()
 
 
 @dataclass(slots=True)
 class PlainBooks:
-    """Nothing is remembered but what was ever done."""
+    """Runs every call and records only what ran."""
 
     done: dict[str, Said] = field(default_factory=dict[str, Said])
 
     async def answer(self, asked: Asked, work: Callable[[], Awaitable[Said]]) -> Said:
-        """See the protocol."""
         if asked.direction == "lookup":
             return self.done.get(asked.action_key, MISSING)
         said = await work()
@@ -199,5 +191,4 @@ class PlainBooks:
         return said
 
     def forget(self) -> None:
-        """See the protocol."""
         self.done.clear()

@@ -1,4 +1,4 @@
-"""The databases on which timelines are played."""
+"""Runs a test on both ledger databases."""
 
 from __future__ import annotations
 

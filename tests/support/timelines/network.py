@@ -1,9 +1,8 @@
-"""A network between the coordinator and a participant, which holds requests back, doubles or drops them, loses answers.
+"""A gRPC proxy that delays, duplicates or drops requests and loses responses.
 
-It speaks gRPC on both sides and looks into nothing but the metadata. What becomes of a call is a list of fates for each
-side ("a/action"): one for each call that comes, the last of which holds for all further ones; where nothing is planned
-`chance` decides by method and side, if there is one. It journals what the coordinator sent: the beginning of each call
-and how it ended for the coordinator.
+Each call name, such as "a/action", has one `Fate` per call, and the last one repeats. Without a plan, the optional
+`chance` callback decides. The proxy reads only metadata. It journals each call's start and end as the coordinator sees
+them.
 """
 
 from __future__ import annotations
@@ -30,22 +29,22 @@ LATE_CALL_TIMEOUT_S = 30.0
 
 
 class Fate(Enum):
-    """What becomes of a call."""
+    """What the proxy does with a call."""
 
     PASS = auto()
-    """It is handed on, and so is its answer."""
+    """Forward the request and the response."""
     HELD = auto()
-    """It is held back, and the coordinator hears nothing; `deliver` hands it on later."""
+    """Hold the request until `deliver`, and send no response."""
     LATE = auto()
-    """It is held back, and the coordinator's connection breaks; `deliver` hands it on later."""
+    """Hold the request until `deliver`, and fail the call."""
     DROPPED = auto()
-    """It is gone, and the coordinator's connection breaks."""
+    """Drop the request and fail the call."""
     DOUBLED = auto()
-    """It is handed on, and so is its answer; `deliver` hands on a second copy later."""
+    """Forward both, and send a duplicate request on `deliver`."""
     LOST = auto()
-    """It is handed on and carried out, and then the coordinator's connection breaks."""
+    """Forward the request, then fail the call."""
     UNHEARD = auto()
-    """It is handed on and carried out, and the coordinator hears nothing."""
+    """Forward the request and send no response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +56,7 @@ class _Packet:
 
 @dataclass(slots=True)
 class Network:
-    """See the module."""
+    """The proxy."""
 
     journal: Journal
     target: str
@@ -71,12 +70,12 @@ class Network:
     _copies: set[asyncio.Task[object]] = field(default_factory=set[asyncio.Task[object]])
 
     def does(self, side: str, *fates: Fate) -> None:
-        """Say what becomes of the calls of one side from now on."""
+        """Set the fates of the next calls with this name."""
         self.fates[side] = list(fates)
         self.came[side] = 0
 
     async def deliver(self, side: str) -> list[grpc.StatusCode]:
-        """Hand on what was held back of one side, one after the other; what the participant answered to each."""
+        """Forward the held requests in order and return the participant's responses."""
         codes: list[grpc.StatusCode] = []
         while self.held[side]:
             codes.append(await self._send_copy(self.held[side].pop(0)))
@@ -87,7 +86,7 @@ class Network:
         self._channel = grpc.aio.insecure_channel(self.target, options=(("grpc.enable_retries", 0),))
 
     async def close(self) -> None:
-        """End everything that is still on its way."""
+        """Cancel all pending calls."""
         for copy in self._copies:
             copy.cancel()
         await asyncio.gather(*self._copies, return_exceptions=True)
@@ -95,13 +94,13 @@ class Network:
             await self._channel.close()
 
     async def take(self, method: str, request: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
-        """One call of the coordinator. Any: bytes pass through as they are."""
+        """Handle one call from the coordinator."""
         pairs = tuple((key, value) for key, value in context.invocation_metadata() or () if key != "user-agent")
         metadata = {key: value for key, value in pairs if isinstance(value, str)}
         self.journal.write(entry("begin", metadata, deadline_left_s=context.time_remaining()))
         outcome = "no answer"
         try:
-            response = await self._meet_its_fate(_Packet(method, pairs, request), metadata, context)
+            response = await self._apply_fate(_Packet(method, pairs, request), metadata, context)
             outcome = "ok"
         except grpc.aio.AioRpcError as error:
             outcome = error.code().name
@@ -111,7 +110,7 @@ class Network:
             self.journal.write(entry("end", metadata, outcome=outcome))
         return response
 
-    async def _meet_its_fate(
+    async def _apply_fate(
         self, packet: _Packet, metadata: dict[str, str], context: grpc.aio.ServicerContext[Any, Any]
     ) -> bytes:
         side = f"{metadata['amends-step']}/{metadata['amends-direction']}"

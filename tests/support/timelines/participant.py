@@ -1,9 +1,8 @@
-"""A participant without the SDK that serves the same methods under three promises, and does what a test tells it.
+"""A scripted participant that serves the same methods under three guarantees, without the SDK.
 
-What it does with a call is a list of turns for each side ("a/action", "a/compensation", "a/lookup"), or for that side
-of one saga ("s-1/a/action"): one for each call that reaches its work, the last of which holds for all further ones.
-Where nothing is planned `chance` decides, if there is one. Its journal, outside the system under test, has the effects;
-what the coordinator sent stands there too, written by the network (network.py).
+Each call name ("a/action", or "s-1/a/action" for one saga) has one `Turn` per executed call, and the last one repeats.
+Without a script, the optional `chance` callback decides. The participant journals effects, and network.py journals
+calls.
 """
 
 from __future__ import annotations
@@ -30,8 +29,10 @@ BARRIER, KEY, PLAIN = (f"timeline.v1.{name}Service" for name in ("Barrier", "Key
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Turn:
-    """What one call does: wait for `before`, then do its work or say `instead`; then wait for `after`, and answer, or
-    say `lost` instead although the work is done. `abort`: it asks for the saga to be rolled back.
+    """One call's behaviour.
+
+    Wait for `before`, then do the work or return `instead`. Wait for `after`, then respond or return `lost`. `abort`
+    requests a rollback.
     """
 
     instead: Said | None = None
@@ -50,7 +51,7 @@ MISSING = Turn(instead=Said(code=Code.NOT_FOUND, text="there is nothing of that"
 
 @dataclass(slots=True)
 class Participant:
-    """See the module."""
+    """The participant's script, stores and journal."""
 
     journal: Journal
     turns: dict[str, list[Turn]] = field(default_factory=dict[str, list[Turn]])
@@ -63,7 +64,7 @@ class Participant:
     worked: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
 
     def does(self, side: str, *turns: Turn) -> None:
-        """Say what the calls of one side do from now on."""
+        """Set the behaviour of the next calls with this name."""
         self.turns[side] = list(turns)
         self.worked = defaultdict(int, {key: n for key, n in self.worked.items() if not key.endswith(f"/{side}")})
 
@@ -79,12 +80,11 @@ class Participant:
         return [entry for entry in self.journal.effects(direction) if entry.step == step]
 
     def books(self, service: str) -> Books:
-        """What is remembered under one promise; each service is a participant of its own in this."""
+        """Return a service's store. Services share no keys."""
         found: dict[str, Books] = {BARRIER: self.barrier, KEY: self.key, PLAIN: self.plain}
         return found[service]
 
     def handler(self, service: str, method: str) -> Callable[[bytes, Context], Any]:
-        """What serves one method."""
 
         async def handle(request: bytes, context: Context) -> bytes:
             metadata = {key: value for key, value in context.invocation_metadata() or () if isinstance(value, str)}
@@ -117,7 +117,7 @@ class _Call:
         return f"{self.metadata['amends-step']}/{self.metadata['amends-direction']}"
 
     async def answer(self) -> tuple[Said, Turn | None]:
-        """The answer by the books, and the turn of it that did the work."""
+        """Return the store's response and the turn that did the work."""
         asked = Asked(
             key=self.metadata["idempotency-key"],
             action_key=self.metadata.get("amends-action-key", ""),
@@ -186,7 +186,7 @@ def _response(method: str, said: Said) -> bytes:
 
 @asynccontextmanager
 async def participating(journal: Journal) -> AsyncGenerator[Participant]:
-    """A participant that listens."""
+    """Serve a participant."""
     participant = Participant(journal)
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
     for service in (BARRIER, KEY, PLAIN):

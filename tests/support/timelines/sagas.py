@@ -1,4 +1,4 @@
-"""The definitions of the timelines: steps whose methods keep one of three promises, with small budgets."""
+"""Steps with each of the three guarantees, and short retry budgets."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Timeline: TypeAlias = Saga[TimelineInput, None]
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """The methods that keep one promise."""
+    """The methods of one guarantee."""
 
     do: Method[..., DoRequest, DoResponse]
     undo: Method[..., UndoRequest, UndoResponse]
@@ -49,10 +49,10 @@ UNPROMISED = Promise(
 )
 
 ATTEMPT = timedelta(seconds=20)
-"""Longer than anything that is answered; where a timeline waits for a deadline it has one of its own."""
+"""Longer than any answered call. Tests that wait for a deadline set their own."""
 
 SILENT = timedelta(milliseconds=300)
-"""The timeout of a call to which nothing is answered."""
+"""The timeout of a call that gets no response."""
 
 SHORT = Retry(
     initial_delay=timedelta(milliseconds=10),
@@ -60,7 +60,7 @@ SHORT = Retry(
     total_timeout=timedelta(milliseconds=150),
     maximum_refusal_count=3,
 )
-"""Over in a moment: a handful of answers that were lost, fewer on a busy machine."""
+"""Allows a handful of lost responses, fewer on a busy machine."""
 
 REFUSALS = Retry(
     initial_delay=timedelta(milliseconds=10),
@@ -90,7 +90,7 @@ def undoable(
     findable: bool = False,
     after: Sequence[Step[DoRequest, DoResponse]] | None = None,
 ) -> Step[DoRequest, DoResponse]:
-    """Adds a compensatable step whose undo finds its work by key; `findable`: it can be looked up."""
+    """Add a step that is compensated by key. `findable` adds a lookup."""
     step = saga.step(name, promise.do(name=name), timeout=timeout, retry=retry, after=after)
     step.compensated_by(promise.undo(name=name), by_key=True, timeout=ATTEMPT, retry=undo_retry)
     if findable:

@@ -1,4 +1,4 @@
-"""The stage of a timeline: a coordinator on one of the databases, a participant, and the network between them."""
+"""Runs a coordinator, a scripted participant and the faulty network between them."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 BOUND = timedelta(seconds=30)
 
 PARTICIPANT_LEASE_S = 600
-"""The participant announces itself once, and outlives every timeline."""
+"""The participant registers once, so its lease must outlast the test."""
 
 
 @dataclass(slots=True)
 class Stage:
-    """Everything of a timeline. `s` is the saga that is meant where no id is given."""
+    """The running system. The default saga id is "s"."""
 
     client: SagaClient
     participant: Participant
@@ -48,7 +48,7 @@ class Stage:
 
     @property
     def desk(self) -> Desk:
-        """The operator's desk, where the coordinator runs in the test's own process."""
+        """An operator client. It needs an in-process coordinator."""
         if self.here is None:
             raise AssertionError("this stage's coordinator is a process of its own")
         return Desk(self.here)
@@ -59,13 +59,13 @@ class Stage:
         return await self.client.start(saga, timeline_pb2.TimelineInput(), saga_id=saga_id)
 
     async def once(self, condition: Callable[[saga_pb2.Saga], bool], saga_id: str = "s") -> saga_pb2.Saga:
-        """The saga once a condition holds; the test's own timeout bounds it."""
+        """Poll the saga until a condition holds."""
         while not condition(saga := await self.client.get(saga_id)):
             await pause()
         return saga
 
     async def rests(self, saga_id: str = "s") -> saga_pb2.Saga:
-        """The saga once it has ended, or waits for a person; judged by the journal."""
+        """Wait until the saga ends or needs an operator, then verify it."""
         saga = await self.once(at_rest, saga_id)
         self.judge(saga)
         return saga
@@ -77,7 +77,7 @@ class Stage:
             self._seen[saga.saga_id] = saga
 
     async def look_back(self) -> None:
-        """Sagas that had ended when they were judged have not changed since (S8)."""
+        """S8: check that the ended sagas have not changed since they were verified."""
         for saga_id, saga in self._seen.items():
             now = await self.client.get(saga_id)
             assert (now.state, now.output, now.end_time) == (saga.state, saga.output, saga.end_time), "S8"
@@ -87,12 +87,12 @@ ENDED = frozenset({saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATE
 
 
 def at_rest(saga: saga_pb2.Saga) -> bool:
-    """Whether it has ended or waits for a person."""
+    """Whether the saga has ended or needs an operator."""
     return saga.state in (*ENDED, saga_pb2.Saga.STATE_COMPENSATION_FAILED) or saga.attention_required
 
 
 async def announce(registry: registry_service_pb2_grpc.RegistryServiceStub, address: str) -> None:
-    """Announce each service as a participant of its own: what one remembers, the others don't know."""
+    """Register each service as a separate participant."""
     for service in (BARRIER, KEY, PLAIN):
         await registry.RegisterParticipant(
             registry_service_pb2.RegisterParticipantRequest(
@@ -129,7 +129,7 @@ class Killable:
 
 @asynccontextmanager
 async def killable(ledger_url: str, data: Path, **settings: str) -> AsyncGenerator[Killable]:
-    """A stage whose coordinator is a process, with a short lease; it is stopped at the end, whatever happens."""
+    """Run the coordinator as a process with a short lease."""
     process = coordinator(data, AMENDS_LEDGER_URL=ledger_url, **(SHORT_LEASE | settings))
     async with AsyncExitStack() as stack:
         journal = Journal(data / "journal.jsonl")
