@@ -1,1 +1,1 @@
-"""Tests that try everything: every event in every state of small sagas, and random long lives of larger ones."""
+"""Model checking of the pure core."""

@@ -1,4 +1,4 @@
-"""Every kind of answer that a call can get; the first of each direction is the plain OK."""
+"""Every kind of answer to a call. The first answer of each direction is a plain OK."""
 
 from __future__ import annotations
 

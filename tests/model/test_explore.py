@@ -1,7 +1,4 @@
-"""A slice of the exploration of the core runs with every test run; `make explore` does all of it.
-
-The slice is dealt out into bunches, so that they can run side by side. The run's summary says how many states it saw.
-"""
+"""Runs a slice of `make explore`, split into shards so that workers can share it."""
 
 from __future__ import annotations
 
@@ -10,39 +7,43 @@ from collections.abc import Callable
 import pytest
 
 from tests.model.explore.explorer import explore
-from tests.model.explore.shapes import Small
-from tests.model.explore.small_sagas import EVERYTHING, SLICE
-from tests.model.explore.walks import walked
+from tests.model.explore.scenarios import EVERYTHING, SLICE, legal_orders
+from tests.model.explore.shapes import Scenario
+from tests.model.explore.walks import random_walks
 
-BUNCHES = 6
-LEAST_STATES = 300_000
+SHARDS = 6
+MIN_STATES = 300_000
 MIXED = 24
 
 
-@pytest.mark.timeout(600)  # a bunch takes seconds, but much longer beside other work
-@pytest.mark.parametrize("bunch", range(BUNCHES))
-def test_no_interleaving_breaks_a_promise(bunch: int, record_property: Callable[[str, object], None]) -> None:
-    """S1 to S6, S8 to S12, L1: of the core beside a model of the world, in every state of small sagas."""
+@pytest.mark.timeout(600)  # a shard takes much longer on a busy machine
+@pytest.mark.parametrize("shard", range(SHARDS))
+def test_no_interleaving_breaks_a_promise(shard: int, record_property: Callable[[str, object], None]) -> None:
+    """S1 to S6, S8 to S12, L1."""
     states = 0
-    for small in SLICE[bunch::BUNCHES]:
-        findings = explore(small)
-        assert not findings.broken, "\n\n".join((str(small), *findings.broken))
+    for scenario in SLICE[shard::SHARDS]:
+        findings = explore(scenario)
+        assert not findings.broken, "\n\n".join((str(scenario), *findings.broken))
         states += findings.states
     record_property("explored_states", states)
-    assert states >= LEAST_STATES // BUNCHES
+    assert states >= MIN_STATES // SHARDS
 
 
 def test_no_walk_breaks_a_promise() -> None:
-    """S1 to S6, S8 to S12, L1: guarantees, lookups, budgets that differ from step to step, and all that people do."""
+    """S1 to S6, S8 to S12, L1: steps with different options, and every operator command."""
     for seed in range(MIXED):
-        small, findings = walked(seed, walks=5)
-        assert not findings.broken, "\n\n".join((f"mixed {seed}: {small}", *findings.broken))
+        scenario, findings = random_walks(seed, walks=5)
+        assert not findings.broken, "\n\n".join((f"mixed {seed}: {scenario}", *findings.broken))
 
 
-def test_the_slice_has_every_kind_of_circumstance() -> None:
-    """L2: what `make explore` varies, the slice varies too, so that no option is only seen once a day."""
-    for option in Small.__dataclass_fields__:
-        every, some = ({getattr(small, option) for small in smalls} for smalls in (EVERYTHING, SLICE))
+def test_slice_covers_every_option_value() -> None:
+    """L2."""
+    for option in Scenario.__dataclass_fields__:
+        every, some = ({getattr(scenario, option) for scenario in scenarios} for scenarios in (EVERYTHING, SLICE))
         assert option == "shape" or some == every, option
     assert set(SLICE) <= set(EVERYTHING)
     assert len(set(EVERYTHING)) == len(EVERYTHING)
+
+
+def test_legal_orders_put_compensatable_steps_before_the_pivot() -> None:
+    assert legal_orders(2) == ["CC", "CO", "CP", "CR", "OC", "OO", "OP", "OR", "PO", "PR", "RO", "RR"]

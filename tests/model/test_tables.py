@@ -1,4 +1,4 @@
-"""The transition tables and the enums are complete and hold nothing that never happens."""
+"""The transition tables are complete and have no unreachable rows."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from amends_coordinator.core.transitions import (
 )
 from tests.model.answers import ANSWERS
 from tests.model.explore.explorer import explore
-from tests.model.explore.shapes import Small
+from tests.model.explore.shapes import Scenario
 
 WRITTEN_BY_THE_LEDGER = {DeadLetterReason.UNREADABLE}
 """Reasons of dead letters that the core never opens."""
 
-EVERY_ROAD = (
-    Small(shape="C", desk=True, terminate=True, wiring=True, driver_fails=True, crashes=False, timeouts=False),
-    Small(shape="C", guarantee=Guarantee.KEY, desk=True, park=True, timeouts=False, outages=False),
-    Small(shape="C", guarantee=Guarantee.KEY, crashes=False, timeouts=False, outages=False),
-    Small(shape="P", desk=True, soft_aborts=True),
-    Small(shape="R", desk=True, wiring=True),
-    Small(shape="R", guarantee=Guarantee.KEY, already_done=True, refusals=2),
-    Small(shape="O", terminate=True),
-    Small(shape="P-R", desk=True, terminate=True, crashes=False, timeouts=False, outages=False),
+SCENARIOS = (
+    Scenario(shape="C", operator=True, terminate=True, wiring=True, driver_fails=True, crashes=False, timeouts=False),
+    Scenario(shape="C", guarantee=Guarantee.KEY, operator=True, park=True, timeouts=False, outages=False),
+    Scenario(shape="C", guarantee=Guarantee.KEY, crashes=False, timeouts=False, outages=False),
+    Scenario(shape="P", operator=True, soft_aborts=True),
+    Scenario(shape="R", operator=True, wiring=True),
+    Scenario(shape="R", guarantee=Guarantee.KEY, already_done=True, refusals=2),
+    Scenario(shape="O", terminate=True),
+    Scenario(shape="P-R", operator=True, terminate=True, crashes=False, timeouts=False, outages=False),
 )
-"""Small sagas that between them take every road there is."""
+"""Scenarios that together take every transition."""
 
 
 def test_every_row_of_the_tables_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    """S8: what is not in the tables is illegal, so nothing may be in them that no road leads to."""
+    """S8: the tables define what is legal, so they must not allow more than the core needs."""
     sagas: set[tuple[SagaState, SagaMove]] = set()
     intents: set[tuple[IntentState, IntentMove]] = set()
 
@@ -56,18 +56,17 @@ def test_every_row_of_the_tables_is_used(monkeypatch: pytest.MonkeyPatch) -> Non
 
     def watched_letter(self: draft.Draft, *where: object) -> None:
         reasons.update(what for what in where if isinstance(what, DeadLetterReason))
-        original(self, *where)  # type: ignore[arg-type]  # handed on as it came
+        original(self, *where)
 
     monkeypatch.setattr(draft.Draft, "open_dead_letter", watched_letter)
-    for small in EVERY_ROAD:
-        assert not explore(small).broken
+    for scenario in SCENARIOS:
+        assert not explore(scenario).broken
     assert sagas == set(SAGA_TRANSITIONS)
     assert intents == set(INTENT_TRANSITIONS)
     assert reasons | WRITTEN_BY_THE_LEDGER == set(DeadLetterReason)
 
 
-def test_every_member_has_its_place() -> None:
-    """Every state is reached or left by the tables, every move is in one, every outcome is answered by somebody."""
+def test_tables_cover_every_enum_member() -> None:
     reached = {SagaState.RUNNING, *SAGA_TRANSITIONS.values()}
     assert reached == set(SagaState)
     assert {IntentState.PENDING, *INTENT_TRANSITIONS.values()} == set(IntentState)
@@ -78,7 +77,7 @@ def test_every_member_has_its_place() -> None:
 
 
 @pytest.mark.parametrize("state", [state for state in SagaState if state.ended])
-def test_no_row_leads_out_of_an_end(state: SagaState) -> None:
+def test_final_states_have_no_transitions(state: SagaState) -> None:
     """S8: `COMMITTED` and `COMPENSATED` never change."""
     assert not [row for row in SAGA_TRANSITIONS if row[0] is state]
 
@@ -87,5 +86,5 @@ def test_no_row_leads_out_of_an_end(state: SagaState) -> None:
     "members", [SagaState, IntentState, Direction, Outcome, DeadLetterReason], ids=lambda e: e.__name__
 )
 def test_values_are_names(members: type[Enum]) -> None:
-    """What stands in the ledger's columns is the member's name, so that plain SQL reads well."""
+    """The ledger stores member names, which keeps SQL queries readable."""
     assert all(member.value == member.name for member in members)

@@ -1,1 +1,1 @@
-"""Explores the real core beside a model of the world: every interleaving of small sagas, breadth first."""
+"""A model checker that runs the real core against modelled participants."""

@@ -1,4 +1,4 @@
-"""`python -m tests.model.explore`: see run.py, which worker processes can import by its name."""
+"""Entry point. The code is in run.py so that worker processes can import it by name."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Sagas that no later decision can tell apart are made one: times are relative to now, counts end at their limits.
+"""Maps equivalent sagas to one key: times are relative to now and counters saturate at their limits.
 
-Left out is what the core never reads: texts, closed dead letters, attempts before the last one, the order of rows.
+Keys omit what the core never reads: messages, closed dead letters, earlier attempts and row order.
 """
 
 from __future__ import annotations
@@ -22,15 +22,13 @@ from amends_coordinator.core.model.states import (
 from tests.model.explore.shapes import FAR_US, GRACE_US, TICK_US
 
 NODE = NodeId("node-1")
-MOST_ATTEMPTS = 2
-"""The core asks whether an attempt is the first, never which later one it is: the plans' delays are all alike."""
+MAX_ATTEMPTS = 2
+"""The core only tells the first attempt from later ones, because the plans use a constant backoff."""
 
 OPEN_STATES = frozenset({IntentState.PENDING, IntentState.UNKNOWN, IntentState.PARKED})
 
 
 class LetterKey(NamedTuple):
-    """A dead letter that matters."""
-
     step: StepName | None
     direction: Direction | None
     reason: DeadLetterReason
@@ -38,8 +36,6 @@ class LetterKey(NamedTuple):
 
 
 class IntentKey(NamedTuple):
-    """What matters of an intent."""
-
     step: StepName
     direction: Direction
     state: IntentState
@@ -58,7 +54,7 @@ class IntentKey(NamedTuple):
 
 
 class SagaKey(NamedTuple):
-    """What matters of a saga; the same key, the same future."""
+    """Sagas with equal keys get equal decisions."""
 
     state: SagaState
     point_of_no_return_passed: bool
@@ -73,7 +69,7 @@ class SagaKey(NamedTuple):
 
 
 def key_of(saga: Saga, now: int) -> SagaKey:
-    """What matters of a saga at a moment."""
+    """Return a saga's key at time `now`."""
     running = saga.state is SagaState.RUNNING
     failed = None
     if saga.failure is not None:
@@ -81,6 +77,14 @@ def key_of(saga: Saga, now: int) -> SagaKey:
             intent.in_flight and intent.direction is not Direction.COMPENSATION for intent in saga.intents
         )
         failed = max(saga.failure.time - now, -GRACE_US) if in_grace else 0
+        for intent in saga.intents:
+            if (
+                intent.in_flight
+                and intent.direction is Direction.LOOKUP
+                and intent.attempt_start_time >= saga.failure.time
+            ):
+                # A lookup that began after the failure has no grace period, so saturation must keep that order.
+                failed = min(failed, _intent_key(saga.plan, intent, now).started)
     intents = [_intent_key(saga.plan, intent, now) for intent in saga.intents]
     letters = [
         LetterKey(letter.step, letter.direction, letter.reason, letter.closed_time is None)
@@ -95,7 +99,7 @@ def key_of(saga: Saga, now: int) -> SagaKey:
         saga.unproven,
         running and now >= saga.deadline_time,
         saga.compensations_owed,
-        None if due_time is None else FAR_US if due_time == saga.deadline_time else max(0, due_time - now),
+        None if due_time is None else FAR_US if now < due_time == saga.deadline_time else max(0, due_time - now),
         failed,
         tuple(sorted(letters, key=str)),
         tuple(sorted(intents, key=_row_order)),
@@ -103,7 +107,7 @@ def key_of(saga: Saga, now: int) -> SagaKey:
 
 
 def saga_from(key: SagaKey, plan: Plan) -> Saga:
-    """A saga with a key, at the moment 0."""
+    """Rebuild a saga from its key, at time 0."""
     zero = Instant(0)
     failure = None
     if key.failed is not None:
@@ -153,7 +157,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         intent.step,
         intent.direction,
         intent.state,
-        min(MOST_ATTEMPTS if is_open else 1, intent.attempt),
+        min(MAX_ATTEMPTS if is_open else 1, intent.attempt),
         started,
         ended,
         created,
@@ -169,7 +173,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
 
 
 def _oldest(step: StepPlan, direction: Direction) -> int:
-    """How long ago the beginning of an attempt still makes a difference. An action's is compared with a lookup's."""
+    """Return the age beyond which an attempt's start no longer matters. An action's is compared with a lookup's."""
     call = step.call(direction)
     longest = max(call.retry.total_timeout_us, call.timeout_us + TICK_US)
     return longest if direction is not Direction.ACTION else 2 * longest + (step.settle_delay_us or 0)

@@ -1,7 +1,6 @@
-"""The core as a graph: sagas that the core can tell apart, and what it decides about each event in each of them.
+"""The core as a graph of canonical sagas and the decisions between them.
 
-Sagas are made canonical and numbered. The core decides each event once for each of them; since it is pure, whoever
-meets the same saga in another world gets the same decision from the graph. Every decision is checked when it is made.
+The core is pure, so each decision is made and checked once, then reused for every participant state.
 """
 
 from __future__ import annotations
@@ -9,21 +8,21 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.command_rules import accept_abort, decide_verb
-from amends_coordinator.core.commands import Refusal, Verb, VerbRefusedError
+from amends_coordinator.core.command_rules import accept_abort, decide_command
+from amends_coordinator.core.commands import Command, CommandRefusedError, Refusal
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.effects import IgnoreLateAnswer
-from amends_coordinator.core.model.events import Adopted, AttemptEnded, Event, Started, Woken
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, Started, Woken
 from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, SagaState
 from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.model.answers import OK
-from tests.model.explore import happenings
+from tests.model.explore import inputs
 from tests.model.explore.canonical import SagaKey, key_of, saga_from
-from tests.model.explore.happenings import NOW, answer_times, moment, told
-from tests.model.explore.rules import Move, complaints
-from tests.model.explore.shapes import FAR_US, WINDOW_US, Small, plan_of
+from tests.model.explore.inputs import NOW, answer_times, describe, moment
+from tests.model.explore.rules import Move, violations
+from tests.model.explore.shapes import FAR_US, WINDOW_US, Scenario, plan_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -33,30 +32,33 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.plan import Plan
 
-Place = tuple[int, Direction]
-"""A step by its number, and the direction of a call of it."""
+CallKey = tuple[int, Direction]
+"""A step's index and a call direction."""
 
 
-class Way(NamedTuple):
-    """What leads from one saga to another. `left`: calls in flight that nobody waits for any more."""
+class Edge(NamedTuple):
+    """A transition between sagas. `left` lists the in-flight calls that it abandons."""
 
-    words: str
+    label: str
     target: int
-    left: tuple[Place, ...]
+    left: tuple[CallKey, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What the explorer has to know of a saga. The tuples have an item per step.
+    """What the explorer needs to know about a saga.
 
-    `excused`: a named person has said what became of it. `forgettable`: its keys may be forgotten. `landed`: no copy of
-    its action can be on its way any more. `settled_late`: its lookup was believed although it sealed nothing.
+    Attributes:
+        excused: For each step, whether an operator resolved it.
+        forgettable: Steps whose idempotency keys may have expired.
+        landed: Steps whose action can no longer arrive late.
+        settled_late: Steps whose lookup was trusted without a seal.
     """
 
     state: SagaState
     unproven: bool
     forced: bool
-    in_flight: tuple[Place, ...]
+    in_flight: tuple[CallKey, ...]
     excused: tuple[bool, ...]
     forgettable: tuple[int, ...]
     landed: tuple[int, ...]
@@ -64,148 +66,168 @@ class Facts:
 
 
 class Graph:
-    """All that the core decides about one small saga. `broken` holds complaints that nobody has fetched yet."""
+    """The decisions of one scenario. `broken` holds violations until the explorer collects them."""
 
-    def __init__(self, small: Small, plan: Plan | None = None) -> None:
-        self.small = small
-        self.plan = plan_of(small) if plan is None else plan
+    def __init__(self, scenario: Scenario, plan: Plan | None = None) -> None:
+        self.scenario = scenario
+        self.plan = plan_of(scenario) if plan is None else plan
         self.steps = (*self.plan.steps, *self.plan.on_compensated)
         self.sagas: list[Saga] = []
         self.facts: list[Facts] = []
         self.broken: list[tuple[str, str]] = []
         self.decisions = 0
         self._numbers: dict[SagaKey, int] = {}
-        self._ways: dict[int, tuple[Way, ...]] = {}
-        self._answers: dict[tuple[int, Place, Answer], tuple[Way, ...]] = {}
+        self._edges: dict[int, tuple[Edge, ...]] = {}
+        self._answers: dict[tuple[int, CallKey, Answer], tuple[Edge, ...]] = {}
         self._place = {step.name: number for number, step in enumerate(self.steps)}
 
-    def starts(self) -> Iterator[Way]:
-        """The beginnings of the saga."""
-        zero = Instant(0)
-        new = Saga(
-            id=SagaId("s"),
-            plan=self.plan,
-            created_time=zero,
-            updated_time=zero,
-            progress_time=zero,
-            deadline_time=Instant(FAR_US),
-        )
-        yield from self._decided(new, Started(NOW), "it starts")
+    def starts(self) -> Iterator[Edge]:
+        """Yield the initial transitions."""
+        yield from self._decided(new_saga(self.plan), Started(NOW), "Started")
 
-    def answered(self, number: int, place: Place, answer: Answer) -> tuple[Way, ...]:
-        """What becomes of a saga when a call in flight gets an answer."""
+    def answered(self, number: int, place: CallKey, answer: Answer) -> tuple[Edge, ...]:
+        """Return the transitions for one answer to an in-flight call."""
         found = self._answers.get((number, place, answer))
         if found is None:
             saga = self.sagas[number]
             intent = self._in_flight(saga, place)
-            ways: list[Way] = []
-            for time in answer_times(intent, self.small):
+            edges: list[Edge] = []
+            for time in answer_times(intent, self.scenario):
                 event = AttemptEnded(moment(time), intent.step, intent.direction, intent.attempt, answer)
-                ways.extend(self._decided(saga, event, told(event)))
-            found = self._answers[number, place, answer] = tuple(ways)
+                edges.extend(self._decided(saga, event, describe(event)))
+            found = self._answers[number, place, answer] = tuple(edges)
         return found
 
-    def ways(self, number: int) -> tuple[Way, ...]:
-        """What may become of a saga beside the answers to its calls."""
-        found = self._ways.get(number)
+    def edges(self, number: int) -> tuple[Edge, ...]:
+        """Return the transitions other than answers."""
+        found = self._edges.get(number)
         if found is None:
-            found = self._ways[number] = tuple(self._all_ways(self.sagas[number]))
+            found = self._edges[number] = tuple(self._all_edges(self.sagas[number]))
             self._probe(self.sagas[number])
         return found
 
     def healed(self, number: int) -> int | None:
-        """The saga after the next thing that happens when participants answer OK from now on; None if nothing does."""
+        """Return the next saga if participants always return OK, or None if the saga is at rest."""
         saga, facts = self.sagas[number], self.facts[number]
         if facts.in_flight:
             return self.answered(number, facts.in_flight[0], OK)[0].target
         if saga.due_time is None:
             return None
         woken = Woken(moment(max(0, saga.due_time)))
-        return next(iter(self._decided(saga, woken, told(woken)))).target
+        return next(iter(self._decided(saga, woken, describe(woken)))).target
 
-    def _all_ways(self, saga: Saga) -> Iterator[Way]:
-        for event in happenings.events(saga, self.small):
-            yield from self._decided(saga, event, told(event))
-        for words, written in happenings.written_by_others(saga, self.small):
-            yield Way(words, self._number(written, 0), ())
-        for verb in happenings.verbs(saga, self.small):
-            yield from self._asked(saga, verb)
+    def _all_edges(self, saga: Saga) -> Iterator[Edge]:
+        for event in inputs.events(saga, self.scenario):
+            yield from self._decided(saga, event, describe(event))
+        for label, written in inputs.written_by_others(saga, self.scenario):
+            yield Edge(label, self._number(written, 0), ())
+        for command in inputs.commands(saga, self.scenario):
+            yield from self._commanded(saga, command)
 
-    def _decided(self, saga: Saga, event: Event, words: str) -> Iterator[Way]:
+    def _decided(self, saga: Saga, event: Event, label: str) -> Iterator[Edge]:
         self.decisions += 1
         try:
             first = decide(saga, event)
-            variants = tuple(happenings.with_failed_bindings(first, event, self.small))
+            variants = tuple(inputs.with_failed_bindings(first, event, self.scenario))
         except Exception as error:  # noqa: BLE001 - whatever the core raises here is the finding
-            self.broken.append((f"core: it raised {type(error).__name__}: {error}", words))
+            self.broken.append((f"core: it raised {type(error).__name__}: {error}", label))
             return
         for decision in variants:
-            self._check(Move(saga, event, decision), words, by_person=False)
-            self._decide_again(decision.saga, event, words)
-            yield self._way(saga, decision, event, words)
+            self._check(Move(saga, event, decision), label, is_command=False)
+            self._decide_again(decision.saga, event, label)
+            yield self._edge(saga, decision, event, label)
 
-    def _asked(self, saga: Saga, verb: Verb) -> Iterator[Way]:
+    def _commanded(self, saga: Saga, command: Command) -> Iterator[Edge]:
         self.decisions += 1
-        words = told(verb)
+        label = describe(command)
         try:
-            decision = decide_verb(saga, verb)
-        except VerbRefusedError:
+            decision = decide_command(saga, command)
+        except CommandRefusedError:
             return
         except Exception as error:  # noqa: BLE001 - whatever the core raises here is the finding
-            self.broken.append((f"core: it raised {type(error).__name__}: {error}", words))
+            self.broken.append((f"core: it raised {type(error).__name__}: {error}", label))
             return
-        self._check(Move(saga, verb, decision), words, by_person=True)
-        self._ask_again(decision.saga, verb, words)
-        yield self._way(saga, decision, verb, words)
+        self._check(Move(saga, command, decision), label, is_command=True)
+        self._repeat_command(decision.saga, command, label)
+        yield self._edge(saga, decision, command, label)
 
-    def _check(self, move: Move, words: str, *, by_person: bool) -> None:
-        self.broken.extend((complaint, words) for complaint in complaints(move, by_person=by_person))
+    def _check(self, move: Move, label: str, *, is_command: bool) -> None:
+        self.broken.extend((violation, label) for violation in violations(move, is_command=is_command))
 
-    def _decide_again(self, saga: Saga, event: Event, words: str) -> None:
-        """The commit's answer was lost, and the owner decides an event again that was applied: nothing changes."""
+    def _decide_again(self, saga: Saga, event: Event, label: str) -> None:
+        """An event that is decided twice, after a lost commit acknowledgement, changes nothing."""
         if isinstance(event, AttemptEnded | Woken):
             again = decide(saga, event)
             if again.changed:
-                self.broken.append(("S12: the same event counts twice", words))
+                self.broken.append(("S12: the same event counts twice", label))
             elif isinstance(event, AttemptEnded) and not isinstance(again.effects[0], IgnoreLateAnswer):
-                self.broken.append(("S12: an answer that was heard isn't known as late", words))
+                self.broken.append(("S12: a repeated answer is not reported as late", label))
 
-    def _ask_again(self, saga: Saga, verb: Verb, words: str) -> None:
-        """The second of two people is told that the dead letter is closed."""
+    def _repeat_command(self, saga: Saga, command: Command, label: str) -> None:
+        """A second command on a closed dead letter is refused."""
         closed = {letter.id for letter in saga.dead_letters if letter.closed_time is not None}
-        if getattr(verb, "letter", None) not in closed:
+        if getattr(command, "letter", None) not in closed:
             return
         try:
-            decide_verb(saga, verb)
-        except VerbRefusedError as error:
+            decide_command(saga, command)
+        except CommandRefusedError as error:
             if error.refusal is Refusal.LETTER_CLOSED:
                 return
-        self.broken.append(("S8: a closed dead letter was acted on", words))
+        self.broken.append(("S8: a closed dead letter was acted on", label))
 
     def _probe(self, saga: Saga) -> None:
-        """What is late, or can't happen, or would spin."""
+        """Check late answers, illegal events and timers."""
         for step in self.steps:
             for direction in Direction:
-                intent = saga.intent(step.name, direction)
-                attempt = 0 if intent is None else intent.attempt
-                in_flight = intent is not None and intent.in_flight
-                late = AttemptEnded(NOW, step.name, direction, attempt - 1 if in_flight else attempt, OK)
-                if late.attempt > 0 and decide(saga, late).changed:
-                    self.broken.append((f"S2: an answer to attempt {late.attempt} was heard late", told(late)))
-        try:
-            decide(saga, Started(NOW))
-        except IllegalTransitionError:
-            pass
-        else:
-            self.broken.append(("S9: the saga starts a second time", "it starts"))
+                self._probe_call(saga, step.name, direction)
+        self._require_illegal(saga, Started(NOW), "S9: the saga starts a second time")
         self._probe_abort(saga)
-        if saga.due_time is not None and saga.due_time < FAR_US:
-            woken = decide(saga, Woken(moment(max(0, saga.due_time)))).saga
-            if woken.due_time is not None and woken.due_time <= max(0, saga.due_time):
-                self.broken.append(("L1: the saga wakes up again at once, and again, for nothing", "its time has come"))
+        self._probe_timers(saga)
+
+    def _probe_call(self, saga: Saga, step: StepName, direction: Direction) -> None:
+        """Answers to closed or future attempts are dropped. Only a first attempt's binding can fail."""
+        intent = saga.intent(step, direction)
+        attempt = 0 if intent is None else intent.attempt
+        in_flight = intent is not None and intent.in_flight
+        closed = attempt - 1 if in_flight else attempt
+        numbers = [closed] if closed else []
+        if self.scenario.arbitrary:
+            numbers = [closed, attempt + 1]
+            if not in_flight or attempt > 1:
+                self._require_illegal(saga, BindingFailed(NOW, step, direction, ""), "S2: a binding fails too late")
+        for number in numbers:
+            late = AttemptEnded(NOW, step, direction, number, OK)
+            decision = decide(saga, late)
+            if decision.changed or [type(effect) for effect in decision.effects] != [IgnoreLateAnswer]:
+                self.broken.append((f"S2: a late answer to attempt {number} was not dropped", describe(late)))
+
+    def _require_illegal(self, saga: Saga, event: Event, violation: str) -> None:
+        try:
+            decide(saga, event)
+        except IllegalTransitionError:
+            return
+        self.broken.append((violation, describe(event)))
+
+    def _probe_timers(self, saga: Saga) -> None:
+        """A saga at rest stays unchanged, an early timer does nothing, and a due timer makes progress."""
+        if saga.due_time is None:
+            if saga.state.ended or saga.state is SagaState.COMPENSATION_FAILED:
+                for event in (Adopted(moment(FAR_US)), Woken(moment(FAR_US))):
+                    if decide(saga, event).changed:
+                        self.broken.append((f"S8: a {saga.state} saga changed", describe(event)))
+            return
+        due = Woken(moment(max(0, saga.due_time)))
+        decision = decide(saga, due)
+        if decision.saga.due_time is not None and decision.saga.due_time <= due.at.now:
+            self.broken.append(("L1: the timer fires in a busy loop", describe(due)))
+        if self.scenario.arbitrary:
+            if decision != decide(saga, due):
+                self.broken.append(("core: the same saga and event gave two decisions", describe(due)))
+            if saga.due_time > 0 and decide(saga, Woken(NOW)).changed:
+                self.broken.append(("L1: an early timer changed the saga", describe(due)))
 
     def _probe_abort(self, saga: Saga) -> None:
-        """An abort is refused only where it comes too late, and repeated it changes nothing."""
+        """An abort is idempotent, and is refused only when it is too late."""
         accepted = accept_abort(saga, "", Instant(0))
         too_late = saga.state is SagaState.COMMITTED or (
             saga.state is SagaState.RUNNING and saga.point_of_no_return_passed
@@ -215,20 +237,11 @@ class Graph:
         if accepted is not None and accept_abort(accepted, "again", Instant(1)) != accepted:
             self.broken.append(("S10: an abort that is repeated changes something", "an abort"))
 
-    def _way(self, before: Saga, decision: Decision, came: Event | Verb, words: str) -> Way:
-        after, now = decision.saga, came.at.now
-        left: list[Place] = []
-        heard = (came.step, came.direction) if isinstance(came, AttemptEnded) else None
-        for intent in before.intents:
-            if not intent.in_flight or intent.key == heard:
-                continue
-            later = after.intent(*intent.key)
-            still = later is not None and later.in_flight and later.attempt == intent.attempt
-            if isinstance(came, Adopted) or not still:
-                left.append((self._place[intent.step], intent.direction))
-        return Way(words, self._number(after, now), tuple(left))
+    def _edge(self, before: Saga, decision: Decision, cause: Event | Command, label: str) -> Edge:
+        left = tuple((self._place[step], direction) for step, direction in Move(before, cause, decision).abandoned)
+        return Edge(label, self._number(decision.saga, cause.at.now), left)
 
-    def _in_flight(self, saga: Saga, place: Place) -> Intent:
+    def _in_flight(self, saga: Saga, place: CallKey) -> Intent:
         intent = saga.intent(self.steps[place[0]].name, place[1])
         if intent is None:
             raise LookupError(f"{place} is not in flight")
@@ -256,7 +269,7 @@ class Graph:
                 for n, step in enumerate(self.steps)
                 if step.action.idempotency_window_us and _may_be_forgotten(saga, step.name)
             ),
-            landed=tuple(n for n, name in enumerate(names) if self.small.settle and self._has_landed(saga, name)),
+            landed=tuple(n for n, name in enumerate(names) if self.scenario.settle and self._has_landed(saga, name)),
             settled_late=tuple(n for n, name in enumerate(names) if _is_settled_late(saga, name)),
         )
 
@@ -271,6 +284,19 @@ class Graph:
             return False
         ended = action.attempts[-1].end_time or 0
         return max(action.attempt_start_time + step.action.timeout_us, ended) + (step.settle_delay_us or 0) < 0
+
+
+def new_saga(plan: Plan) -> Saga:
+    """Return a saga that has not started."""
+    zero = Instant(0)
+    return Saga(
+        id=SagaId("s"),
+        plan=plan,
+        created_time=zero,
+        updated_time=zero,
+        progress_time=zero,
+        deadline_time=Instant(FAR_US),
+    )
 
 
 def _is_excused(saga: Saga, name: StepName) -> bool:

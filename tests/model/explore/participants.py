@@ -1,11 +1,10 @@
-"""Participants as the explorer models them: what they answer, and what is really the case.
+"""Models of participants that keep their declared guarantee.
 
-Of each step the world knows how often its effect happened, how much of it stands, how often its compensation ran, what
-the participant remembers, and how many copies of calls are still on their way. A call that ended unknown leaves a copy:
-whether it ran before, runs later, or never arrives is all the same to who waits for it, and all of it is tried.
+A call with an unknown outcome leaves a copy in the network. The copy may arrive at any later time or never, which also
+covers a call that ran before its timeout.
 
-A *barrier* keeps the barrier's rules; with a *key* the participant runs an action once per key and seals nothing;
-with *nothing* whatever arrives runs. A clear refusal by one without a barrier is believed: no copy of it arrives later.
+With BARRIER a participant follows the barrier protocol. With KEY it runs an action once per key and seals nothing. With
+NONE it runs every request. Without a barrier, a rejection is trusted: no copy of the rejected call arrives later.
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from amends_coordinator.core.model.plan import StepPlan
-    from tests.model.explore.shapes import Small
+    from tests.model.explore.shapes import Scenario
 
 ALREADY_DONE = Answer(outcome=Outcome.REJECTED, status_code="ALREADY_EXISTS", message="it is there already")
 TOO_OLD = Answer(outcome=Outcome.UNKNOWN, status_code="ABORTED", message="too old to know")
-MOST = 2
-"""Counts end here: twice is as wrong as thrice."""
+MAX_COUNT = 2
+"""Counters saturate here, because twice is as wrong as three times."""
 
 
 class Memory(IntEnum):
@@ -50,7 +49,10 @@ class Memory(IntEnum):
 
 
 class Truth(NamedTuple):
-    """What is the case about one step. `actions`, `undos`, `asks`: copies of calls that are still on their way."""
+    """A participant's state for one step.
+
+    `standing` counts uncompensated effects. `actions`, `undos` and `asks` count the copies still in the network.
+    """
 
     memory: Memory = Memory.NOTHING
     effects: int = 0
@@ -62,11 +64,11 @@ class Truth(NamedTuple):
 
 
 class Participant:
-    """Who performs one step. Truths are numbered; all answers are kept, because each is asked for again and again."""
+    """The participant of one step. States are indexed and transitions are cached."""
 
-    def __init__(self, step: StepPlan, small: Small) -> None:
+    def __init__(self, step: StepPlan, scenario: Scenario) -> None:
         self.step = step
-        self.small = small
+        self.scenario = scenario
         self.truths: list[Truth] = []
         self._numbers: dict[Truth, int] = {}
         self._responses: dict[tuple[int, Direction], tuple[tuple[Answer, int], ...]] = {}
@@ -75,7 +77,7 @@ class Participant:
         self.start = self._number(Truth())
 
     def responses(self, number: int, direction: Direction) -> tuple[tuple[Answer, int], ...]:
-        """Every answer that a call in flight may get now, with the truth after it."""
+        """Return each possible answer to a call, with the next state."""
         found = self._responses.get((number, direction))
         if found is None:
             truth = self.truths[number]
@@ -84,23 +86,23 @@ class Participant:
         return found
 
     def arrivals(self, number: int) -> tuple[tuple[str, int], ...]:
-        """What may happen to copies that are still on their way, with the truth after it; nobody hears an answer."""
+        """Return each possible late arrival of a copy, with the next state. Its answer is lost."""
         found = self._arrivals.get(number)
         if found is None:
-            found = tuple((words, self._number(after)) for words, after in self._all_arrivals(self.truths[number]))
+            found = tuple((label, self._number(after)) for label, after in self._all_arrivals(self.truths[number]))
             self._arrivals[number] = found
         return found
 
     def left(self, number: int, direction: Direction) -> int:
-        """The truth after nobody waits any more for a call in flight."""
+        """Return the state after the coordinator abandons an in-flight call."""
         return self._changed(number, direction.value)
 
     def forgotten(self, number: int) -> int:
-        """The truth after the participant has forgotten the key."""
+        """Return the state after the key expires."""
         return self._changed(number, "forget")
 
     def landed(self, number: int) -> int:
-        """The truth after so long that no copy of an action is on its way any more."""
+        """Return the state once no copy of the action can arrive any more."""
         return self._changed(number, "land")
 
     def _changed(self, number: int, change: str) -> int:
@@ -127,20 +129,20 @@ class Participant:
         for answer, after in self._processed(truth, direction):
             yield answer, after
             refused = answer.outcome not in (Outcome.SUCCEEDED, Outcome.REJECTED_SEALED)
-            if self.small.copies and self.step.guarantee is not Guarantee.NONE and not refused:
+            if self.scenario.copies and self.step.guarantee is not Guarantee.NONE and not refused:
                 yield answer, self._copied(after, direction)
         yield UNKNOWN, self._copied(truth, direction)
-        if self.small.outages:
+        if self.scenario.outages:
             yield NOT_SENT, truth
-        if self.small.wiring:
+        if self.scenario.wiring:
             yield MISWIRED, truth
 
     def _all_arrivals(self, truth: Truth) -> Iterator[tuple[str, Truth]]:
         for direction, name in _COPIES.items():
             if getattr(truth, name):
                 for answer, after in self._processed(truth, direction):
-                    words = f"a late {direction.lower()} of {self.step.name} arrives: {answer.outcome.lower()}"
-                    yield words, after._replace(**{name: getattr(after, name) - 1})
+                    label = f"a late {direction.lower()} of {self.step.name} arrives: {answer.outcome.lower()}"
+                    yield label, after._replace(**{name: getattr(after, name) - 1})
 
     def _copied(self, truth: Truth, direction: Direction) -> Truth:
         if self.step.kind is StepKind.READ_ONLY:
@@ -148,16 +150,16 @@ class Participant:
         if direction is Direction.LOOKUP and not self.step.lookup_seals:
             return truth
         name = _COPIES[direction]
-        most = MOST if direction is Direction.ACTION else 1
+        most = MAX_COUNT if direction is Direction.ACTION else 1
         return truth._replace(**{name: min(most, getattr(truth, name) + 1)})
 
     def _processed(self, truth: Truth, direction: Direction) -> Iterator[tuple[Answer, Truth]]:
-        """The participant gets to work on a call: its answers, with the truth after each."""
+        """Handle a call, yielding each possible answer and the next state."""
         if self.step.kind is StepKind.READ_ONLY:
             yield from self._done(truth)
             yield REFUSED, truth
             return
-        if direction is Direction.LOOKUP and self.small.elsewhere:
+        if direction is Direction.LOOKUP and self.scenario.elsewhere:
             yield NOT_FOUND_SEALED, truth
             return
         match self.step.guarantee:
@@ -229,7 +231,7 @@ class Participant:
 
     def _done(self, truth: Truth) -> Iterator[tuple[Answer, Truth]]:
         yield OK, truth
-        if self.small.soft_aborts:
+        if self.scenario.soft_aborts:
             yield OK_AND_ABORT, truth
 
 
@@ -238,9 +240,9 @@ _COPIES = {Direction.ACTION: "actions", Direction.COMPENSATION: "undos", Directi
 
 def _performed(truth: Truth) -> Truth:
     return truth._replace(
-        memory=Memory.DONE, effects=min(MOST, truth.effects + 1), standing=min(MOST, truth.standing + 1)
+        memory=Memory.DONE, effects=min(MAX_COUNT, truth.effects + 1), standing=min(MAX_COUNT, truth.standing + 1)
     )
 
 
 def _undone(truth: Truth) -> Truth:
-    return truth._replace(memory=Memory.UNDONE, standing=0, undo_runs=min(MOST, truth.undo_runs + 1))
+    return truth._replace(memory=Memory.UNDONE, standing=0, undo_runs=min(MAX_COUNT, truth.undo_runs + 1))

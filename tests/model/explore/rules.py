@@ -1,7 +1,7 @@
-"""The promises as checks of one decision, or of one person's verb: the saga before, what came, and what was decided.
+"""Invariants of a single decision.
 
-Each check is a generator of complaints and names its promise in `CHECKS`. None of them asks the core how it works: they
-read the rows. What is true of the world is checked by `truths.py`.
+Each check yields violations and is listed with its promise at the end of this module. Checks read the saga's rows and
+never call the core. `truths.py` compares the rows with the participants' state.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from amends_coordinator.core.model.effects import (
     CallAction,
     CallCompensation,
     CallLookup,
+    CancelCall,
     Finish,
     Park,
     WakeAt,
@@ -34,7 +35,7 @@ from amends_coordinator.core.model.states import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from amends_coordinator.core.commands import Verb
+    from amends_coordinator.core.commands import Command
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.effects import Call
     from amends_coordinator.core.model.events import Event
@@ -44,38 +45,47 @@ if TYPE_CHECKING:
 
 ROLLING_BACK = (SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED, SagaState.COMPENSATED)
 FORWARD_KINDS = (StepKind.PIVOT, StepKind.RETRIABLE)
-TOLD_ONLY = (DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT, DeadLetterReason.DRIVER_FAILED)
+INFORMATIONAL = (DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT, DeadLetterReason.DRIVER_FAILED)
 UNDONE = (IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO, IntentState.RESOLVED)
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One decision in its surroundings."""
+    """A decision, with the saga and the event or command that it was made for."""
 
     before: Saga
-    came: Event | Verb
+    cause: Event | Command
     decision: Decision
 
     @property
     def saga(self) -> Saga:
-        """The saga after the decision."""
         return self.decision.saga
 
     @property
     def calls(self) -> tuple[Call, ...]:
-        """The calls that the decision has made."""
         effects = self.decision.effects
         return tuple(e for e in effects if isinstance(e, CallAction | CallCompensation | CallLookup))
 
+    @property
+    def abandoned(self) -> Iterator[tuple[StepName, Direction]]:
+        """The calls that were in flight and that this move closes without an answer."""
+        answered = (self.cause.step, self.cause.direction) if isinstance(self.cause, AttemptEnded) else None
+        for intent in self.before.intents:
+            if intent.in_flight and intent.key != answered:
+                later = self.saga.intent(*intent.key)
+                still_open = later is not None and later.in_flight and later.attempt == intent.attempt
+                if isinstance(self.cause, Adopted) or not still_open:
+                    yield intent.key
 
-def complaints(move: Move, *, by_person: bool) -> list[str]:
-    """Every promise that a move breaks."""
-    checks = OF_VERBS if by_person else OF_EVENTS
-    return [f"{promise}: {complaint}" for promise, check in (*OF_ALL, *checks) for complaint in check(move)]
+
+def violations(move: Move, *, is_command: bool) -> list[str]:
+    """Return every violation in a move, prefixed with its promise."""
+    checks = COMMAND_CHECKS if is_command else EVENT_CHECKS
+    return [f"{promise}: {violation}" for promise, check in (*COMMON_CHECKS, *checks) for violation in check(move)]
 
 
 def intent_first(move: Move) -> Iterator[str]:
-    """Every call has its row, in flight, with this attempt's number, among the records of the same decision."""
+    """Every call has an in-flight intent with its attempt number in the same decision's records."""
     rows = {intent.key: intent for intent in move.decision.records.intents}
     announced = {intent.key for intent in move.decision.records.announced}
     for call in move.calls:
@@ -85,22 +95,24 @@ def intent_first(move: Move) -> Iterator[str]:
         elif not row.attempts or row.attempts[-1].number != call.attempt or row.attempts[-1].end_time is not None:
             yield f"{call} has no open attempt in its row"
     if announced != {(call.step, DIRECTION_OF[type(call)]) for call in move.calls}:
-        yield "what is announced is not what is called"
+        yield "the recorded calls differ from the calls made"
     if move.decision.changed is not (move.saga != move.before):
-        yield "the decision is wrong about having changed something"
+        yield "decision.changed is wrong"
     for intent in move.saga.intents:
         if move.before.intent(*intent.key) != intent and rows.get(intent.key) != intent:
             yield f"{intent.key} changed and is not in the records"
 
 
 def one_key(move: Move) -> Iterator[str]:
-    """One row per step and direction; attempts count up; no two calls with one key at the same time."""
+    """Each step and direction has one intent, one request and at most one call in flight."""
     if len({intent.key for intent in move.saga.intents}) != len(move.saga.intents):
         yield "two rows have one key"
     for intent in move.before.intents:
         later = move.saga.intent(*intent.key)
         if later is None or later.attempt < intent.attempt:
-            yield f"{intent.key} lost its row, or counts its attempts backwards"
+            yield f"{intent.key} lost its row, or its attempt number decreased"
+        elif later.request != intent.request:
+            yield f"{intent.key} changed its request"
     for call in move.calls:
         before = move.before.intent(call.step, DIRECTION_OF[type(call)])
         if call.attempt != (1 if before is None else before.attempt + 1):
@@ -110,14 +122,14 @@ def one_key(move: Move) -> Iterator[str]:
 
 
 def _is_over(move: Move, intent: Intent) -> bool:
-    came = move.came
-    if isinstance(came, AttemptEnded):
-        return (came.step, came.direction, came.attempt) == (*intent.key, intent.attempt)
-    return isinstance(came, Adopted)
+    cause = move.cause
+    if isinstance(cause, AttemptEnded):
+        return (cause.step, cause.direction, cause.attempt) == (*intent.key, intent.attempt)
+    return isinstance(cause, Adopted)
 
 
 def undone_in_order(move: Move) -> Iterator[str]:
-    """No compensation begins beside an action or lookup, nor before those of the later steps are out of the way."""
+    """A compensation waits for in-flight actions and lookups, and for the compensations of later steps."""
     for call in move.calls:
         if not isinstance(call, CallCompensation) or call.attempt > 1:
             continue
@@ -125,15 +137,15 @@ def undone_in_order(move: Move) -> Iterator[str]:
             yield f"{call} begins while an action or lookup is in flight"
         yield from (
             f"{call} begins before {later} is out of the way"
-            for later in _behind(move.saga, call.step)
-            if not out_of_the_way(move.saga, later)
+            for later in _dependents(move.saga, call.step)
+            if not unblocks_predecessors(move.saga, later)
         )
         if move.saga.plan.failure_policy is FailurePolicy.HALT and _starts_a_branch_while_halted(move, call.step):
-            yield f"{call} begins another branch although a person is awaited"
+            yield f"{call} begins another branch while the saga waits for an operator"
 
 
-def _behind(saga: Saga, name: StepName) -> list[StepName]:
-    """All steps that come after a step, directly or through others."""
+def _dependents(saga: Saga, name: StepName) -> list[StepName]:
+    """Return the steps that depend on a step, directly or transitively."""
     found = [name]
     for step in saga.plan.steps:
         if any(before in found for before in step.after) and step.name not in found:
@@ -146,13 +158,13 @@ def _starts_a_branch_while_halted(move: Move, name: StepName) -> bool:
     parked = any(intent.state is IntentState.PARKED for intent in before.intents)
     parked = parked and any(intent.state is IntentState.PARKED for intent in move.saga.intents)
     if before.intent(name, Direction.COMPENSATION) is not None:
-        return False  # a person has it called again
-    begun = any(before.intent(later, Direction.COMPENSATION) is not None for later in _behind(before, name))
+        return False  # an operator retried it
+    begun = any(before.intent(later, Direction.COMPENSATION) is not None for later in _dependents(before, name))
     return parked and before.state in ROLLING_BACK and not begun
 
 
 def settled(saga: Saga, step: StepPlan) -> bool:
-    """Whether nothing is owed for a step, as its rows say."""
+    """Whether the rows say that a step needs no more compensation."""
     action = saga.intent(step.name, Direction.ACTION)
     if action is None or step.kind is StepKind.READ_ONLY:
         return True
@@ -166,8 +178,8 @@ def settled(saga: Saga, step: StepPlan) -> bool:
     return compensation is not None and compensation.state in UNDONE
 
 
-def out_of_the_way(saga: Saga, name: StepName) -> bool:
-    """Whether a step holds back none that it depends on."""
+def unblocks_predecessors(saga: Saga, name: StepName) -> bool:
+    """Whether a step allows the compensation of its predecessors to start."""
     step = saga.plan.by_name[name]
     if settled(saga, step):
         return True
@@ -186,10 +198,10 @@ def out_of_the_way(saga: Saga, name: StepName) -> bool:
 
 
 def nothing_is_held_back(move: Move) -> Iterator[str]:
-    """Under CONTINUE a compensation that nothing stands before begins at once."""
+    """Under CONTINUE, an unblocked compensation starts immediately."""
     saga = move.saga
-    if isinstance(move.came, DriverFailed):
-        return  # only tells a person
+    if isinstance(move.cause, DriverFailed):
+        return  # this event only opens a dead letter
     if saga.state is not SagaState.COMPENSATING or saga.plan.failure_policy is FailurePolicy.HALT:
         return
     if any(intent.in_flight and intent.direction is not Direction.COMPENSATION for intent in saga.intents):
@@ -201,18 +213,18 @@ def nothing_is_held_back(move: Move) -> Iterator[str]:
         )
         if not happened or step.compensation is None or saga.intent(step.name, Direction.COMPENSATION) is not None:
             continue
-        if all(out_of_the_way(saga, later) for later in _behind(saga, step.name)):
+        if all(unblocks_predecessors(saga, later) for later in _dependents(saga, step.name)):
             yield f"nothing holds back the compensation of {step.name}, and it does not begin"
 
 
-def no_way_back(move: Move) -> Iterator[str]:
-    """Past the point of no return nothing is undone, and only a pivot that will never happen clears it."""
+def point_of_no_return_holds(move: Move) -> Iterator[str]:
+    """Nothing is compensated past the point of no return. Only a pivot proven not to happen clears it."""
     saga = move.saga
     for call in move.calls:
         kind = saga.plan.by_name[call.step].kind
         if isinstance(call, CallCompensation) and saga.state is not SagaState.COMPENSATING:
             yield f"{call} is made while the saga is {saga.state}"
-        if not isinstance(call, CallAction) or call.step in _after_the_end(saga):
+        if not isinstance(call, CallAction) or call.step in _on_compensated_steps(saga):
             continue
         if kind in FORWARD_KINDS and not saga.point_of_no_return_passed:
             yield f"{call} is made before the point of no return is set"
@@ -232,12 +244,12 @@ def _pivot_is_off(saga: Saga) -> bool:
     )
 
 
-def _after_the_end(saga: Saga) -> set[StepName]:
+def _on_compensated_steps(saga: Saga) -> set[StepName]:
     return {step.name for step in saga.plan.on_compensated}
 
 
 def runs_alone(move: Move) -> Iterator[str]:
-    """Nothing goes on beside a pivot, and no step begins before those that it comes after are done."""
+    """A pivot runs alone, and every step waits for its predecessors."""
     for call in move.calls:
         step = move.saga.plan.by_name[call.step]
         if not isinstance(call, CallAction):
@@ -251,34 +263,34 @@ def runs_alone(move: Move) -> Iterator[str]:
 
 
 def never_twice(move: Move) -> Iterator[str]:
-    """An action that is to run at most once isn't called again after an attempt that ended unknown."""
+    """An `at_most_once` action is not retried after an unknown outcome."""
     for call in move.calls:
         before = move.before.intent(call.step, Direction.ACTION)
         step = move.saga.plan.by_name[call.step]
         if isinstance(call, CallAction) and step.at_most_once and before is not None:
-            lost = isinstance(move.came, Adopted) and before.in_flight
-            if before.unsettled or lost or (isinstance(move.came, AttemptEnded) and _said_nothing(move, before)):
+            lost = isinstance(move.cause, Adopted) and before.in_flight
+            if before.unsettled or lost or (isinstance(move.cause, AttemptEnded) and _ended_unknown(move, before)):
                 yield f"{call} is made although an earlier attempt may have run"
 
 
-def _said_nothing(move: Move, intent: Intent) -> bool:
-    came = move.came
-    return isinstance(came, AttemptEnded) and came.step == intent.step and came.answer.outcome is Outcome.UNKNOWN
+def _ended_unknown(move: Move, intent: Intent) -> bool:
+    cause = move.cause
+    return isinstance(cause, AttemptEnded) and cause.step == intent.step and cause.answer.outcome is Outcome.UNKNOWN
 
 
 def never_with_a_forgotten_key(move: Move) -> Iterator[str]:
-    """A call that may have run isn't repeated once the participant may have forgotten its key, but by force."""
+    """A call that may have run is not retried after its idempotency window, unless an operator forces it."""
     for call in move.calls:
         direction = DIRECTION_OF[type(call)]
         before = move.before.intent(call.step, direction)
         window_us = move.saga.plan.by_name[call.step].call(direction).idempotency_window_us
         if before is None or not window_us or before.key_forced or isinstance(call, CallLookup):
             continue
-        if (before.unsettled or before.in_flight) and move.came.at.now > before.created_time + window_us:
+        if (before.unsettled or before.in_flight) and move.cause.at.now > before.created_time + window_us:
             yield f"{call} is made although its key may be forgotten"
 
 
-def finds_its_work(move: Move) -> Iterator[str]:
+def compensation_has_response(move: Move) -> Iterator[str]:
     """A compensation that reads the action's response is never called without one."""
     for call in move.calls:
         plan = move.saga.plan.by_name[call.step].compensation
@@ -289,40 +301,59 @@ def finds_its_work(move: Move) -> Iterator[str]:
 
 
 def own_faults_roll_nothing_back(move: Move) -> Iterator[str]:
-    """A crash rolls a saga back only through its timeout, an abort, a step that was to run at most once, or a new call
-    whose request can't be built.
-    """
+    """A crash causes a rollback only through a timeout, an abort, an unrepeatable step or a failed binding."""
     before, saga = move.before, move.saga
-    if not isinstance(move.came, Adopted) or before.state is not SagaState.RUNNING or saga.state is SagaState.RUNNING:
+    if not isinstance(move.cause, Adopted) or before.state is not SagaState.RUNNING or saga.state is SagaState.RUNNING:
         return
     once = any(intent.state is IntentState.PENDING and _runs_once(move, intent) for intent in before.intents)
-    is_late = move.came.at.now >= before.deadline_time
+    is_late = move.cause.at.now >= before.deadline_time
     unbuilt = saga.failure is not None and saga.failure.reason == "BINDING_FAILED"
     if saga.state is not SagaState.COMMITTED and not (once or is_late or unbuilt or before.abort_requested):
         yield "a crash alone has rolled a healthy saga back"
 
 
 def _runs_once(move: Move, intent: Intent) -> bool:
-    """Whether what may have run is not repeated: it was to run at most once, or its key may be forgotten by now."""
+    """Whether a call may have run and cannot be retried, because of `at_most_once` or an expired key."""
     step = move.saga.plan.by_name[intent.step]
     window_us = step.action.idempotency_window_us
-    forgotten = window_us > 0 and move.came.at.now > intent.created_time + window_us
+    forgotten = window_us > 0 and move.cause.at.now > intent.created_time + window_us
     return (step.at_most_once or forgotten) and (intent.in_flight or intent.unsettled)
 
 
 def lost_calls_are_known(move: Move) -> Iterator[str]:
-    """After a crash nothing is in flight but what was announced anew."""
-    if isinstance(move.came, Adopted):
+    """After a crash, only newly recorded attempts are in flight."""
+    if isinstance(move.cause, Adopted):
         announced = {intent.key for intent in move.decision.records.announced}
         yield from (
-            f"{intent.key} counts as in flight, and nobody waits for it"
+            f"{intent.key} is still in flight after a crash"
             for intent in move.saga.intents
             if intent.in_flight and intent.key not in announced
         )
 
 
+def in_flight_matches_calls(move: Move) -> Iterator[str]:
+    """An intent is in flight exactly from its call until its answer, its cancellation or a crash."""
+    expected = {intent.key for intent in move.before.intents if intent.in_flight and not _is_over(move, intent)}
+    expected |= {(call.step, DIRECTION_OF[type(call)]) for call in move.calls}
+    expected -= {(effect.step, effect.direction) for effect in move.decision.effects if isinstance(effect, CancelCall)}
+    if expected != {intent.key for intent in move.saga.intents if intent.in_flight}:
+        yield "the in-flight intents differ from the in-flight calls"
+
+
+def ended_sagas_are_not_due(move: Move) -> Iterator[str]:
+    """An ended saga has a due time only while an `on_compensated` step is pending."""
+    saga = move.saga
+    if (
+        saga.state.ended
+        and saga.due_time is not None
+        and not isinstance(move.cause, DriverFailed)
+        and all(intent.state is not IntentState.PENDING for intent in saga.intents)
+    ):
+        yield "the saga has ended and still has a due time"
+
+
 def ends_are_final(move: Move) -> Iterator[str]:
-    """An end stays, the first cause of a rollback stays, and no dead letter disappears."""
+    """Final states, the first cause of a rollback and dead letters are never overwritten."""
     before, saga = move.before, move.saga
     if before.state.ended and saga.state is not before.state:
         yield f"a {before.state} saga became {saga.state}"
@@ -338,7 +369,7 @@ def ends_are_final(move: Move) -> Iterator[str]:
     if before.unproven and not saga.unproven:
         yield "the saga is not unproven any more"
     if saga.state.ended is (saga.ended_time is None):
-        yield "the time of the end is wrong"
+        yield "ended_time does not match the state"
 
 
 def accepted_aborts_are_kept(move: Move) -> Iterator[str]:
@@ -351,17 +382,17 @@ def accepted_aborts_are_kept(move: Move) -> Iterator[str]:
         yield "the point of no return is passed after an accepted abort"
 
 
-def told_once(move: Move) -> Iterator[str]:
-    """An end, a dead letter and a due time are told exactly when they are written."""
+def effects_match_changes(move: Move) -> Iterator[str]:
+    """Finish, Park and WakeAt are emitted exactly when the matching change is written."""
     effects, saga, before = move.decision.effects, move.saga, move.before
     ends = (SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED)
     finishes = [saga.state] if saga.state in ends and saga.state is not before.state else []
     if [effect.state for effect in effects if isinstance(effect, Finish)] != finishes:
-        yield f"told {effects}, but the saga came from {before.state} to {saga.state}"
+        yield f"emitted {effects}, but the saga went from {before.state} to {saga.state}"
     opened = saga.dead_letters[len(before.dead_letters) :]
     if tuple(effect.letter for effect in effects if isinstance(effect, Park)) != opened:
-        yield "the dead letters that are told are not those that were opened"
-    due = [] if saga.due_time is None or isinstance(move.came, DriverFailed) else [saga.due_time]
+        yield "the Park effects differ from the opened dead letters"
+    due = [] if saga.due_time is None or isinstance(move.cause, DriverFailed) else [saga.due_time]
     if [effect.time for effect in effects if isinstance(effect, WakeAt)] != due:
         yield "the saga is not woken at its due time"
 
@@ -374,77 +405,79 @@ def letters_are_written(move: Move) -> Iterator[str]:
         yield "the dead letters that changed are not those in the records"
 
 
-def letters_say_what_is_parked(move: Move) -> Iterator[str]:
-    """Whatever is parked has an open dead letter, and no dead letter of a call is open without it."""
+def dead_letters_match_parked_intents(move: Move) -> Iterator[str]:
+    """Parked intents and open dead letters of calls match one to one."""
     letters = [
         (letter.step, letter.direction)
         for letter in move.saga.dead_letters
-        if letter.closed_time is None and letter.reason not in TOLD_ONLY
+        if letter.closed_time is None and letter.reason not in INFORMATIONAL
     ]
     parked = [intent.key for intent in move.saga.intents if intent.state is IntentState.PARKED]
     if sorted(letters, key=str) != sorted(parked, key=str):
-        yield f"parked is {parked}, and dead letters are open for {letters}"
+        yield f"{parked} are parked, but dead letters are open for {letters}"
 
 
-def somebody_comes_back(move: Move) -> Iterator[str]:
-    """A saga that has not ended has a due time, or waits for a person; what is in flight always has a due time."""
+def never_abandoned(move: Move) -> Iterator[str]:
+    """An unfinished saga has a due time or needs an operator. A pending call always has a due time."""
     saga = move.saga
     pending = [intent for intent in saga.intents if intent.state is IntentState.PENDING]
     if saga.due_time is None and pending:
-        yield "a call is not over and nobody will look at the saga if its driver is gone"
+        yield "a call is pending without a due time"
     if saga.state.ended:
-        if any(intent.step not in _after_the_end(saga) for intent in pending):
+        if any(intent.step not in _on_compensated_steps(saga) for intent in pending):
             yield "the saga has ended and still waits for something"
         return
     if saga.due_time is None and not saga.attention_required:
-        yield "nobody will ever look at the saga again"
+        yield "the saga has no due time and no dead letter"
     if saga.state is SagaState.COMPENSATION_FAILED and (not saga.attention_required or pending):
-        yield "the saga has failed, and no person is told or something goes on"
+        yield "compensation failed, but no dead letter is open or a call is pending"
 
 
-def people_make_no_calls(move: Move) -> Iterator[str]:
-    """A verb is decided by anybody, so it has no effect that somebody has to carry out, and the saga is due."""
+def commands_make_no_calls(move: Move) -> Iterator[str]:
+    """Any node may decide a command, so a command has no effects and leaves the saga due."""
     if move.decision.effects or move.decision.records.announced:
-        yield "a verb makes calls"
+        yield "a command makes calls"
     if move.saga.due_time is None:
-        yield "nobody goes on after the verb"
+        yield "the saga is not due after a command"
 
 
-def people_keep_the_order(move: Move) -> Iterator[str]:
+def retries_keep_the_order(move: Move) -> Iterator[str]:
     """A compensation is retried only after those of all steps that depend on its step are settled."""
-    if isinstance(move.came, RetryDeadLetter):
+    if isinstance(move.cause, RetryDeadLetter):
         for intent in move.saga.intents:
             before = move.before.intent(*intent.key)
             again = before is not None and before.state is IntentState.PARKED and intent.state is IntentState.PENDING
             if not again or intent.direction is not Direction.COMPENSATION:
                 continue
-            for later in _behind(move.saga, intent.step):
+            for later in _dependents(move.saga, intent.step):
                 if not settled(move.saga, move.saga.plan.by_name[later]):
                     yield f"the compensation of {intent.step} is retried before that of {later} is settled"
 
 
-OF_ALL: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
+COMMON_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S1", intent_first),
     ("S2", one_key),
-    ("S6", no_way_back),
+    ("S6", point_of_no_return_holds),
     ("S8", ends_are_final),
     ("S10", accepted_aborts_are_kept),
     ("S11", letters_are_written),
-    ("L1", letters_say_what_is_parked),
-    ("L1", somebody_comes_back),
+    ("L1", dead_letters_match_parked_intents),
+    ("L1", never_abandoned),
 )
-OF_EVENTS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
+EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S2", never_twice),
     ("S2", never_with_a_forgotten_key),
     ("S3", runs_alone),
-    ("S4", finds_its_work),
+    ("S4", compensation_has_response),
     ("S5", undone_in_order),
     ("L1", nothing_is_held_back),
-    ("S11", told_once),
+    ("S11", effects_match_changes),
+    ("L1", in_flight_matches_calls),
+    ("L1", ended_sagas_are_not_due),
     ("S12", own_faults_roll_nothing_back),
     ("S12", lost_calls_are_known),
 )
-OF_VERBS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
-    ("S11", people_make_no_calls),
-    ("S5", people_keep_the_order),
+COMMAND_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
+    ("S11", commands_make_no_calls),
+    ("S5", retries_keep_the_order),
 )

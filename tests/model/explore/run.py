@@ -1,6 +1,4 @@
-"""`make explore`: explores every small saga completely, several at once, then walks through mixed ones; fails with the
-story of a violation.
-"""
+"""Explore every scenario in parallel, then take random walks through mixed sagas (`make explore`)."""
 
 from __future__ import annotations
 
@@ -13,54 +11,53 @@ import time
 from functools import partial
 
 from tests.model.explore.explorer import Findings, explore
-from tests.model.explore.shapes import Small
-from tests.model.explore.small_sagas import EVERYTHING
-from tests.model.explore.walks import walked
+from tests.model.explore.scenarios import EVERYTHING
+from tests.model.explore.shapes import Scenario
+from tests.model.explore.walks import random_walks
 
 MIB = 1024
 WALKS = 60
-"""Through each mixed saga."""
+"""Random walks per mixed saga."""
 
 
 def main() -> int:
-    """Explore everything; 0 if no promise was broken."""
+    """Return 0 if no promise was violated."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--processes", type=int, default=os.cpu_count() or 1, help="how many at once (default: cores)")
-    parser.add_argument("--only", default="", help="only small sagas whose description contains this text")
-    parser.add_argument("--most-states", type=int, default=4_000_000, help="of one small saga; more are a violation")
+    parser.add_argument("--processes", type=int, default=os.cpu_count() or 1, help="worker count (default: cores)")
+    parser.add_argument("--only", default="", help="only scenarios whose description contains this text")
+    parser.add_argument("--most-states", dest="max_states", type=int, default=4_000_000, help="limit per scenario")
     parser.add_argument("--mixed", type=int, default=100, help="how many mixed sagas (default: 100; none with --only)")
     arguments = parser.parse_args()
-    explored = partial(_explored, most_states=arguments.most_states)
-    chosen: list[Small | int] = [small for small in EVERYTHING if arguments.only in str(small)]
+    explored = partial(_explored, max_states=arguments.max_states)
+    chosen: list[Scenario | int] = [scenario for scenario in EVERYTHING if arguments.only in str(scenario)]
     chosen += [] if arguments.only else range(arguments.mixed)
     states = violations = 0
     begin = time.monotonic()
     with multiprocessing.get_context("spawn").Pool(arguments.processes, maxtasksperchild=8) as pool:
-        for done, (small, findings, peak_mib) in enumerate(pool.imap_unordered(explored, chosen), start=1):
+        for done, (scenario, findings, peak_mib) in enumerate(pool.imap_unordered(explored, chosen), start=1):
             states += findings.states
             violations += len(findings.broken)
             took = time.monotonic() - begin
-            say(
-                f"{done}/{len(chosen)} {took:.0f}s {small}: states={findings.states} sagas={findings.sagas}"
+            print_line(
+                f"{done}/{len(chosen)} {took:.0f}s {scenario}: states={findings.states} sagas={findings.sagas}"
                 f" decisions={findings.decisions} peak_mib={peak_mib}"
             )
-            for story in findings.broken:
-                say(f"VIOLATION in {small}\n{story}\n")
-    say(f"explore: states={states} violations={violations}")
+            for trace in findings.broken:
+                print_line(f"VIOLATION in {scenario}\n{trace}\n")
+    print_line(f"explore: states={states} violations={violations}")
     return 1 if violations or not chosen else 0
 
 
-def say(line: str) -> None:
-    """Write a line at once."""
+def print_line(line: str) -> None:
     sys.stdout.write(f"{line}\n")
     sys.stdout.flush()
 
 
-def _explored(chosen: Small | int, *, most_states: int) -> tuple[str, Findings, int]:
-    """Explore a small saga, or walk through the mixed one of a seed: which it was, what was seen, and the memory."""
+def _explored(chosen: Scenario | int, *, max_states: int) -> tuple[str, Findings, int]:
+    """Run a scenario or a seed's walks. Return its description, the findings and the peak memory in MiB."""
     if isinstance(chosen, int):
-        small, findings = walked(chosen, walks=WALKS)
-        told = f"mixed {chosen}: {small}"
+        scenario, findings = random_walks(chosen, walks=WALKS)
+        description = f"mixed {chosen}: {scenario}"
     else:
-        findings, told = explore(chosen, most_states=most_states), str(chosen)
-    return told, findings, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // MIB
+        findings, description = explore(chosen, max_states=max_states), str(chosen)
+    return description, findings, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // MIB

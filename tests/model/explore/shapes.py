@@ -1,6 +1,6 @@
-"""The small sagas that are explored: their shapes, and the options that change decisions.
+"""Describes a scenario and builds its plan.
 
-Time is coarse: an attempt takes one tick, the delay after it one more, and a budget lasts for `rounds` such pairs.
+An attempt takes one tick and its backoff one more. A retry budget lasts for `rounds` such pairs.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnk
 
 TICK_US = 1_000_000
 FAR_US = 1_000_000 * TICK_US
-"""When a saga's timeout is, until the explorer says that it has come: it may at any moment."""
+"""The saga's deadline, until the explorer moves it to the present."""
 
 ELSEWHERE = "other.Other/Find"
 """The lookup of another participant."""
@@ -31,21 +31,24 @@ KINDS = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Small:
-    """A small saga with everything that may happen to it.
+class Scenario:
+    """A small saga and the faults that may happen to it.
 
-    `shape`: segments joined by "-", each a chain of letters or branches side by side, as in "C-(CC|C)-P".
-    `refusals`, `rounds`: how many clear refusals, and how many unknown attempts, spend a budget.
-    `blind`: the compensation reads the action's response, so it can't find the work of an unanswered one.
-    `settle`, `window`, `already_done`, `at_most_once`, `park`: the options of the same or a similar name, of all steps.
-    `apology`: a step follows the compensated saga.
-    `aborts`, `timeouts`, `crashes`: whether these happen.
-    `driver_fails`: the coordinator itself fails on the saga again and again.
-    `desk`, `resolves`, `terminate`: people retry dead letters, resolve them too, or terminate the saga.
-    `outages`, `wiring`, `soft_aborts`: calls can't be sent, methods aren't there, who succeeds asks for an abort.
-    `copies`: calls that were answered arrive once more. `bindings`: requests can't be built.
-    `elsewhere`: lookups are answered by another participant, which keeps the barrier's rules and knows of nothing.
-    `late`: what is due is looked at, and answers come, also when every budget and window is over.
+    Attributes:
+        shape: Segments joined by "-". Each is a chain of `KINDS` letters or parallel branches: "C-(CC|C)-P".
+        refusals, rounds: How many rejections, and how many unknown outcomes, exhaust a retry budget.
+        needs_response: The compensation's request is built from the action's response.
+        settle, window, already_done, at_most_once, park: Step options, applied to every step.
+        follow_up: The saga has an `on_compensated` step.
+        aborts, timeouts, crashes: These events may happen.
+        driver_fails: The coordinator fails on the saga repeatedly.
+        operator, resolves, terminate: An operator retries dead letters, also resolves them, or terminates the saga.
+        outages, wiring, soft_aborts: Calls cannot be sent, methods are missing, or a response requests an abort.
+        copies: Answered calls arrive a second time.
+        bindings: Building a request may fail.
+        elsewhere: Lookups go to another participant, which has a barrier and never saw the action.
+        late: Timers and answers may also arrive after every budget and window has expired.
+        arbitrary: Participants ignore their guarantee and give any answer (see evidence.py).
     """
 
     shape: str
@@ -54,18 +57,18 @@ class Small:
     lookup: bool = True
     refusals: int = 1
     rounds: int = 1
-    blind: bool = False
+    needs_response: bool = False
     settle: bool = False
     window: bool = False
     already_done: bool = False
     at_most_once: bool = False
     park: bool = False
-    apology: bool = False
+    follow_up: bool = False
     aborts: bool = True
     timeouts: bool = True
     crashes: bool = True
     driver_fails: bool = False
-    desk: bool = False
+    operator: bool = False
     resolves: bool = True
     terminate: bool = False
     outages: bool = True
@@ -75,6 +78,7 @@ class Small:
     bindings: bool = False
     elsewhere: bool = False
     late: bool = False
+    arbitrary: bool = False
 
     def __str__(self) -> str:
         chosen = [self.shape, self.guarantee.value.lower()]
@@ -86,36 +90,36 @@ class Small:
         return ", ".join(chosen).lower().replace(self.shape.lower(), self.shape, 1)
 
 
-def plan_of(small: Small) -> Plan:
-    """The plan of a small saga; its steps are named a, b, c in the order of the letters."""
+def plan_of(scenario: Scenario) -> Plan:
+    """Build a scenario's plan. Steps are named a, b, c and so on."""
     steps: list[StepPlan] = []
     frontier: tuple[StepName, ...] = ()
-    for segment in small.shape.split("-"):
+    for segment in scenario.shape.split("-"):
         ends: list[StepName] = []
         for branch in segment.strip("()").split("|"):
             after = frontier
             for letter in branch:
                 name = StepName("abcdefgh"[len(steps)])
-                steps.append(step_of(name, KINDS[letter], after, small))
+                steps.append(step_of(name, KINDS[letter], after, scenario))
                 after = (name,)
             ends.extend(after)
         frontier = tuple(ends)
-    apology = (step_of(StepName("z"), StepKind.RETRIABLE, (), small),) if small.apology else ()
-    return Plan("small", DefinitionVersion("0" * 16), tuple(steps), FAR_US, small.policy, apology)
+    follow_up = (step_of(StepName("z"), StepKind.RETRIABLE, (), scenario),) if scenario.follow_up else ()
+    return Plan("small", DefinitionVersion("0" * 16), tuple(steps), FAR_US, scenario.policy, follow_up)
 
 
-def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], small: Small) -> StepPlan:
-    """A step with the options of a small saga."""
+def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenario: Scenario) -> StepPlan:
+    """Build a step with the scenario's options."""
     retry = RetryPlan(
         initial_delay_us=2 * TICK_US,
         maximum_delay_us=2 * TICK_US,
-        total_timeout_us=2 * small.rounds * TICK_US,
-        maximum_refusals=small.refusals,
+        total_timeout_us=2 * scenario.rounds * TICK_US,
+        maximum_refusals=scenario.refusals,
     )
-    window_us = WINDOW_US if small.window else 0
+    window_us = WINDOW_US if scenario.window else 0
     may_be_undone = kind is StepKind.COMPENSATABLE
-    looked_up = small.lookup and kind is not StepKind.READ_ONLY
-    already_done = frozenset({"ALREADY_EXISTS"} if small.already_done and looked_up else ())
+    looked_up = scenario.lookup and kind is not StepKind.READ_ONLY
+    already_done = frozenset({"ALREADY_EXISTS"} if scenario.already_done and looked_up else ())
     return StepPlan(
         name=name,
         kind=kind,
@@ -131,21 +135,21 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], small: 
             method="shop.Shop/Undo",
             timeout_us=TICK_US,
             retry=retry,
-            needs_response=small.blind,
+            needs_response=scenario.needs_response,
             idempotency_window_us=window_us,
         )
         if may_be_undone
         else None,
-        lookup=CallPlan(method=ELSEWHERE if small.elsewhere else "shop.Shop/Find", timeout_us=TICK_US, retry=retry)
+        lookup=CallPlan(method=ELSEWHERE if scenario.elsewhere else "shop.Shop/Find", timeout_us=TICK_US, retry=retry)
         if looked_up
         else None,
-        guarantee=small.guarantee,
+        guarantee=scenario.guarantee,
         lookup_seals=looked_up
-        and not small.elsewhere
-        and small.guarantee is Guarantee.BARRIER
+        and not scenario.elsewhere
+        and scenario.guarantee is Guarantee.BARRIER
         and kind is not StepKind.RETRIABLE,
-        on_unknown=OnUnknown.PARK if small.park else OnUnknown.COMPENSATE,
-        settle_delay_us=SETTLE_US if small.settle else None,
-        at_most_once=small.at_most_once,
-        response_read=small.blind and may_be_undone,
+        on_unknown=OnUnknown.PARK if scenario.park else OnUnknown.COMPENSATE,
+        settle_delay_us=SETTLE_US if scenario.settle else None,
+        at_most_once=scenario.at_most_once,
+        response_read=scenario.needs_response and may_be_undone,
     )

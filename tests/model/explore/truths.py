@@ -1,4 +1,4 @@
-"""What the states of a saga promise about the world: read from what is really the case, not from the saga's rows."""
+"""Invariants that compare a saga's state with what happened at the participants."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 UNDOING = (SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED, SagaState.COMPENSATED)
 
 
-def falsehoods(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[str]:
-    """What a saga's state says that is not so."""
+def contradictions(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[str]:
+    """Yield each claim of the saga's state that the participants contradict."""
     if facts.state is SagaState.COMMITTED:
         yield from _committed(graph, facts, truths)
     elif facts.state in UNDOING:
@@ -26,7 +26,7 @@ def falsehoods(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[
 
 
 def _committed(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[str]:
-    """Every effect once, and none undone."""
+    """Every effect happened once and was not compensated."""
     for number, step in enumerate(graph.plan.steps):
         truth = truths[number]
         if step.kind is StepKind.READ_ONLY or facts.excused[number]:
@@ -38,22 +38,22 @@ def _committed(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[
 
 
 def _is_admitted(guarantee: Guarantee, facts: Facts) -> bool:
-    """Whether a doubled effect is admitted: the saga is marked unproven, and its participant has no barrier."""
+    """A duplicate effect is acceptable only in an unproven saga, at a participant without a barrier."""
     return facts.unproven and guarantee is not Guarantee.BARRIER
 
 
 def _compensated(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[str]:
-    """Nothing stands, unless the saga is marked unproven; and it is so marked only where something is assumed."""
-    small = graph.small
+    """No effect remains unless the saga is unproven. A saga behind barriers is not unproven."""
+    scenario = graph.scenario
     for number, step in enumerate(graph.plan.steps):
         truth = truths[number]
         if step.kind is not StepKind.COMPENSATABLE or facts.excused[number]:
             continue
         if truth.standing and (not facts.unproven or number in facts.settled_late):
-            yield f"S4: compensated, but what {step.name} did stands"
+            yield f"S4: compensated, but the effect of {step.name} remains"
         elif truth.undo_runs > truth.effects and not facts.unproven:
             yield f"S4: compensated, but {step.name} was undone more often than it happened"
-    proven = small.guarantee is Guarantee.BARRIER and not (small.settle or facts.forced)
+    proven = scenario.guarantee is Guarantee.BARRIER and not (scenario.settle or facts.forced)
     if facts.unproven and proven:
         yield "S4: marked unproven although a barrier proves everything"
 

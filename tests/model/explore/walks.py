@@ -1,6 +1,6 @@
-"""Walks through sagas whose steps differ in their options, in everything that may happen: too many for every way.
+"""Random walks through sagas that are too large to search exhaustively.
 
-The explorer goes every way of sagas whose steps are all alike, with few circumstances at a time.
+The exhaustive search gives all steps the same options and enables few faults at once. These walks mix both.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from random import Random
 from amends_coordinator.core.model.plan import Plan, StepPlan
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, StepKind
 from tests.model.explore.explorer import Explorer, Findings
-from tests.model.explore.shapes import Small, plan_of, step_of
+from tests.model.explore.shapes import Scenario, plan_of, step_of
 
 SHAPES = (
     *("C", "C-C", "C-P", "C-R", "O-P", "P-O", "P-R", "C-P-R", "C-O-C", "C-P-O-R", "(C|C)", "(C|O)", "(C|C)-P"),
@@ -20,24 +20,24 @@ SHAPES = (
 LENGTH = 40
 
 
-def circumstances(chance: Random) -> Small:
-    """A saga, and what may happen to it."""
+def random_scenario(rng: Random) -> Scenario:
+    """Choose a saga and its faults."""
 
     def maybe(likelihood: float) -> bool:
-        return chance.random() < likelihood
+        return rng.random() < likelihood
 
-    return Small(
-        shape=chance.choice(SHAPES),
+    return Scenario(
+        shape=rng.choice(SHAPES),
         guarantee=Guarantee.KEY,
-        policy=chance.choice([*FailurePolicy]),
+        policy=rng.choice([*FailurePolicy]),
         settle=True,
         window=True,
-        apology=maybe(0.3),
+        follow_up=maybe(0.3),
         aborts=maybe(0.7),
         timeouts=maybe(0.5),
         crashes=maybe(0.6),
         driver_fails=maybe(0.2),
-        desk=maybe(0.7),
+        operator=maybe(0.7),
         resolves=maybe(0.8),
         terminate=maybe(0.4),
         outages=maybe(0.6),
@@ -50,45 +50,45 @@ def circumstances(chance: Random) -> Small:
     )
 
 
-def options(chance: Random, small: Small, step: StepPlan) -> StepPlan:
-    """The step with options of its own, as registration would take them."""
+def options(rng: Random, scenario: Scenario, step: StepPlan) -> StepPlan:
+    """Give a step random options that registration would accept."""
     undoable = step.kind is StepKind.COMPENSATABLE
-    lookup = chance.random() < 0.5
-    under_one_barrier = () if lookup and small.elsewhere else (Guarantee.BARRIER, Guarantee.BARRIER)
-    guarantee = chance.choice([*under_one_barrier, Guarantee.KEY, Guarantee.NONE])
+    lookup = rng.random() < 0.5
+    under_one_barrier = () if lookup and scenario.elsewhere else (Guarantee.BARRIER, Guarantee.BARRIER)
+    guarantee = rng.choice([*under_one_barrier, Guarantee.KEY, Guarantee.NONE])
     mixed = replace(
-        small,
+        scenario,
         guarantee=guarantee,
         lookup=lookup,
-        refusals=chance.choice([1, 2]),
-        rounds=chance.choice([1, 2]),
-        blind=guarantee is not Guarantee.BARRIER and chance.random() < 0.4,
-        # Whoever believes a participant that knows of nothing has chosen so: it is admitted as unproven.
-        settle=lookup and undoable and not small.elsewhere and chance.random() < 0.3,
-        window=guarantee is not Guarantee.NONE and chance.random() < 0.2,
-        already_done=chance.random() < 0.3,
-        at_most_once=step.kind in (StepKind.COMPENSATABLE, StepKind.PIVOT) and chance.random() < 0.15,
-        park=undoable and chance.random() < 0.2,
+        refusals=rng.choice([1, 2]),
+        rounds=rng.choice([1, 2]),
+        needs_response=guarantee is not Guarantee.BARRIER and rng.random() < 0.4,
+        # Trusting a lookup at another participant is the user's choice, and the saga is marked unproven.
+        settle=lookup and undoable and not scenario.elsewhere and rng.random() < 0.3,
+        window=guarantee is not Guarantee.NONE and rng.random() < 0.2,
+        already_done=rng.random() < 0.3,
+        at_most_once=step.kind in (StepKind.COMPENSATABLE, StepKind.PIVOT) and rng.random() < 0.15,
+        park=undoable and rng.random() < 0.2,
     )
     return step_of(step.name, step.kind, step.after, mixed)
 
 
-def mixed_plan(chance: Random, small: Small) -> Plan:
-    """The plan of a small saga whose steps differ; what follows a compensated saga is never looked up."""
-    plan = plan_of(small)
-    apologies = (
-        step_of(step.name, step.kind, step.after, replace(small, lookup=False)) for step in plan.on_compensated
+def mixed_plan(rng: Random, scenario: Scenario) -> Plan:
+    """Build a plan whose steps differ. `on_compensated` steps have no lookup."""
+    plan = plan_of(scenario)
+    follow_ups = (
+        step_of(step.name, step.kind, step.after, replace(scenario, lookup=False)) for step in plan.on_compensated
     )
-    steps = tuple(options(chance, small, step) for step in plan.steps)
-    return replace(plan, steps=steps, on_compensated=tuple(apologies))
+    steps = tuple(options(rng, scenario, step) for step in plan.steps)
+    return replace(plan, steps=steps, on_compensated=tuple(follow_ups))
 
 
-def walked(seed: int, *, walks: int) -> tuple[Small, Findings]:
-    """Walk so often through the saga of this seed: what may happen to it, and what was seen."""
-    chance = Random(seed)
-    small = circumstances(chance)
-    plan = mixed_plan(chance, small)
-    explorer = Explorer(small, plan)
+def random_walks(seed: int, *, walks: int) -> tuple[Scenario, Findings]:
+    """Take `walks` random walks through the saga of a seed."""
+    rng = Random(seed)
+    scenario = random_scenario(rng)
+    plan = mixed_plan(rng, scenario)
+    explorer = Explorer(scenario, plan)
     for _ in range(walks):
-        explorer.walk(chance, length=LENGTH)
-    return small, explorer.seen(f"with the plan {plan}")
+        explorer.walk(rng, length=LENGTH)
+    return scenario, explorer.seen(f"with the plan {plan}")

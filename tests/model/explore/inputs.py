@@ -1,18 +1,19 @@
-"""What may happen to a saga beside the answers to its calls: time, crashes, aborts, people."""
+"""Inputs other than answers: timers, crashes, aborts and operator commands."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from amends_coordinator.core.command_rules import accept_abort
 from amends_coordinator.core.commands import (
-    AskFirst,
+    Command,
+    RequestLookup,
     ResolveDeadLetter,
     RetryDeadLetter,
     RunNow,
     Terminate,
-    Verb,
 )
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.events import (
@@ -21,7 +22,7 @@ from amends_coordinator.core.model.events import (
     BindingFailed,
     DriverFailed,
     Event,
-    Moment,
+    EventContext,
     Woken,
 )
 from amends_coordinator.core.model.ids import Instant
@@ -34,37 +35,37 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.saga import Intent, Saga
-    from tests.model.explore.shapes import Small
+    from tests.model.explore.shapes import Scenario
 
 PERSON = "somebody"
 LONG_US = 20 * TICK_US
-"""For how long nobody drives a saga after some crashes: longer than every budget and every window."""
+"""An outage longer than every retry budget and idempotency window."""
 
 
-def moment(now: int) -> Moment:
-    """A moment at the only node."""
-    return Moment(Instant(now), NODE, 0.0, GRACE_US)
+def moment(now: int, jitter: float = 0.0) -> EventContext:
+    """Return the event context for a time."""
+    return EventContext(Instant(now), NODE, jitter, GRACE_US)
 
 
 NOW = moment(0)
 
 
-def answer_times(intent: Intent, small: Small) -> tuple[int, ...]:
-    """When a call in flight ends: one tick after it began, or now; perhaps so late that keys are forgotten."""
+def answer_times(intent: Intent, scenario: Scenario) -> tuple[int, ...]:
+    """Return the times at which an in-flight call may end: after one tick, or after its key has expired."""
     soon = max(0, intent.attempt_start_time + TICK_US)
-    return (soon, soon + LONG_US) if small.window or small.late else (soon,)
+    return (soon, soon + LONG_US) if scenario.window or scenario.late else (soon,)
 
 
-def events(saga: Saga, small: Small) -> Iterator[Event]:
-    """What its owner, or the next one, may decide next beside the answers to its calls."""
+def events(saga: Saga, scenario: Scenario) -> Iterator[Event]:
+    """Yield the possible timer, crash and driver failure events."""
     if saga.due_time is not None and saga.due_time < FAR_US:
         yield Woken(moment(max(0, saga.due_time)))
-        if small.late:
+        if scenario.late:
             yield Woken(moment(max(0, saga.due_time) + LONG_US))
-    if small.crashes and not _is_at_rest(saga):
+    if scenario.crashes and not _is_at_rest(saga):
         yield Adopted(NOW)
         yield Adopted(moment(LONG_US))
-    if small.driver_fails and not _is_at_rest(saga):
+    if scenario.driver_fails and not _is_at_rest(saga):
         yield DriverFailed(NOW, "")
 
 
@@ -72,74 +73,74 @@ def _is_at_rest(saga: Saga) -> bool:
     return saga.due_time is None
 
 
-def written_by_others(saga: Saga, small: Small) -> Iterator[tuple[str, Saga]]:
-    """What others write into the saga's row without a decision: an abort that is accepted, and the time that is up."""
-    if small.aborts and not saga.abort_requested:
+def written_by_others(saga: Saga, scenario: Scenario) -> Iterator[tuple[str, Saga]]:
+    """Yield the changes made without a decision: an accepted abort and an expired deadline."""
+    if scenario.aborts and not saga.abort_requested:
         aborted = accept_abort(saga, "", Instant(0))
         if aborted is not None and aborted is not saga:
             yield "an abort is accepted", aborted
-    if small.timeouts and saga.state is SagaState.RUNNING and saga.deadline_time > 0:
+    if scenario.timeouts and saga.state is SagaState.RUNNING and saga.deadline_time > 0:
         late = replace(saga, deadline_time=Instant(0), due_time=Instant(0))
         yield "the saga's time is up", late
 
 
-def verbs(saga: Saga, small: Small) -> Iterator[Verb]:
-    """What people may ask for; the core refuses some of it."""
-    if small.desk:
+def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
+    """Yield the commands that an operator may send. The core refuses some of them."""
+    if scenario.operator:
         for letter in saga.dead_letters:
             if letter.closed_time is not None:
                 continue
             yield RetryDeadLetter(at=NOW, letter=letter.id)
-            if small.window:
+            if scenario.window:
                 yield RetryDeadLetter(at=NOW, letter=letter.id, forced=True)
-            if not small.resolves:
+            if not scenario.resolves:
                 continue
-            yield AskFirst(at=NOW, letter=letter.id)
+            yield RequestLookup(at=NOW, letter=letter.id)
             for resolution in Resolution:
                 response = b"told" if resolution is Resolution.HAPPENED else None
                 yield ResolveDeadLetter(
                     at=NOW, letter=letter.id, resolution=resolution, person=PERSON, response=response
                 )
-        if small.resolves:
+        if scenario.resolves:
             yield RunNow(at=NOW)
-    if small.terminate:
+    if scenario.terminate:
         yield Terminate(at=NOW, reason="")
 
 
-def with_failed_bindings(decision: Decision, event: Event, small: Small) -> Iterator[Decision]:
-    """The decision as it stands, and what becomes of it where a new request can't be built."""
+def with_failed_bindings(decision: Decision, event: Event, scenario: Scenario) -> Iterator[Decision]:
+    """Yield the decision, then its variants in which a new request cannot be built."""
     yield decision
-    if not small.bindings:
+    if not scenario.bindings:
         return
     for intent in decision.records.announced:
         if intent.attempt == 1:
             beside = tuple(other.key for other in decision.records.announced if other is not intent)
             second = decide(decision.saga, BindingFailed(event.at, intent.step, intent.direction, "", beside))
-            yield from with_failed_bindings(decision.followed_by(second), event, small)
+            yield from with_failed_bindings(decision.followed_by(second), event, scenario)
 
 
-def told(what: Event | Verb | str) -> str:
-    """An event in words."""
+def describe(what: Event | Command | str) -> str:
+    """Describe an event for a trace."""
     match what:
         case str():
             return what
         case AttemptEnded():
-            return f"{what.step} {what.direction.lower()}: {_said(what)}"
+            return f"{what.step} {what.direction.lower()}: {_describe_answer(what)}"
         case Adopted():
-            return "another incarnation takes it over" + (" after a long time" if what.at.now else "")
+            return "a restarted node adopts the saga" + (" after a long time" if what.at.now else "")
         case Woken():
-            return "its time has come"
+            return "the timer fires"
         case RetryDeadLetter():
-            return f"a person retries {what.letter}" + (" by force" if what.forced else "")
+            return f"an operator retries {what.letter}" + (" by force" if what.forced else "")
         case ResolveDeadLetter():
-            return f"a person resolves {what.letter}: {what.resolution}"
-        case AskFirst():
-            return f"the lookup of {what.letter} is asked before a person is believed"
+            return f"an operator resolves {what.letter}: {what.resolution}"
+        case RequestLookup():
+            return f"the lookup of {what.letter} runs before the resolution"
         case _:
             return type(what).__name__
 
 
-def _said(event: AttemptEnded) -> str:
+def _describe_answer(event: AttemptEnded) -> str:
     answer = event.answer
     code = f" {answer.status_code}" if answer.status_code else ""
     return f"{answer.outcome}{code}{' and abort' if answer.abort_reason else ''}"

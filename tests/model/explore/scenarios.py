@@ -1,0 +1,145 @@
+"""The scenarios to explore. `make explore` runs all of them and the test suite runs a slice."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from itertools import product
+
+from amends_coordinator.core.model.states import FailurePolicy, Guarantee
+from tests.model.explore.shapes import Scenario
+
+KINDS_ALONE = ("C", "P", "R", "O")
+REMEMBERING = (Guarantee.BARRIER, Guarantee.KEY)
+PLAIN = Scenario(shape="", outages=False)
+
+
+def _alone() -> list[Scenario]:
+    """One step, with every option and operator command."""
+    found: list[Scenario] = []
+    for shape, guarantee in product(KINDS_ALONE, Guarantee):
+        operator = replace(PLAIN, shape=shape, guarantee=guarantee, operator=True)
+        found += [
+            replace(operator, outages=True, wiring=True, timeouts=False),
+            replace(operator, terminate=True, bindings=True, driver_fails=True, aborts=False),
+            replace(operator, rounds=2, refusals=2),
+            replace(operator, lookup=False, soft_aborts=True, terminate=True),
+            replace(operator, lookup=False, needs_response=True, park=True, follow_up=True, terminate=True),
+            replace(operator, settle=True, outages=True),
+            replace(operator, at_most_once=True, copies=True),
+            replace(operator, already_done=True, soft_aborts=True),
+        ]
+        if guarantee is not Guarantee.BARRIER:  # a step that is looked up elsewhere never has a barrier
+            found.append(replace(operator, elsewhere=True))
+        if guarantee is not Guarantee.NONE:  # without a guarantee there is no key to expire
+            found += [
+                replace(operator, window=True, timeouts=False, crashes=False),
+                replace(operator, window=True, settle=True, aborts=False, timeouts=False),
+                replace(operator, window=True, lookup=False, outages=True, late=True, aborts=False, timeouts=False),
+            ]
+    return found
+
+
+def _chains() -> list[Scenario]:
+    """Sequential steps."""
+    found: list[Scenario] = []
+    for shape, guarantee, policy in product(("C-C", "C-P", "C-R", "P-R", "O-C", "C-O"), Guarantee, FailurePolicy):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, policy=policy)
+        found += [
+            replace(plain, timeouts=False),
+            replace(plain, lookup=False, needs_response=True, operator=True, aborts=False),
+            replace(plain, outages=True, timeouts=False, crashes=False, aborts=False),
+            replace(plain, soft_aborts=True, follow_up=True, timeouts=False, crashes=False),
+        ]
+        if guarantee is not Guarantee.NONE:
+            found += [
+                replace(plain, operator=True, timeouts=False, crashes=False),
+                replace(
+                    plain, lookup=False, operator=True, terminate=True, aborts=False, timeouts=False, crashes=False
+                ),
+                replace(plain, rounds=2, refusals=2, timeouts=False, crashes=False),
+                replace(
+                    plain, operator=True, resolves=False, terminate=True, aborts=False, timeouts=False, crashes=False
+                ),
+            ]
+    for shape, guarantee, policy in product(
+        ("C-P-R", "C-C-P", "C-C-R"), (Guarantee.BARRIER, Guarantee.KEY), FailurePolicy
+    ):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, policy=policy)
+        found += [
+            replace(plain, timeouts=False),
+            replace(plain, lookup=False, needs_response=True),
+            replace(plain, lookup=False, operator=True, terminate=True, crashes=False, timeouts=False, aborts=False),
+        ]
+    stopped = replace(PLAIN, shape="P-R-R", lookup=False, operator=True, terminate=True)
+    for guarantee in REMEMBERING:
+        found.append(replace(stopped, guarantee=guarantee, crashes=False, timeouts=False, aborts=False))
+    return found
+
+
+def _branches() -> list[Scenario]:
+    """Parallel steps."""
+    found: list[Scenario] = []
+    for shape, guarantee, policy in product(("(C|C)", "(C|O)", "(R|R)"), Guarantee, FailurePolicy):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, policy=policy, timeouts=False)
+        found += [replace(plain, lookup=False, needs_response=True, operator=True, crashes=False)]
+        if guarantee is not Guarantee.NONE:
+            found += [
+                replace(plain, crashes=False),
+                replace(plain, lookup=False, aborts=False),
+                replace(plain, lookup=False, operator=True, crashes=False),
+                replace(plain, lookup=False, operator=True, park=True, crashes=False, aborts=False),
+                replace(plain, lookup=False, terminate=True, crashes=False, aborts=False),
+            ]
+    for shape, guarantee, policy in product(("(C|C)", "C-(C|O)", "(CC|C)"), REMEMBERING, FailurePolicy):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, policy=policy, timeouts=False, crashes=False)
+        found.append(replace(plain, lookup=False, aborts=False, bindings=True))
+    plain = replace(PLAIN, shape="(C|C)", guarantee=Guarantee.KEY, lookup=False, aborts=False, timeouts=False)
+    found.append(replace(plain, window=True, rounds=2, needs_response=True))
+    for shape, guarantee in product(("(C|O)", "(R|R)"), REMEMBERING):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, lookup=False, aborts=False)
+        found.append(replace(plain, window=True, rounds=2, crashes=False, timeouts=False))
+    for shape, guarantee, policy in product(("(C|C)-P", "C-(C|C)", "(CC|C)", "P-(R|R)"), REMEMBERING, FailurePolicy):
+        plain = replace(PLAIN, shape=shape, guarantee=guarantee, policy=policy, timeouts=False)
+        found += [replace(plain, crashes=False), replace(plain, lookup=False, needs_response=True, aborts=False)]
+    return found
+
+
+def legal_orders(length: int) -> list[str]:
+    """Return every sequence of step kinds that registration accepts, one letter per step."""
+    orders = map("".join, product("COPR", repeat=length))
+    return [order for order in orders if re.fullmatch("[CO]*P?[RO]*", order)]
+
+
+def _arbitrary() -> list[Scenario]:
+    """Every order of up to two steps, and some of three, with participants that give any answer."""
+    base = Scenario(shape="", guarantee=Guarantee.KEY, arbitrary=True, bindings=True, aborts=False)
+    halt = replace(base, needs_response=True, policy=FailurePolicy.HALT)
+    unguarded = replace(base, lookup=False, guarantee=Guarantee.NONE)
+    barrier = replace(halt, lookup=False, guarantee=Guarantee.BARRIER)
+    return [
+        *(
+            replace(options, shape=order, rounds=2, refusals=2)
+            for order in legal_orders(1)
+            for options in (base, halt, unguarded, barrier)
+        ),
+        *(replace(options, shape=order) for order in legal_orders(2) for options in (unguarded, halt)),
+        *(replace(barrier, shape=order) for order in ("CPR", "COC", "CCP")),
+    ]
+
+
+EVERYTHING = (*_alone(), *_chains(), *_branches(), *_arbitrary())
+
+
+def _is_in_the_slice(scenario: Scenario) -> bool:
+    """Select every option with one guarantee, every guarantee on chains, and every command on parallel steps."""
+    if scenario.arbitrary:
+        return True
+    if scenario.shape in KINDS_ALONE:
+        return scenario.guarantee is Guarantee.BARRIER or (scenario.elsewhere and scenario.guarantee is Guarantee.KEY)
+    if scenario.bindings and scenario.shape == "(C|C)":
+        return True
+    return scenario.shape in ("C-P", "P-R") or (scenario.shape == "(R|R)" and scenario.guarantee is Guarantee.KEY)
+
+
+SLICE = tuple(scenario for scenario in EVERYTHING if _is_in_the_slice(scenario))
