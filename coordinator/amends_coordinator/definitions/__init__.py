@@ -1,4 +1,1 @@
-"""Saga definitions: the checks of registration, descriptor pools, requests built from bindings.
-
-Protobuf and nothing that waits: no network, no database, no loop. The command line uses it too, offline.
-"""
+"""Validates and compiles saga definitions. This package does no I/O, so the CLI also uses it offline."""

@@ -1,4 +1,4 @@
-"""The definitions that this process has compiled: the most recently used ones, within a bound."""
+"""An LRU cache of compiled definitions."""
 
 from __future__ import annotations
 
@@ -27,14 +27,9 @@ DEFAULT_CAPACITY = 1_000
 
 
 class Catalog:
-    """Compiled definitions by name and version. May be used from several threads.
+    """Thread-safe cache of compiled definitions, keyed by name and version.
 
-    What falls out is compiled again when it is asked for; a definition never changes, so nothing can go stale.
-    Definitions with the same descriptors share one pool, for as long as one of them is in use.
-
-    Args:
-        ledger_name: the ledger's name; keys in UUID form depend on it.
-        capacity: how many definitions are kept compiled.
+    Definitions are immutable, so no entry goes stale. Definitions with equal descriptors share one pool.
     """
 
     def __init__(self, *, ledger_name: str = DEFAULT_LEDGER_NAME, capacity: int = DEFAULT_CAPACITY) -> None:
@@ -45,15 +40,11 @@ class Catalog:
         self._compiling = threading.Lock()
 
     def compiled(self, stored: StoredDefinition) -> CompiledDefinition:
-        """The compiled form of a stored definition.
-
-        Raises:
-            DescriptorError: the stored bytes are not a resolved definition of this release.
-        """
+        """Return the compiled definition, or raise `DescriptorError` if the stored bytes are invalid."""
         found = self.find(stored.name, stored.version)
         if found is not None:
             return found
-        # Whoever asks for what is kept never waits for this: a large schema takes its time, and the event loop asks.
+        # A separate lock, so that cache hits on the event loop never wait for a large schema to compile.
         with self._compiling:
             found = self.find(stored.name, stored.version)
             if found is None:
@@ -64,12 +55,12 @@ class Catalog:
             return found
 
     def find(self, name: str, version: DefinitionVersion) -> CompiledDefinition | None:
-        """The compiled form of a definition if it is kept; None where it has to be read and compiled again."""
+        """Return the compiled definition if it is cached."""
         with self._lock:
             return self._cache.get((name, version))
 
     def plan(self, stored: StoredDefinition) -> Plan:
-        """The plan of a stored definition. Raises what `compiled` raises."""
+        """Return a definition's plan, or raise `DescriptorError`."""
         return self.compiled(stored).plan
 
     def _schema(self, descriptors: FileDescriptorSet) -> Schema:

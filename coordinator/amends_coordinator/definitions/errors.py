@@ -1,4 +1,4 @@
-"""Everything that this package raises."""
+"""Definition errors and helpers for their messages."""
 
 from __future__ import annotations
 
@@ -12,76 +12,70 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 ALIKE = 0.75
-"""How much a name has to look like another to be taken for a slip (`difflib`'s ratio)."""
+"""Minimum `difflib` ratio for a spelling suggestion."""
 
 LONGEST_QUOTE = 100
-"""Characters of somebody else's text that a message repeats."""
 
 MOST_LISTED = 12
-"""Names that a message lists."""
 
 MOST_COMPARED = 100
-"""Names that one that isn't there is compared with: a definition that is full of them must not cost much."""
+"""Candidates per spelling suggestion. Bounds the cost of a definition with many unknown names."""
 
 
 def quote(text: str) -> str:
-    """Somebody else's text as it may stand in a message: escaped, and cut where it is long."""
+    """Escape and truncate user text for an error message."""
     return repr(clip(text))
 
 
 def clip(text: str) -> str:
-    """A text, cut where it is long."""
+    """Truncate long text."""
     return text if len(text) <= LONGEST_QUOTE else f"{text[:LONGEST_QUOTE]}…"
 
 
 def listing(names: Iterable[str]) -> str:
-    """Names as a message lists them: the first few, and how many more there are."""
+    """Join the first few names and count the rest."""
     known = list(names)
     more = f" and {len(known) - MOST_LISTED} more" if len(known) > MOST_LISTED else ""
     return (", ".join(known[:MOST_LISTED]) or "none") + more
 
 
 def nearest(name: str, known: Iterable[str]) -> list[str]:
-    """The known name that looks most like one that isn't there; empty if none does."""
+    """Return the closest known name, or an empty list."""
     return difflib.get_close_matches(clip(name), list(islice(known, MOST_COMPARED)), n=1, cutoff=ALIKE)
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """The same as a question behind the name; empty if none does."""
+    """Return a spelling suggestion to append to a message, or an empty string."""
     return "".join(f": did you mean {near!r}?" for near in nearest(name, known))
 
 
 def choices(prefix: str, numbers: Mapping[str, int]) -> str:
-    """The values of an enum as a message lists them, without the prefix of their names."""
+    """List an enum's values without their common prefix."""
     return listing(name.removeprefix(prefix) for name, number in numbers.items() if number)
 
 
 MOST_FAULTS = 200
-"""Faults after which a definition is not looked at any further: nobody reads more, and each costs time."""
+"""Validation stops after this many violations, to bound its cost."""
 
 
 class DefinitionError(Exception):
-    """Root of everything that this package raises."""
+    """Base class of this package's errors."""
 
 
 class DescriptorError(DefinitionError):
-    """Files that don't make a schema, or a type or method that isn't in them. Correct the descriptors or the name."""
+    """Descriptors are invalid or lack a type or method. Correct the descriptors or the name."""
 
 
 class BindingError(DefinitionError):
-    """A request or an output can't be built from what the saga has. Repeating it changes nothing."""
+    """A request or output cannot be built from the saga's data. Retrying does not help."""
 
 
 class DamagedPayloadError(DefinitionError):
-    """A payload of a saga doesn't parse although it was checked before it was stored: its bytes were changed since.
-    Only a person can mend that.
-    """
+    """A stored payload no longer parses, so its row is corrupt. An operator must repair it."""
 
 
 class PayloadError(DefinitionError):
-    """A payload is of another type than the definition names, doesn't parse, or lacks what has to be in it. `path` says
-    where: correct it there.
-    """
+    """A payload has the wrong type, does not parse or lacks a required value. Correct the field at `path`."""
 
     def __init__(self, message: str, *, path: str = "input") -> None:
         super().__init__(message)
@@ -90,14 +84,14 @@ class PayloadError(DefinitionError):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One thing that is wrong with a definition: where ("steps[1].action.method"), what, and what to do about it."""
+    """A problem with one field, at a path such as "steps[1].action.method"."""
 
     path: str
     description: str
 
 
 class InvalidDefinitionError(DefinitionError):
-    """A definition has faults; all of them are here. Correct them and register it again."""
+    """A definition is invalid. Correct the listed violations and register it again."""
 
     def __init__(self, faults: tuple[Fault, ...]) -> None:
         super().__init__("; ".join(f"{fault.path}: {fault.description}" for fault in faults))
@@ -105,7 +99,7 @@ class InvalidDefinitionError(DefinitionError):
 
 
 class FaultList:
-    """Collects the faults of one definition, each only once."""
+    """Collects a definition's violations without duplicates."""
 
     def __init__(self) -> None:
         self._faults: dict[Fault, None] = {}
@@ -114,26 +108,18 @@ class FaultList:
         return len(self._faults)
 
     def add(self, path: str, description: str) -> None:
-        """Note that something is wrong at this path.
-
-        Raises:
-            InvalidDefinitionError: there are too many to go on.
-        """
+        """Record a violation, or raise `InvalidDefinitionError` if there are too many to continue."""
         if len(self._faults) == MOST_FAULTS:
-            self._faults[Fault("", f"it has more than {MOST_FAULTS} faults; correct these first")] = None
+            self._faults[Fault("", f"the definition has more than {MOST_FAULTS} errors; correct these first")] = None
             self.raise_if_any()
         self._faults[Fault(path, description)] = None
 
     def at(self, *paths: str) -> bool:
-        """Whether something was noted at one of these paths."""
+        """Return whether any of the paths has a violation."""
         return any(fault.path in paths for fault in self._faults)
 
     def raise_if_any(self) -> None:
-        """End the checks. Faults are told in the order of the definition, those of one step as they were found.
-
-        Raises:
-            InvalidDefinitionError: something was noted.
-        """
+        """Raise `InvalidDefinitionError` with the recorded violations in definition order, if there are any."""
         if self._faults:
             raise InvalidDefinitionError(tuple(sorted(self._faults, key=_place)))
 

@@ -1,14 +1,7 @@
-"""What a resolved definition means, step by step, in words: how it is undone, and what happens when nobody knows.
+"""Explains a resolved definition for `amends check`: field sources, unknown outcomes and warnings.
 
-It reads the very plan that the core runs, so what is said here is what will happen.
-
-Says in words what happens to a step when nobody knows whether its action happened, in the order in which it does.
-
-The rules are the core's (`core.settle`); the words are those of docs/semantics.md.
-
-Says in words where each field of a request comes from, written as in Python: "seat = hold.request.seat".
-
-What a sound definition may well say, but its author should know: who will be needed, and where promises end."""
+The text is derived from the plan that the core runs. Field names here are the keys of `check --json`.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +47,7 @@ _KEY_FIELDS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallOutlook:
-    """One call of a step: its method, and where each field of its request comes from, as "target = origin"."""
+    """A call's method and its request fields, each as "target = source"."""
 
     method: str
     fields: tuple[str, ...]
@@ -62,7 +55,7 @@ class CallOutlook:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepOutlook:
-    """One step. `path` is where it stands in the definition; `key`, `participant` and `when_unknown` are sentences."""
+    """The explanation of one step. `key`, `participant` and `when_unknown` are display text."""
 
     path: str
     name: str
@@ -79,9 +72,7 @@ class StepOutlook:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outlook:
-    """A definition. `output` says where each field of its output comes from; `warnings` are what it may well say, and
-    what its author should know.
-    """
+    """The explanation of a valid definition."""
 
     name: str
     version: str
@@ -96,11 +87,7 @@ class Outlook:
 
 
 def outlook_of(resolved: pb.SagaDefinition) -> Outlook:
-    """What a definition means, as registration has resolved it.
-
-    Raises:
-        DescriptorError: it is not a resolved definition.
-    """
+    """Explain a resolved definition, or raise `DescriptorError` if it is not resolved."""
     plan, schema = plan_of(resolved), Schema(resolved.descriptors)
     return Outlook(
         name=resolved.name,
@@ -172,7 +159,7 @@ def _assumption(step: pb.Step, schema: Schema) -> str:
 
 
 def _why_weaker(step: pb.Step, guarantee: Guarantee) -> str:
-    """Why a step promises less than its action's method does."""
+    """Explain why a step's guarantee is weaker than its action's."""
     promised = _promised(step.action)
     if promised == guarantee:
         return ""
@@ -180,8 +167,8 @@ def _why_weaker(step: pb.Step, guarantee: Guarantee) -> str:
     weak = [
         f"its {name} {call.method.rpartition('/')[2]}" for name, call in others.items() if _promised(call) == guarantee
     ]
-    verb = "promise" if len(weak) > 1 else "promises"
-    why = f"{' and '.join(weak)} {verb} no more" if weak else "its calls are methods of two services"
+    verb = "are" if len(weak) > 1 else "is"
+    why = f"{' and '.join(weak)} {verb} weaker" if weak else "its calls go to different services"
     return f" ({promised} for the action alone: {why})"
 
 
@@ -218,35 +205,34 @@ def when_unknown(step: StepPlan, plan: Plan) -> Iterator[str]:
 
 def _looked_up(step: StepPlan, lookup: CallPlan) -> str:
     sentence = (
-        f"then {method_name(lookup)} is asked, for {readable(lookup.retry.total_timeout_us)}: OK says that it happened"
+        f"then {method_name(lookup)} is called for {readable(lookup.retry.total_timeout_us)}: OK means it happened"
     )
     if step.lookup_seals:
-        sentence += ", a sealed NOT_FOUND that it never will"
+        sentence += ", a sealed NOT_FOUND means it never will"
     if step.settle_delay_us is not None:
         late_us = step.action.timeout_us + step.settle_delay_us
-        which = "another one" if step.lookup_seals else "NOT_FOUND"
         return (
-            f"{sentence}, {which} that it did not if it is asked {readable(late_us)} after the last attempt began"
-            " (the saga is then unproven)"
+            f"{sentence}, an unsealed NOT_FOUND is accepted {readable(late_us)} after the last attempt began (the saga"
+            " is then unproven)"
         )
     return sentence if step.lookup_seals else f"{sentence}, NOT_FOUND proves nothing unless it is sealed"
 
 
 def _decided(step: StepPlan) -> str:
     if step.kind is StepKind.PIVOT:
-        return "else parked for a person, never guessed; the saga stays RUNNING"
+        return "else parked for an operator; the saga stays RUNNING"
     if step.on_unknown is OnUnknown.PARK:
-        return "else parked for a person (on_unknown); steps that don't wait for it go on"
+        return "else parked for an operator (on_unknown); independent steps continue"
     undo = step.compensation
     if undo is None or not undo.finds_unanswered_work:
         name = "its compensation" if undo is None else method_name(undo)
-        return f"else parked for a person, and the saga rolls back: {name} needs the response that never came"
-    how = "finds it by the action's key" if undo.by_key else "needs nothing of the response"
+        return f"else parked for an operator, and the saga rolls back: {name} needs the missing response"
+    how = "finds it by the action's key" if undo.by_key else "does not need the response"
     return f"else undone as if it had happened, and the saga rolls back: {method_name(undo)} {how}"
 
 
 def method_name(call: CallPlan | pb.Call) -> str:
-    """A method without its service."""
+    """Return a call's method name without its service."""
     return call.method.rpartition("/")[2]
 
 
@@ -254,7 +240,7 @@ QUOTED_IN_JSON = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64,
 
 
 def origins(template: pb.MessageTemplate, target: Descriptor, pool: DescriptorPool) -> Iterator[str]:
-    """One text for each field that a template fills or leaves empty on purpose, in the order of their names."""
+    """Yield each field of a template in Python notation, such as "seat = hold.request.seat", sorted by name."""
     found = dict(_literals(template, target, pool))
     found.update((binding.target, _origin(binding)) for binding in template.bindings)
     yield from (f"{name} = {found[name]}" for name in sorted(found))
@@ -348,7 +334,7 @@ def _copied_keys(step: pb.Step) -> Iterator[str]:
 
 
 def _parks_unknown(step: StepPlan) -> bool:
-    """Whether an action that stays unknown waits for a person although nobody asked for that."""
+    """Return whether an unknown outcome parks the step although `on_unknown` does not ask for it."""
     if step.kind is not StepKind.COMPENSATABLE or step.on_unknown is OnUnknown.PARK or step.compensation is None:
         return False
     is_believed = step.lookup is not None and step.settle_delay_us is not None

@@ -1,4 +1,4 @@
-"""Turns a described saga into `amends.v1.SagaDefinition`: the same description always gives the same bytes."""
+"""Converts a saga builder to `amends.v1.SagaDefinition`, deterministically."""
 
 from __future__ import annotations
 
@@ -38,11 +38,7 @@ class SagaSpec(NamedTuple):
 
 
 def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
-    """The definition of a saga whose description is complete.
-
-    Raises:
-        DefinitionError: something is missing: steps, the output, a compensation. All missing things are named at once.
-    """
+    """Build the definition, or raise `DefinitionError` listing everything that is missing."""
     missing = list(_missing(saga))
     if missing:
         raise DefinitionError(f"saga {saga.name!r} isn't complete: " + "; ".join(missing))
@@ -66,7 +62,7 @@ def _missing(saga: SagaSpec) -> Iterator[str]:
         yield "it has no step; add one with step(), read_only(), pivot() or retriable()"
     if saga.output_type is not None and saga.output_template is None:
         name = saga.output_type.DESCRIPTOR.name
-        yield f"it doesn't say how its output is built; call output({name})(...), or leave output= out"
+        yield f"its output is not bound; call output({name})(...), or remove output="
     for step in saga.steps:
         if step.lookup is None and not step_options(step.action.call.method.descriptor).lookup:
             yield from _missing_lookup(step)
@@ -106,11 +102,11 @@ def _steps(steps: Sequence[Step[Any, Any]]) -> Iterator[saga_definition_pb2.Step
         )
 
 
-def _call(said: StepCall) -> saga_definition_pb2.Call:
-    options = said.options
+def _call(step_call: StepCall) -> saga_definition_pb2.Call:
+    options = step_call.options
     message = saga_definition_pb2.Call(
-        method=said.call.method.full_name,
-        request=said.call.template.to_proto(),
+        method=step_call.call.method.full_name,
+        request=step_call.call.template.to_proto(),
         timeout=_duration(options.timeout),
         retry=_retry(options.retry),
         by_key=options.by_key,
@@ -156,7 +152,7 @@ def _files(saga: SagaSpec) -> Iterator[FileDescriptor]:
         yield descriptor_of(saga.output_type).file
     for step in (*saga.steps, *saga.steps_once_compensated):
         yield from annotated_files(step.action.call.method.descriptor)
-        for said in (step.action, step.compensation, step.lookup):
-            if said is not None:
-                descriptor = said.call.method.descriptor
+        for step_call in (step.action, step.compensation, step.lookup):
+            if step_call is not None:
+                descriptor = step_call.call.method.descriptor
                 yield from (descriptor.containing_service.file, descriptor.input_type.file, descriptor.output_type.file)

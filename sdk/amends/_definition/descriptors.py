@@ -1,6 +1,4 @@
-"""Collects the descriptors that a definition needs, so that the coordinator can read every message without our code.
-
-Reads the annotations of a service's methods for mistakes that protoc lets pass: names are only strings to it."""
+"""Collects a definition's descriptors and reads `(amends.v1.step)` annotations."""
 
 from __future__ import annotations
 
@@ -21,12 +19,12 @@ if TYPE_CHECKING:
 
 
 def descriptor_of(message_type: type[Message]) -> Descriptor:
-    """A message class's descriptor, under the one of its two types that all its parts are annotated with."""
+    """Return a message class's descriptor, narrowed from the union that the stubs declare."""
     return cast("Descriptor", message_type.DESCRIPTOR)
 
 
 def descriptor_set(files: Iterable[FileDescriptor]) -> descriptor_pb2.FileDescriptorSet:
-    """The files and all that they depend on, each once, dependencies first, in an order that names alone decide."""
+    """Return the files and their transitive imports in a deterministic dependency order."""
     ordered: dict[str, FileDescriptor] = {}
     for file in sorted(files, key=lambda file: file.name):
         _add(file, ordered)
@@ -45,12 +43,12 @@ def _add(file: FileDescriptor, ordered: dict[str, FileDescriptor]) -> None:
 
 
 def step_options(method: MethodDescriptor) -> annotations_pb2.StepOptions:
-    """What the method's annotation says; all unset if it has none."""
+    """Return a method's annotation, which is empty if it has none."""
     return method.GetOptions().Extensions[annotations_pb2.step]
 
 
 def annotated_files(method: MethodDescriptor) -> Iterator[FileDescriptor]:
-    """The files of the services whose methods the annotation names in full, as far as this process has loaded them."""
+    """Yield the imported files of other services that a method's annotation names."""
     options = step_options(method)
     for name in (options.compensation, options.lookup):
         service, _, _ = name.rpartition("/")
@@ -59,18 +57,14 @@ def annotated_files(method: MethodDescriptor) -> Iterator[FileDescriptor]:
         try:
             yield method.containing_service.file.pool.FindServiceByName(service).file
         except KeyError:
-            # Not loaded here: the coordinator finds it among what participants announced, or reports it.
+            # Not imported here. The coordinator looks in the participants' descriptors.
             continue
 
 
 def unknown_methods(service: ServiceDescriptorProto, full_name: str) -> Iterator[str]:
-    """A sentence for each annotation that names a method which the service doesn't have.
+    """Report annotations that name a missing method of the same service, which protoc cannot detect.
 
-    Methods of other services can't be judged here; registration does, when a saga uses them.
-
-    Arguments:
-        service: the service, with its options.
-        full_name: its name with its package.
+    Registration checks the methods of other services.
     """
     known = [method.name for method in service.method]
     for method in service.method:

@@ -1,4 +1,4 @@
-"""Names a participant's method with its types, checked against its descriptor on the spot."""
+"""Typed references to participants' methods."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Res = TypeVar("Res", bound=Message)
 
 @dataclass(frozen=True, slots=True)
 class Call(Generic[Req, Res]):
-    """A method together with how its request is built. Made by calling a `Method`; given to a step."""
+    """A method with a request template. Create one by calling a `Method`, and pass it to a step."""
 
     method: Method[..., Req, Res]
     template: Template
@@ -32,28 +32,26 @@ class Call(Generic[Req, Res]):
 
 @dataclass(frozen=True, slots=True)
 class Method(Generic[P, Req, Res]):
-    """A unary method of a participant. Call it with the fields of its request to say how that is built."""
+    """A participant's unary method. Call it with request fields to create a `Call`."""
 
     full_name: str
-    """"package.Service/Method"."""
+    """The name in the form `package.Service/Method`."""
     descriptor: MethodDescriptor
     request: type[Req]
     response: type[Res]
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[Req, Res]:
-        """How this method's request is built.
+        """Bind the fields of this method's request.
 
-        Arguments:
-            kwargs: fields of the request by name. Each is a reference (`saga.input.x`, `step.response.y`,
-                `step.request.z`, `saga.id`, `saga.key` ...), or a literal of the field's type. A field that isn't named
-                stays empty; on a compensation or a lookup it is taken from the field of the same name and type in the
-                action's response, else in its request. To keep it empty there, give its empty value (`reason=""`).
+        Pass each field by keyword, as a literal or a reference such as `saga.input.x` or `step.response.y`. An action
+        leaves omitted fields empty. A compensation copies them by name and type from the action's response, then from
+        its request; a lookup copies from the request. Pass an empty value (`reason=""`) to prevent that.
 
         Raises:
-            DefinitionError: a field is unknown or gets something of another type; the message says what would be right.
+            DefinitionError: A field is unknown, or its value has the wrong type.
         """
         template = make_template(self.request, self.full_name, args, kwargs)
-        # ParamSpec has done its work: a call is described by its request and response alone.
+        # The arguments are checked, so the ParamSpec is no longer needed.
         return Call(cast("Method[..., Req, Res]", self), template)
 
     def __repr__(self) -> str:
@@ -61,31 +59,31 @@ class Method(Generic[P, Req, Res]):
 
 
 def method(
-    # `Any`: the servicer's own class and the context are whatever the stub generator made of them.
+    # Any: the servicer and context types depend on the stub generator.
     rpc: Callable[[Any, Req, Any], Res | Awaitable[Res]],
     request: Callable[P, Req],
     response: type[Res],
 ) -> Method[P, Req, Res]:
-    """Names a participant's method, so that sagas can call it.
+    """Declare a participant's method so that sagas can call it.
 
         Reserve = method(InventoryServiceServicer.Reserve, ReserveRequest, ReserveResponse)
 
-    Arguments:
-        rpc: the method of the generated servicer class (from the `_pb2_grpc` module), not of your own subclass.
-        request: the class of its request.
-        response: the class of its response.
+    Args:
+        rpc: The method of the generated servicer class in the `_pb2_grpc` module, not of your subclass.
+        request: The request class.
+        response: The response class.
 
     Raises:
-        DefinitionError: it isn't a generated servicer's method, it streams, or the types aren't its own.
+        DefinitionError: The method is not a generated unary method, or the types do not match it.
     """
     found = _find(rpc)
     full_name = f"{found.containing_service.full_name}/{found.name}"
     if found.client_streaming or found.server_streaming:
-        raise DefinitionError(f"{full_name} streams: only a method with one request and one response can be a step")
-    # `request` is a class: the checkers see it as a callable, which is how the parameters of its constructor are had.
+        raise DefinitionError(f"{full_name} is a streaming method; a step must be unary")
+    # `request` is a class. It is typed as a callable to capture its constructor's parameters.
     request_type = cast("type[Req]", request)
-    _same(request_type, found.input_type, f"{full_name} takes")
-    _same(response, found.output_type, f"{full_name} answers")
+    _check_message_type(request_type, found.input_type, f"{full_name} takes")
+    _check_message_type(response, found.output_type, f"{full_name} returns")
     return Method(full_name, found, request_type, response)
 
 
@@ -95,17 +93,14 @@ def _find(rpc: object) -> MethodDescriptor:
     servicer, _, name = qualified_name.partition(".")
     if not name or not servicer.endswith("Servicer") or not module_name.endswith("_pb2_grpc"):
         raise DefinitionError(
-            f"{qualified_name or rpc!r} of {module_name or 'nowhere'} isn't a generated servicer's method: pass that "
-            "of the class in the _pb2_grpc module, for example InventoryServiceServicer.Reserve"
+            f"{qualified_name or rpc!r} of {module_name or 'an unknown module'} isn't a generated servicer's method:"
+            " use the class in the _pb2_grpc module, for example InventoryServiceServicer.Reserve"
         )
     file = _file_of(importlib.import_module(module_name.removesuffix("_grpc")))
     service = file.services_by_name.get(servicer.removesuffix("Servicer"))
     found = service.methods_by_name.get(name) if service is not None else None
     if found is None:
-        raise DefinitionError(
-            f"{file.name} has no method {qualified_name}: the generated _pb2 and _pb2_grpc modules don't belong "
-            "together; generate both anew"
-        )
+        raise DefinitionError(f"{file.name} has no method {qualified_name}: regenerate _pb2 and _pb2_grpc together")
     return found
 
 
@@ -113,7 +108,7 @@ def _file_of(module: ModuleType) -> FileDescriptor:
     return cast("FileDescriptor", module.DESCRIPTOR)
 
 
-def _same(given: object, wanted: Descriptor, what: str) -> None:
+def _check_message_type(given: object, wanted: Descriptor, what: str) -> None:
     descriptor = getattr(given, "DESCRIPTOR", None)
     name = getattr(descriptor, "full_name", None)
     if not (isinstance(given, type) and issubclass(given, Message)):
@@ -123,11 +118,7 @@ def _same(given: object, wanted: Descriptor, what: str) -> None:
 
 
 def check_call(given: object, where: str) -> None:
-    """Whether what a step, a compensation or a lookup calls is a call: the type checkers see that it is.
-
-    Raises:
-        DefinitionError: it is something that is easily given instead.
-    """
+    """Raise `DefinitionError` unless `given` is a `Call`."""
     if isinstance(given, Call):
         return
     what = "a message" if isinstance(given, Message) else repr(given)

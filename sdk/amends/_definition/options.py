@@ -1,4 +1,4 @@
-"""What may be said about a step's calls beside their requests: budgets, guarantees, codes, what is done in doubt."""
+"""Options for steps and calls, and checks of their arguments."""
 
 from __future__ import annotations
 
@@ -21,42 +21,41 @@ ZERO = timedelta(0)
 
 
 class Guarantee(Enum):
-    """What a method promises about repeated calls with the same idempotency key."""
+    """How a method handles repeated calls with the same idempotency key."""
 
     NONE = annotations_pb2.GUARANTEE_NONE
-    """Nothing: a repeated call may double the effect."""
+    """No deduplication: a retry may apply the effect twice."""
     KEY = annotations_pb2.GUARANTEE_KEY
-    """Once per key. A call that arrives after its compensation still stands."""
+    """Once per key. An action that arrives after its compensation still takes effect."""
     BARRIER = annotations_pb2.GUARANTEE_BARRIER
-    """Once per key, and a call that arrives after its compensation is refused."""
+    """Once per key. An action that arrives after its compensation is rejected."""
 
 
 class OnUnknown(Enum):
-    """What is decided about a step that may have happened, when neither repeating nor looking it up tells."""
+    """What to do when a step's outcome is still unknown after its retries and lookup."""
 
     COMPENSATE = saga_definition_pb2.ON_UNKNOWN_COMPENSATE
-    """It counts as if it may have happened, and is compensated. The default."""
+    """Assume that the step happened and compensate it. This is the default."""
     PARK = saga_definition_pb2.ON_UNKNOWN_PARK
-    """A person decides; steps that don't wait for it go on."""
+    """Open a dead letter for an operator. Independent steps continue."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retry:
-    """How a call is repeated while it doesn't answer clearly. What is left out has the direction's default.
+    """The retry policy of a call.
 
-    Delays double from `initial_delay` to `maximum_delay`; half of each is fixed, half is random.
+    Delays double from `initial_delay` to `maximum_delay`. Half of each delay is random jitter. Each duration has two
+    defaults: the first for actions up to and including the pivot, the second for all other calls.
     """
 
     initial_delay: timedelta | None = None
-    """Before the second attempt; 1 ms to `maximum_delay`. Default: 100 ms for an action before the point of no return,
-    else 1 s."""
+    """The delay before the second attempt, from 1 ms to `maximum_delay`. Defaults: 100 ms, 1 s."""
     maximum_delay: timedelta | None = None
-    """The longest delay; at most 1 h. Default: 5 s for an action before the point of no return, else 60 s."""
+    """The longest delay, at most 1 h. Defaults: 5 s, 60 s."""
     total_timeout: timedelta | None = None
-    """After this the call isn't repeated any more; at most 30 days. Default: 30 s for an action before the point of no
-    return, else 1 h."""
+    """How long to keep retrying, at most 30 days. Defaults: 30 s, 1 h."""
     maximum_refusal_count: int | None = None
-    """After so many clear refusals the call isn't repeated any more; 1 to 10,000. Default: 10."""
+    """Stop after this many definite rejections, from 1 to 10,000. Default: 10."""
 
     def __post_init__(self) -> None:
         check_duration("initial_delay", self.initial_delay)
@@ -78,18 +77,18 @@ class Retry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Codes:
-    """What an action's status codes mean, where it isn't the usual. What is left out is as its method is annotated.
+    """Overrides the meaning of an action's status codes. Unlisted codes follow the method's annotation.
 
-    A clear no, unless something else is said, are INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION and
-    OUT_OF_RANGE. Only codes that no gRPC library makes by itself can be named: these, ABORTED and DATA_LOSS.
+    By default INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION and OUT_OF_RANGE reject a step. Only
+    these, ABORTED and DATA_LOSS may be listed, because gRPC libraries can generate the other codes.
     """
 
     added_rejected: Collection[grpc.StatusCode] = ()
-    """Codes that are a clear no, too: nothing was done for this key, and nothing will be."""
+    """Additional codes that prove that the action did not and will not take effect."""
     removed_rejected: Collection[grpc.StatusCode] = ()
-    """Codes that prove nothing, although they are usually a clear no."""
+    """Default rejection codes to treat as an unknown outcome."""
     already_done: Collection[grpc.StatusCode] = ()
-    """Codes that say that the key or its effect is there already: the lookup is asked, so the step needs one."""
+    """Codes that mean the effect already exists. The step must have a lookup, which is called next."""
 
     def __post_init__(self) -> None:
         for name in ("added_rejected", "removed_rejected", "already_done"):
@@ -134,23 +133,23 @@ def check_codes(name: str, codes: Iterable[object]) -> None:
 
 
 def code_numbers(codes: Iterable[grpc.StatusCode]) -> list[annotations_pb2.StatusCode.ValueType]:
-    """The codes as definitions carry them: each once, in the order of their numbers."""
+    """Convert codes to sorted, unique protobuf enum values."""
     return sorted({annotations_pb2.StatusCode.Value(f"STATUS_CODE_{code.name}") for code in codes})
 
 
 def check_duration(name: str, duration: timedelta | None) -> None:
-    """Refuses a duration that isn't one, or isn't longer than nothing."""
+    """Reject anything but None or a positive timedelta."""
     if duration is None:
         return
     # A caller without a type checker may pass seconds.
     if not isinstance(duration, timedelta):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise DefinitionError(f"{name} is {duration!r}: pass a timedelta, for example timedelta(seconds=5)")
     if duration <= ZERO:
-        raise DefinitionError(f"{name} is {duration}: it has to be longer than nothing")
+        raise DefinitionError(f"{name} must be positive, got {duration}")
 
 
 def check_instant(name: str, instant: datetime | None) -> None:
-    """Refuses a time that isn't one, or doesn't say in which time zone it is meant."""
+    """Reject anything but None or a timezone-aware datetime."""
     if instant is None:
         return
     # A caller without a type checker may pass seconds, which have no zone.

@@ -1,7 +1,4 @@
-"""Where a step may stand in its saga: its name, what it waits for, and on which side of the point of no return it lies.
-
-The coordinator's check at registration is the last word; here each mistake is found on the line that makes it.
-"""
+"""Checks a new step's name and position on the line that adds it. Registration repeats these checks."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ from amends.errors import DefinitionError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# `Any` below: each step has a request and a response type of its own.
+# Any: each step has its own request and response types.
 AnyStep = Step[Any, Any]
 
 MAXIMUM_STEP_COUNT = 64
@@ -33,26 +30,18 @@ class NewStep:
 
 
 def check_name(new: NewStep, steps: Sequence[AnyStep]) -> None:
-    """Refuses a name that is none or taken, and a step too many."""
+    """Reject an invalid or duplicate name, or a step beyond the limit."""
     check_identifier("step", new.name, "_")
     if any(step.name == new.name for step in steps):
-        raise DefinitionError(f"saga {new.saga!r} has a step {new.name!r} already: give this one another name")
+        raise DefinitionError(f"saga {new.saga!r} already has a step {new.name!r}: choose another name")
     if len(steps) == MAXIMUM_STEP_COUNT:
-        raise DefinitionError(
-            f"saga {new.saga!r} has {MAXIMUM_STEP_COUNT} steps already, which is as many as it can have"
-        )
+        raise DefinitionError(f"saga {new.saga!r} already has the maximum of {MAXIMUM_STEP_COUNT} steps")
 
 
 def followed_by(
     new: NewStep, steps: Sequence[AnyStep], after: Iterable[object] | AnyStep | None
 ) -> tuple[AnyStep, ...]:
-    """The steps that the new one waits for, in their order.
-
-    Arguments:
-        new: the new step.
-        steps: the saga's steps so far.
-        after: what was given; None: every step of its sort that nothing follows yet.
-    """
+    """Return a new step's dependencies in saga order. The default is every step in its list with no dependents."""
     ours = [step for step in steps if step.begins_once_compensated == new.begins_once_compensated]
     if after is None:
         followed = {before.name for step in ours for before in step.after}
@@ -61,24 +50,19 @@ def followed_by(
     given: list[object] = list(after) if isinstance(after, Iterable) else [None]
     if not all(isinstance(each, Step) for each in given):
         raise DefinitionError(
-            f"step {new.name!r}: after={after!r} isn't possible: pass the steps themselves, for example "
-            f"after=({ours[0].name if ours else 'reserve'},), or () for none"
+            f"step {new.name!r}: invalid after={after!r}: pass a sequence of steps, for example"
+            f" after=({ours[0].name if ours else 'reserve'},), or () for none"
         )
     for each in given:
         if not any(each is known for known in steps):
-            raise DefinitionError(
-                f"step {new.name!r}: after names {each!r}, which isn't one of this saga's: use its own"
-            )
+            raise DefinitionError(f"step {new.name!r}: after contains {each!r}, which belongs to another saga")
         if not any(each is known for known in ours):
-            raise DefinitionError(
-                f"step {new.name!r} can't wait for {each!r}: steps that begin once the saga is compensated wait only "
-                "for each other, and no other step waits for them"
-            )
+            raise DefinitionError(f"step {new.name!r} can't wait for {each!r}: only one is an on_compensated step")
     return tuple(step for step in ours if any(step is each for each in given))
 
 
 def check_order(new: NewStep, steps: Sequence[AnyStep], after: Iterable[AnyStep]) -> None:
-    """Refuses a step that could be refused or undone behind or beside the point of no return."""
+    """Ensure that every step that can be rejected finishes before the point of no return."""
     ours = [step for step in steps if not step.begins_once_compensated]
     pivot = next((step for step in ours if step.kind is StepKind.PIVOT), None)
     retriables = [step for step in ours if step.kind is StepKind.RETRIABLE]
@@ -90,8 +74,8 @@ def check_order(new: NewStep, steps: Sequence[AnyStep], after: Iterable[AnyStep]
         case StepKind.READ_ONLY:
             if points and ancestors.isdisjoint(point.name for point in points):
                 raise DefinitionError(
-                    f"the read-only step {new.name!r} can be refused, so it can't run beside {points[0].name!r}, which "
-                    "is the point of no return: describe it before, or make it wait with after=..."
+                    f"the read-only step {new.name!r} can be rejected, so it can't run in parallel with"
+                    f" {points[0].name!r}, the point of no return: add it earlier, or make it wait with after=..."
                 )
         case StepKind.PIVOT:
             _check_pivot(new, pivot, retriables)
@@ -103,16 +87,14 @@ def check_order(new: NewStep, steps: Sequence[AnyStep], after: Iterable[AnyStep]
 def _check_compensatable(new: NewStep, points: Sequence[AnyStep]) -> None:
     if points:
         raise DefinitionError(
-            f"step {new.name!r} can't stand behind {points[0].name!r}: behind the point of no return nothing is undone "
-            "any more; put it before, or make it retriable()"
+            f"step {new.name!r} can't follow {points[0].name!r}: nothing is compensated after the point of no return;"
+            " add it earlier, or make it retriable()"
         )
 
 
 def _check_pivot(new: NewStep, pivot: AnyStep | None, retriables: Sequence[AnyStep]) -> None:
     if pivot is not None:
-        raise DefinitionError(
-            f"step {new.name!r} can't be a pivot too: {pivot.name!r} is the point of no return, and there is one"
-        )
+        raise DefinitionError(f"step {new.name!r} can't be a pivot: {pivot.name!r} is already the pivot")
     if retriables:
         raise DefinitionError(f"the pivot {new.name!r} has to come before the retriable step {retriables[0].name!r}")
 
@@ -124,16 +106,14 @@ def _check_retriable(new: NewStep, pivot: AnyStep | None, ours: Sequence[AnyStep
         _check_waits(new, before, ancestors)
     elif pivot.name not in ancestors:
         raise DefinitionError(
-            f"the retriable step {new.name!r} has to wait for the pivot {pivot.name!r}: name it, or a step that waits "
-            "for it, in after=..., or leave `after` out"
+            f"the retriable step {new.name!r} has to wait for the pivot {pivot.name!r}: add it to after=..."
         )
 
 
 def _check_waits(new: NewStep, before: Sequence[AnyStep], ancestors: frozenset[str]) -> None:
-    """Everything that can be refused has to be over when the point of no return is passed."""
     missing = [step.name for step in before if step.name not in ancestors]
     if missing:
         raise DefinitionError(
-            f"step {new.name!r} is the point of no return, but nothing makes it wait for what can be refused: "
-            f"{', '.join(missing)}; name all such steps in after=..., or leave `after` out"
+            f"step {new.name!r} is the point of no return and must wait for every step that can be rejected: add"
+            f" {', '.join(missing)} to after=..., or leave `after` out"
         )

@@ -1,11 +1,7 @@
-"""References: what `saga.input` and `step.response` really are. They record which field was named.
+"""Field references, such as `saga.input.sku`, and their types.
 
-The type checkers see the message type, so every name and type is checked. At run time there is no value yet, so
-whatever would need one (a condition, an f-string, a sum, a loop) raises at once and says what to do instead.
-
-What fits into a field, said briefly: enough to refuse an obvious mismatch on the line that makes it.
-
-The coordinator's check at registration is the stricter one and the last word; nothing that it accepts is refused here.
+Type checkers see a reference as the message itself, so they check every field name and type. At run time a reference
+only records a path, and any operation that needs a value raises `NotAValueError`.
 """
 
 from __future__ import annotations
@@ -25,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False, slots=True)
 class Scope:
-    """One saga that is being described: what its references belong to, and how often its description was changed."""
+    """Identifies the saga that a reference belongs to, and counts changes to its builder."""
 
     saga: str
     changes: int = 0
@@ -40,27 +36,25 @@ class Source:
 
     scope: Scope
     root: str
-    """"input", "request", "response", "saga" or "failure"."""
+    """One of "input", "request", "response", "saga" and "failure"."""
     step: str
-    """The step whose request or response it is; else empty."""
+    """The step of a "request" or "response" source."""
     path: tuple[str, ...]
-    """Names of the fields; for "saga" and "failure" the one name of a `SagaField` or `FailureField`."""
+    """Field names, or the name of one `SagaField` or `FailureField`."""
     shape: Shape
 
     def __str__(self) -> str:
         return ".".join([self.step or "saga", *([] if self.root == "saga" else [self.root]), *self.path]).lower()
 
     def field(self, name: str) -> Source:
-        """The source that is a field of this one."""
+        """Return the source for a nested field."""
         message = self.shape.message
         if message is None:
-            raise UnknownFieldError(
-                f"{self} is of type {self.shape.text}: it has no field {name!r} that could be named"
-            )
+            raise UnknownFieldError(f"{self} is of type {self.shape.text}: it has no field {name!r}")
         return replace(self, path=(*self.path, name), shape=shape_of_field(find_field(message, name)))
 
     def binding(self, target: str) -> saga_definition_pb2.Binding:
-        """The binding that copies this source into the target field."""
+        """Return the binding that copies this source into `target`."""
         path = ".".join(self.path)
         step_field = saga_definition_pb2.StepField(step=self.step, path=path)
         match self.root:
@@ -79,7 +73,7 @@ class Source:
 
 
 def find_field(message: Descriptor, name: str) -> FieldDescriptor:
-    """The field of a message type; an unknown name is an error that lists the known ones."""
+    """Return a message's field, or raise `UnknownFieldError` with a suggestion."""
     if name in message.fields_by_name:
         return message.fields_by_name[name]
     near = difflib.get_close_matches(name, message.fields_by_name, n=1)
@@ -95,7 +89,7 @@ def _refuse(self: Reference, *_: object) -> NoReturn:
 
 
 class Reference:
-    """A field that was named, to be filled in once the saga runs."""
+    """A placeholder for a field whose value exists only when the saga runs."""
 
     __slots__ = ("__amends_source__",)
     __amends_source__: Source
@@ -105,7 +99,7 @@ class Reference:
 
     def __getattr__(self, name: str) -> Reference:
         if name.startswith("__") and name.endswith("__"):
-            # Python's own questions ("can you be copied?") get Python's own no.
+            # Python probes for protocols with dunder names and expects a plain AttributeError.
             raise AttributeError(name)
         return Reference(self.__amends_source__.field(name))
 
@@ -129,22 +123,22 @@ class Reference:
 
 
 def source_of(value: object) -> Source | None:
-    """The source that a reference names; None for a value."""
+    """Return a reference's source, or None for a literal."""
     return value.__amends_source__ if isinstance(value, Reference) else None
 
 
 def message_reference(scope: Scope, root: str, step: str, descriptor: Descriptor) -> Reference:
-    """The reference to a whole message: the saga's input, or a step's request or response."""
+    """Return a reference to the whole input, request or response."""
     return Reference(Source(scope, root, step, (), shape_of_message(descriptor)))
 
 
 def saga_reference(scope: Scope, field: str) -> str:
-    """The reference to something the coordinator itself knows of the saga, which is always a string."""
+    """Return a reference to a string that the coordinator supplies."""
     return cast("str", Reference(Source(scope, "saga", "", (field,), STRING)))
 
 
 class FailureReference:
-    """Why the saga rolls back: each part a reference to a string, for compensations and `on_compensated` steps."""
+    """References to the cause of a rollback, for compensations and `on_compensated` steps."""
 
     __slots__ = ("_scope",)
 
@@ -156,7 +150,7 @@ class FailureReference:
 
     @property
     def step(self) -> str:
-        """The step that it began with; empty if it was the saga as a whole, for example its timeout."""
+        """The step that failed. Empty if the saga itself failed, for example by timing out."""
         return self._field("STEP")
 
     @property
@@ -171,7 +165,7 @@ class FailureReference:
 
     @property
     def message(self) -> str:
-        """The message for people."""
+        """The human-readable message."""
         return self._field("MESSAGE")
 
     def _field(self, name: str) -> str:
@@ -188,7 +182,7 @@ _PLAIN = {
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """The kind of a value, and the message type if it is one message whose fields can be named."""
+    """A field's approximate type. Registration is stricter: it also rejects numeric narrowing."""
 
     text: str
     message: Descriptor | None = None
@@ -217,7 +211,7 @@ def shape_of_field(field: FieldDescriptor) -> Shape:
 
 
 def is_repeated(field: FieldDescriptor) -> bool:
-    """Whether a field is a list or a map; protobuf has said so in two ways since 5.29."""
+    """Return whether a field is a list or a map. Older protobuf releases have only `label`."""
     newer = getattr(field, "is_repeated", None)
     return bool(getattr(field, "label", None) == FieldDescriptor.LABEL_REPEATED if newer is None else newer)
 

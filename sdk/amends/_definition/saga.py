@@ -1,4 +1,4 @@
-"""The typed saga builder: describes a saga step by step; every line is checked when it is written and when it runs."""
+"""The typed saga builder."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 In = TypeVar("In", bound=Message)
 Out = TypeVar("Out", bound=Message | None)
-# Twins of those two for the constructor, whose overloads say which saga they make.
+# The constructor's overloads need their own type variables.
 InMessage = TypeVar("InMessage", bound=Message)
 OutMessage = TypeVar("OutMessage", bound=Message)
 Req = TypeVar("Req", bound=Message)
@@ -48,25 +48,23 @@ Res = TypeVar("Res", bound=Message)
 
 
 class CompensationFailurePolicy(Enum):
-    """What happens to the older compensations when one of them can't go on without a person."""
+    """What happens to the remaining compensations when one becomes a dead letter."""
 
     CONTINUE = saga_definition_pb2.COMPENSATION_FAILURE_POLICY_CONTINUE
-    """They go on: leaving the refund undone because the release failed would be worse. The default."""
+    """Run them, so that a failed release does not block a refund. This is the default."""
     HALT = saga_definition_pb2.COMPENSATION_FAILURE_POLICY_HALT
-    """They wait until a person has settled it."""
+    """Hold them until an operator resolves the dead letter."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Built:
-    """A definition as it was after so many changes of its description."""
-
+class _CachedDefinition:
     changes: int
     content: bytes
     fingerprint: str
 
 
 class Saga(Generic[In, Out]):
-    """What a saga of this name does, step by step, and how each step is undone.
+    """Defines a saga's steps and their compensations.
 
         order = Saga("order", input=PlaceOrder, output=OrderPlaced, timeout=timedelta(minutes=5))
         reserve = order.step("reserve", Reserve(sku=order.input.sku))
@@ -74,10 +72,8 @@ class Saga(Generic[In, Out]):
         ship = order.pivot("ship", Ship(reservation_id=reserve.response.reservation_id))
         order.output(OrderPlaced)(shipment_id=ship.response.shipment_id)
 
-    First come the steps that can be undone (`step`), then at most one `pivot`, then those that are repeated until they
-    succeed (`retriable`); `read_only` ones may stand anywhere. They run in the order in which they are described,
-    unless `after=` says what a step waits for: steps that don't wait for each other run side by side. `on_compensated`
-    steps begin once the saga has been rolled back.
+    Add compensatable steps (`step`) first, then at most one `pivot`, then `retriable` steps. A `read_only` step may go
+    anywhere. Steps run in the order added, unless `after=` makes them independent: those run in parallel.
     """
 
     @overload
@@ -106,19 +102,19 @@ class Saga(Generic[In, Out]):
         self,
         name: str,
         *,
-        input: type[Message],  # noqa: A002 - the word that definitions use
+        input: type[Message],  # noqa: A002 - matches the name in definitions
         output: type[Message] | None = None,
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
     ) -> None:
-        """Begins the description of a saga.
+        """Create a saga with no steps.
 
-        Arguments:
-            name: `[a-z][a-z0-9_-]{0,63}`. Versions of one saga share it.
-            input: the message class of its input.
-            output: the message class of its output; left out if it has none. With it, `output` has to be called.
-            timeout: how long it may run before its point of no return; then it rolls back. Default: 1 h.
-            compensation_failure_policy: default `CONTINUE`.
+        Args:
+            name: Matches `[a-z][a-z0-9_-]{0,63}`. All versions of the saga share it.
+            input: The input message class.
+            output: The output message class, if any. Bind its fields with `output()`.
+            timeout: The saga rolls back if it has not reached its point of no return in this time. Default: 1 h.
+            compensation_failure_policy: Default: `CONTINUE`.
         """
         check_identifier("saga", name)
         check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
@@ -129,57 +125,57 @@ class Saga(Generic[In, Out]):
         self.name, self.input_type, self.output_type = name, input, output
         self.timeout, self.compensation_failure_policy = timeout, compensation_failure_policy
         self.output_template: Template | None = None
-        # `Any`: each step has a request and a response type of its own.
+        # Any: each step has its own request and response types.
         self._steps: list[Step[Any, Any]] = []
         self._scope = Scope(name)
-        self._built: _Built | None = None
+        self._built: _CachedDefinition | None = None
 
     def __repr__(self) -> str:
         return f"<saga {self.name!r}: {', '.join(step.name for step in self._steps) or 'no steps yet'}>"
 
     @property
     def steps(self) -> tuple[Step[Any, Any], ...]:
-        """The steps described so far, in their order."""
+        """The steps added so far, in order, excluding `on_compensated` steps."""
         return tuple(step for step in self._steps if not step.begins_once_compensated)
 
     @property
     def steps_once_compensated(self) -> tuple[Step[Any, Any], ...]:
-        """The `on_compensated` steps described so far, in their order."""
+        """The `on_compensated` steps added so far, in order."""
         return tuple(step for step in self._steps if step.begins_once_compensated)
 
     @property
     def input(self) -> In:
-        """The saga's input, as a reference: name its fields to use them in calls; alone it is the whole input."""
+        """A reference to the saga's input. Pass it, or one of its fields, to a call."""
         return cast("In", message_reference(self._scope, "input", "", descriptor_of(self.input_type)))
 
     @property
     def id(self) -> str:
-        """The saga's id, as a reference to a string."""
+        """A reference to the saga's id."""
         return saga_reference(self._scope, "SAGA_ID")
 
     @property
     def key(self) -> str:
-        """The idempotency key of the call that is built, as a reference: the same on every attempt."""
+        """A reference to the call's own idempotency key, which is the same on every attempt."""
         return saga_reference(self._scope, "KEY")
 
     @property
     def key_uuid(self) -> str:
-        """The same key as a UUID in text, for providers that want one; as a reference."""
+        """A reference to `key` as a UUID string."""
         return saga_reference(self._scope, "KEY_UUID")
 
     @property
     def action_key(self) -> str:
-        """The idempotency key that the step's action was called with, as a reference; for compensations and lookups."""
+        """A reference to the idempotency key of the step's action, for compensations and lookups."""
         return saga_reference(self._scope, "ACTION_KEY")
 
     @property
     def action_key_uuid(self) -> str:
-        """The action's key as a UUID in text; as a reference."""
+        """A reference to `action_key` as a UUID string."""
         return saga_reference(self._scope, "ACTION_KEY_UUID")
 
     @property
     def failure(self) -> FailureReference:
-        """Why the saga rolls back; its fields are references, for compensations and `on_compensated` steps."""
+        """References to the cause of the rollback, for compensations and `on_compensated` steps."""
         return FailureReference(self._scope)
 
     def step(  # noqa: PLR0913 - each option has a default and is given by name
@@ -198,32 +194,30 @@ class Saga(Generic[In, Out]):
         settle_delay: timedelta | None = None,
         at_most_once: bool = False,
     ) -> Step[Req, Res]:
-        """Adds a step that can be undone. Say how with `Step.compensated_by`, if its method's annotation doesn't.
+        """Add a compensatable step. Its compensation comes from `Step.compensated_by` or the method's annotation.
 
-        Arguments:
-            name: `[a-z][a-z0-9_]{0,63}`, unique in this saga.
-            call: the forward call: a `Method` called with the fields of its request.
-            after: the steps that must have succeeded before; `()`: none. Default: every step so far that nothing
-                follows yet.
-            timeout: the deadline of one attempt, 1 ms to 1 h. Default: the method's annotation, else 5 s.
-            retry: how the call is repeated while it doesn't answer clearly.
-            codes: what its status codes mean, where that isn't the usual.
-            idempotency_window: how long its method remembers a key; afterwards nothing is repeated with that key.
-                Default: the annotation's, else for ever.
-            participant: the participant that serves it, all its calls: a name, or a string of the input
-                (`saga.input.bank`) that chooses it anew for each saga. Default: the one that announces the method's
-                service; where two do, name one.
-            guarantee: what the methods of all its calls promise about repeated calls, where a call doesn't say it
-                itself. Default: each method's annotation, else `Guarantee.KEY`.
-            on_unknown: what is decided when nothing more can be learnt about it. Default: `OnUnknown.COMPENSATE`.
-            settle_delay: how long after its last attempt's deadline a lookup that finds nothing is believed although
-                it seals nothing. Needs a lookup. Default: never.
-            at_most_once: it isn't called again once an attempt ended unknown.
+        Args:
+            name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
+            call: The action: a `Method` called with its request fields.
+            after: The steps that must succeed first, or `()` for none. Default: all steps added so far.
+            timeout: The deadline of one attempt, from 1 ms to 1 h. Default: the annotation's, else 5 s.
+            retry: The retry policy.
+            codes: Overrides the meaning of status codes.
+            idempotency_window: How long the method remembers a key. The key is not retried after that. Default: the
+                annotation's, else forever.
+            participant: The participant for all calls of this step: a name, or an input field such as
+                `saga.input.bank`. Required if several participants serve the method's service.
+            guarantee: How the step's methods deduplicate calls. Default: each method's annotation. Without either,
+                `Guarantee.KEY` is assumed, and a retry at a static participant can mark the saga unproven.
+            on_unknown: What to do if the outcome stays unknown. Default: `OnUnknown.COMPENSATE`.
+            settle_delay: How long after the last attempt's deadline to trust an unsealed NOT_FOUND from the lookup.
+                Default: never.
+            at_most_once: Do not retry the action after an unknown outcome.
 
         Raises:
-            DefinitionError: the name is taken or no name, the step can't stand here, or its call uses what it can't.
+            DefinitionError: An argument, a reference or the step's position is invalid.
         """
-        said = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
+        call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(
             participant=participant,
             guarantee=guarantee,
@@ -231,7 +225,7 @@ class Saga(Generic[In, Out]):
             settle_delay=settle_delay,
             at_most_once=at_most_once,
         )
-        return self._add(NewStep(self.name, name, StepKind.COMPENSATABLE), StepCall(call, said), after, options)
+        return self._add(NewStep(self.name, name, StepKind.COMPENSATABLE), StepCall(call, call_options), after, options)
 
     def read_only(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -246,10 +240,10 @@ class Saga(Generic[In, Out]):
         participant: str = "",
         guarantee: Guarantee | None = None,
     ) -> Step[Req, Res]:
-        """Adds a step that changes nothing, so nothing is undone; it may stand anywhere. Arguments: see `step`."""
-        said = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
+        """Add a step that has no side effects and needs no compensation. See `step` for the arguments."""
+        call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee)
-        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), StepCall(call, said), after, options)
+        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), StepCall(call, call_options), after, options)
 
     def pivot(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -265,13 +259,10 @@ class Saga(Generic[In, Out]):
         guarantee: Guarantee | None = None,
         at_most_once: bool = False,
     ) -> Step[Req, Res]:
-        """Adds the point of no return: after it the saga only goes forward. At most one.
-
-        It waits for every step that can be refused. Arguments: see `step`.
-        """
-        said = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
+        """Add the point of no return, which follows every step that can be rejected. See `step` for the arguments."""
+        call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee, at_most_once=at_most_once)
-        return self._add(NewStep(self.name, name, StepKind.PIVOT), StepCall(call, said), after, options)
+        return self._add(NewStep(self.name, name, StepKind.PIVOT), StepCall(call, call_options), after, options)
 
     def retriable(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -286,10 +277,10 @@ class Saga(Generic[In, Out]):
         participant: str = "",
         guarantee: Guarantee | None = None,
     ) -> Step[Req, Res]:
-        """Adds a step behind the point of no return, repeated until it succeeds. Arguments: see `step`."""
-        said = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
+        """Add a step after the point of no return that is retried until it succeeds. See `step` for the arguments."""
+        call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee)
-        return self._add(NewStep(self.name, name, StepKind.RETRIABLE), StepCall(call, said), after, options)
+        return self._add(NewStep(self.name, name, StepKind.RETRIABLE), StepCall(call, call_options), after, options)
 
     def on_compensated(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -304,32 +295,31 @@ class Saga(Generic[In, Out]):
         participant: str = "",
         guarantee: Guarantee | None = None,
     ) -> Step[Req, Res]:
-        """Adds a step that begins once the saga has been compensated: to tell those whom it concerns.
+        """Add a step that runs after the saga is compensated, such as a notification.
 
-        It is repeated until it succeeds. It can say why (`failure`), and what the saga had done: what of that never
-        happened leaves its field empty. Arguments: see `step`; `after` names only steps that were added so, and without
-        it they run one after another.
+        It is retried until it succeeds. It may read `failure` and any step; fields of steps that never ran stay empty.
+        `after` may name only other `on_compensated` steps. See `step` for the arguments.
         """
-        said = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
+        call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee)
         return self._add(
             NewStep(self.name, name, StepKind.RETRIABLE, begins_once_compensated=True),
-            StepCall(call, said),
+            StepCall(call, call_options),
             after,
             options,
         )
 
     def output(self, message: Callable[P, Out]) -> Callable[P, None]:
-        """Says how the saga's output is built when it commits: `order.output(OrderPlaced)(shipment_id=...)`.
+        """Bind the output of a committed saga: `order.output(OrderPlaced)(shipment_id=...)`.
 
-        Arguments:
-            message: the message class that was given as `output=` of the saga.
+        Args:
+            message: The class passed as the saga's `output=`.
 
         Returns:
-            A function that takes the output's fields by name: references, or literals of the field's type.
+            A function that takes the output's fields as keyword arguments, each a reference or a literal.
 
         Raises:
-            DefinitionError: it is another class, the output was said already, or a field gets what it can't take.
+            DefinitionError: The class or a field is wrong, or the output is already bound.
         """
         given = getattr(getattr(message, "DESCRIPTOR", None), "full_name", repr(message))
         wanted = self.output_type
@@ -346,19 +336,15 @@ class Saga(Generic[In, Out]):
         return take
 
     def definition(self) -> saga_definition_pb2.SagaDefinition:
-        """This saga as data, with the descriptors that it needs; the same description always gives the same message.
-
-        Raises:
-            DefinitionError: something is missing; all missing things are named at once.
-        """
+        """Return the saga and its descriptors as a message. Raises `DefinitionError` if the saga is incomplete."""
         return saga_definition_pb2.SagaDefinition.FromString(self._build().content)
 
     def fingerprint(self) -> str:
-        """A digest of the definition's content: equal descriptions have equal ones. Raises like `definition`."""
+        """Return a digest of `definition()`."""
         return self._build().fingerprint
 
-    def _build(self) -> _Built:
-        # Building takes about a millisecond and every start needs it, so it is kept until the description changes.
+    def _build(self) -> _CachedDefinition:
+        # Building takes about 1 ms and every start needs the result, so cache it until the saga changes.
         if self._built is None or self._built.changes != self._scope.changes:
             policy = self.compensation_failure_policy
             spec = SagaSpec(
@@ -372,7 +358,7 @@ class Saga(Generic[In, Out]):
                 self.steps_once_compensated,
             )
             content = build_definition(spec).SerializeToString(deterministic=True)
-            self._built = _Built(self._scope.changes, content, hashlib.sha256(content).hexdigest())
+            self._built = _CachedDefinition(self._scope.changes, content, hashlib.sha256(content).hexdigest())
         return self._built
 
     def _add(
@@ -381,19 +367,19 @@ class Saga(Generic[In, Out]):
         where = f"step {new.name!r}"
         check_call(action.call, where)
         check_name(new, self._steps)
-        followed = followed_by(new, self._steps, after)
+        dependencies = followed_by(new, self._steps, after)
         if not new.begins_once_compensated:
-            check_order(new, self._steps, followed)
+            check_order(new, self._steps, dependencies)
         action.options.check(where)
         options.check(where)
         participant, participant_input = participant_of(self._scope, options.participant, where)
-        check_sources(self._scope, action.call.template.sources, where, self._readable(new, followed))
+        check_sources(self._scope, action.call.template.sources, where, self._readable(new, dependencies))
         step = Step[Any, Any](
             self._scope,
             new.name,
             new.kind,
             action,
-            after=followed,
+            after=dependencies,
             options=replace(options, participant=participant, participant_input=participant_input),
             begins_once_compensated=new.begins_once_compensated,
         )
@@ -401,21 +387,19 @@ class Saga(Generic[In, Out]):
         self._scope.changes += 1
         return step
 
-    def _readable(self, new: NewStep, followed: Sequence[Step[Any, Any]]) -> Readable:
+    def _readable(self, new: NewStep, dependencies: Sequence[Step[Any, Any]]) -> Readable:
         if not new.begins_once_compensated:
-            return Readable(steps=ancestors_of(followed))
+            return Readable(steps=ancestors_of(dependencies))
         before = frozenset(step.name for step in self.steps)
-        return Readable(steps=before | ancestors_of(followed), failure=True)
+        return Readable(steps=before | ancestors_of(dependencies), failure=True)
 
     def _set_output(self, template: Template) -> None:
         where = f"output of saga {self.name!r}"
         if self.output_template is not None:
-            raise DefinitionError(f"the {where} was said already: say it once, with all its fields")
+            raise DefinitionError(f"the {where} is already bound: bind all its fields in one call")
         for target, source in template.sources:
             if source.root == "saga" and source.path != ("SAGA_ID",):
-                raise DefinitionError(
-                    f"{where}: {target} is filled from {source}, but an output belongs to no call and has no key"
-                )
+                raise DefinitionError(f"{where}: {target} is filled from {source}, but an output has no key")
         check_sources(self._scope, template.sources, where, Readable(steps=frozenset(step.name for step in self.steps)))
         self.output_template = template
         self._scope.changes += 1

@@ -1,4 +1,4 @@
-"""One step of a saga that is being described: its call, how it is undone, and how its outcome is looked up."""
+"""A saga step with its action, compensation and lookup."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ if TYPE_CHECKING:
 
 Req = TypeVar("Req", bound=Message)
 Res = TypeVar("Res", bound=Message)
-# `Any` below: a saga's steps, and a step's undo, have request types of their own that nobody asks for again.
+# Any below: callers never need the message types of other steps or of a compensation.
 AnyReq = TypeVar("AnyReq", bound=Message)
 AnyRes = TypeVar("AnyRes", bound=Message)
 
 
 class StepKind(Enum):
-    """What a step is with respect to the point of no return."""
+    """A step's role relative to the point of no return."""
 
     COMPENSATABLE = saga_definition_pb2.STEP_KIND_COMPENSATABLE
     """Can be undone; comes before the pivot."""
@@ -54,7 +54,7 @@ class StepKind(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallOptions:
-    """What is said about one call beside its request; what isn't said is as annotated, or the default."""
+    """Options of one call. Unset options come from the annotation or the default."""
 
     timeout: timedelta | None = None
     retry: Retry | None = None
@@ -65,7 +65,7 @@ class CallOptions:
     by_key: bool = False
 
     def check(self, where: str) -> None:
-        """Refuses what can't be, in the name of that call."""
+        """Raise `DefinitionError` for an invalid option."""
         check_duration(f"{where}: timeout", self.timeout)
         check_duration(f"{where}: idempotency_window", self.idempotency_window)
         check_codes(f"{where}: nothing_to_undo_codes", self.nothing_to_undo_codes or ())
@@ -75,15 +75,15 @@ class CallOptions:
 
 @dataclass(frozen=True, slots=True)
 class StepCall:
-    """One of a step's calls with everything that is said about it."""
+    """A call with its options."""
 
-    call: Call[Any, Any]  # see above
+    call: Call[Any, Any]
     options: CallOptions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepOptions:
-    """What is said about a step as a whole. `participant_input`: path of the input's field that names who serves it."""
+    """Options of a whole step. `participant_input` is the path of the input field that names the participant."""
 
     participant: str = ""
     participant_input: str = ""
@@ -101,20 +101,20 @@ class StepOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Readable:
-    """What a call may be built from: steps that have happened by then, and why the saga rolls back if it does."""
+    """The steps that a call may read, and whether it may read the failure."""
 
     steps: frozenset[str]
     failure: bool = False
 
 
 class Step(Generic[Req, Res]):
-    """A step of a saga. Made by `Saga.step`, `read_only`, `pivot`, `retriable` and `on_compensated`.
+    """A step, as returned by `Saga.step`, `read_only`, `pivot`, `retriable` and `on_compensated`.
 
     Attributes:
-        name: its name, unique in its saga.
-        kind: what it is with respect to the point of no return.
-        after: the steps that must have succeeded before it begins.
-        begins_once_compensated: whether it was made by `Saga.on_compensated`.
+        name: Unique in the saga.
+        kind: The step's role relative to the point of no return.
+        after: The steps that must succeed first.
+        begins_once_compensated: Whether this is an `on_compensated` step.
     """
 
     __slots__ = (
@@ -150,13 +150,13 @@ class Step(Generic[Req, Res]):
 
     @property
     def request(self) -> Req:
-        """The request that the action was called with, as a reference: name its fields to use them in another call."""
+        """A reference to the action's request, for later steps, the compensation and the lookup."""
         descriptor = self.action.call.method.request.DESCRIPTOR
         return cast("Req", message_reference(self._scope, "request", self.name, descriptor))
 
     @property
     def response(self) -> Res:
-        """The action's response, as a reference: name its fields to use them in a later call or in the undo."""
+        """A reference to the action's response, for later steps and the compensation."""
         descriptor = self.action.call.method.response.DESCRIPTOR
         return cast("Res", message_reference(self._scope, "response", self.name, descriptor))
 
@@ -171,33 +171,25 @@ class Step(Generic[Req, Res]):
         idempotency_window: timedelta | None = None,
         nothing_to_undo_codes: Collection[grpc.StatusCode] | None = None,
     ) -> Step[Req, Res]:
-        """Says how this step is undone.
+        """Set the call that undoes this step, and return the step.
 
-        Arguments:
-            call: the call that semantically undoes the action. Fields that it doesn't name are taken from the field of
-                the same name and type in the action's response, else in its request.
-            by_key: it finds its work by the metadata `amends-action-key` alone, so it can be called even when the
-                action's response never arrived.
-            timeout: the deadline of one attempt, 1 ms to 1 h; default 5 s.
-            retry: how it is repeated.
-            guarantee: what its method promises about repeated calls. Default: the step's, else the method's annotation,
-                else `Guarantee.KEY`.
-            idempotency_window: how long its method remembers a key. Default: the annotation's, else for ever.
-            nothing_to_undo_codes: what says, while the action's outcome is unknown, that there was nothing to undo;
-                empty: no code does. Default: the annotation's, else NOT_FOUND.
-
-        Returns:
-            This step, so that more can be said about it.
+        Args:
+            call: Omitted fields are copied by name and type from the action's response, then from its request.
+            by_key: The method finds its work by the `amends-action-key` metadata, so it needs no response.
+            timeout: The deadline of one attempt, from 1 ms to 1 h. Default: the annotation's, else 5 s.
+            retry: The retry policy.
+            guarantee: How the method deduplicates calls. Default: the step's, else the annotation's, else `KEY`.
+            idempotency_window: How long the method remembers a key. Default: the annotation's, else forever.
+            nothing_to_undo_codes: Codes that count as success when the action's outcome is unknown. May be empty.
+                Default: the annotation's, else NOT_FOUND.
 
         Raises:
-            DefinitionError: the step isn't compensatable, has a compensation already, or the call uses a step that need
-                not have happened by then.
+            DefinitionError: The step is not compensatable or already has a compensation, or an argument is invalid.
         """
         self._refuse_unless_compensatable()
         if self.compensation is not None:
             raise DefinitionError(
-                f"step {self.name!r} is compensated by {self.compensation.call.method.full_name} already: "
-                "a step has one compensation"
+                f"step {self.name!r} is already compensated by {self.compensation.call.method.full_name}"
             )
         options = CallOptions(
             timeout=timeout,
@@ -219,46 +211,33 @@ class Step(Generic[Req, Res]):
         retry: Retry | None = None,
         guarantee: Guarantee | None = None,
     ) -> Step[Req, Res]:
-        """Says how a participant is asked what became of this step's action when its answer never came.
+        """Set the call that looks up an action whose outcome is unknown, and return the step.
 
-        Arguments:
-            call: the lookup; it answers with the action's own response type, or `NOT_FOUND`. `saga.action_key` is what
-                it usually asks for; a participant also finds it in the metadata `amends-action-key`.
-            timeout: the deadline of one attempt, 1 ms to 1 h; default 5 s.
-            retry: how it is repeated.
-            guarantee: what its method promises. Default: the step's, else the method's annotation, else
-                `Guarantee.KEY`.
-
-        Returns:
-            This step, so that more can be said about it.
+        Args:
+            call: Returns the action's response type, or NOT_FOUND. It usually searches by `saga.action_key`, which is
+                also sent as `amends-action-key` metadata.
+            timeout: The deadline of one attempt, from 1 ms to 1 h. Default: the annotation's, else 5 s.
+            retry: The retry policy.
+            guarantee: How the method deduplicates calls. Default: the step's, else the annotation's, else `KEY`.
 
         Raises:
-            DefinitionError: the step has a lookup already, changes nothing that could be looked up, or the lookup
-                answers with another type than the action.
+            DefinitionError: The step cannot have a lookup or already has one, or the response types differ.
         """
         if self.kind is StepKind.READ_ONLY:
-            raise DefinitionError(
-                f"step {self.name!r} is read-only: there is nothing to look up, leave looked_up_by out"
-            )
+            raise DefinitionError(f"step {self.name!r} is read-only: there is nothing to look up")
         if self.begins_once_compensated:
-            raise DefinitionError(
-                f"step {self.name!r} begins once the saga is compensated and is repeated until it succeeds: "
-                "leave looked_up_by out"
-            )
+            raise DefinitionError(f"step {self.name!r} is an on_compensated step and cannot have a lookup")
         if self.lookup is not None:
-            raise DefinitionError(f"step {self.name!r} is looked up by {self.lookup.call.method.full_name} already")
+            raise DefinitionError(f"step {self.name!r} is already looked up by {self.lookup.call.method.full_name}")
         check_call(call, f"the lookup of step {self.name!r}")
         wanted, given = self.action.call.method.descriptor.output_type, call.method.descriptor.output_type
         if wanted.full_name != given.full_name:
             raise DefinitionError(
-                f"step {self.name!r} answers {wanted.full_name}, but its lookup {call.method.full_name} answers "
-                f"{given.full_name}: a lookup answers what its action answers"
+                f"the lookup {call.method.full_name} must return {wanted.full_name} like step {self.name!r}, not"
+                f" {given.full_name}"
             )
         if call.method.full_name == self.action.call.method.full_name:
-            raise DefinitionError(
-                f"step {self.name!r} is looked up by its own action, which would be done once more under another key: "
-                "name a method that only tells what became of it"
-            )
+            raise DefinitionError(f"step {self.name!r} is looked up by its own action, which would run it twice")
         options = CallOptions(timeout=timeout, retry=retry, guarantee=guarantee)
         readable = Readable(steps=ancestors_of(self.after) | {self.name})
         self.lookup = self._side_call(call, options, f"the lookup of step {self.name!r}", readable)
@@ -268,12 +247,10 @@ class Step(Generic[Req, Res]):
         why = {
             StepKind.READ_ONLY: "is read-only: it changes nothing, so there is nothing to undo",
             StepKind.PIVOT: "is the pivot: once it succeeded the saga only goes forward, so it is never undone",
-            StepKind.RETRIABLE: "is retriable: it lies behind the point of no return, so it is never undone",
+            StepKind.RETRIABLE: "is retriable: it follows the point of no return, so it is never undone",
         }.get(self.kind)
         if self.begins_once_compensated:
-            raise DefinitionError(
-                f"step {self.name!r} begins once the saga is compensated: nothing undoes it; leave compensated_by out"
-            )
+            raise DefinitionError(f"step {self.name!r} is an on_compensated step and cannot have a compensation")
         if why is not None:
             raise DefinitionError(f"step {self.name!r} {why}; leave compensated_by out, or make it a step()")
 
@@ -286,16 +263,7 @@ class Step(Generic[Req, Res]):
 
 
 def participant_of(scope: Scope, given: object, where: str) -> tuple[str, str]:
-    """What a step says about the participant that serves it: its name, or the path of the input's field that has it.
-
-    Arguments:
-        scope: the saga that is being described.
-        given: what was given as `participant`; the type checkers see a string.
-        where: what is being described, for the errors.
-
-    Raises:
-        DefinitionError: it is no name, and no string of this saga's input.
-    """
+    """Validate a `participant` argument and return (name, input field path), of which at most one is set."""
     source = source_of(given)
     if source is None:
         if given is None or given == "":
@@ -306,14 +274,13 @@ def participant_of(scope: Scope, given: object, where: str) -> tuple[str, str]:
         raise DefinitionError(f"{where}: participant is {source} of {source.scope!r}, but this is {scope!r}")
     if source.root != "input" or not source.shape.fits(STRING):
         raise DefinitionError(
-            f"{where}: participant is {source}, of type {source.shape.text}, but only a name or a string of the saga's "
-            "input can say which participant serves a step: put the name into the input"
+            f"{where}: participant is {source}, of type {source.shape.text}; use a name or a string field of the input"
         )
     return "", ".".join(source.path)
 
 
 def ancestors_of(after: Iterable[Step[Any, Any]]) -> frozenset[str]:
-    """Names of the steps that certainly have succeeded when a step begins that waits for these."""
+    """Return the names of these steps and their transitive dependencies."""
     found: set[str] = set()
     waiting = list(after)
     while waiting:
@@ -325,9 +292,7 @@ def ancestors_of(after: Iterable[Step[Any, Any]]) -> frozenset[str]:
 
 
 def check_sources(scope: Scope, sources: Iterable[tuple[str, Source]], where: str, readable: Readable) -> None:
-    """Refuses references to another saga, to steps that need not have happened when the call is made, and to a failure
-    that there isn't.
-    """
+    """Reject references to another saga, or to a step or failure that the call cannot read."""
     for target, source in sources:
         if source.scope is not scope:
             raise DefinitionError(
@@ -336,11 +301,11 @@ def check_sources(scope: Scope, sources: Iterable[tuple[str, Source]], where: st
             )
         if source.step and source.step not in readable.steps:
             raise DefinitionError(
-                f"{where}: {target} is filled from {source}, but step {source.step!r} need not have happened by then: "
-                f"steps that have are: {', '.join(sorted(readable.steps)) or 'none'}"
+                f"{where}: {target} is filled from {source}, but step {source.step!r} may not have run yet; available"
+                f" steps: {', '.join(sorted(readable.steps)) or 'none'}"
             )
         if source.root == "failure" and not readable.failure:
             raise DefinitionError(
-                f"{where}: {target} is filled from {source}, but nothing has failed by then: only compensations and "
-                "on_compensated() steps can say why the saga rolls back"
+                f"{where}: {target} is filled from {source}, which only compensations and on_compensated() steps can"
+                " read"
             )

@@ -1,4 +1,4 @@
-"""How a message is built: from references and literals, given by field name, to a `MessageTemplate`."""
+"""Builds a `MessageTemplate` from keyword arguments that are references or literals."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Template:
-    """The fields of one message, each with where its value comes from."""
+    """The references and literals that fill one message."""
 
     message_type: type[Message]
     sources: tuple[tuple[str, Source], ...]
@@ -28,10 +28,10 @@ class Template:
     literals: Message
     """The fields with a fixed value."""
     defaults: tuple[str, ...]
-    """Fields that are said to stay empty. A message can't tell that from "not said" where a field has no presence."""
+    """Fields explicitly left empty. `literals` cannot record this for a field without presence."""
 
     def to_proto(self) -> saga_definition_pb2.MessageTemplate:
-        """The template as the coordinator gets it; equal templates give equal bytes."""
+        """Convert the template to protobuf, deterministically."""
         template = saga_definition_pb2.MessageTemplate()
         if self.literals.ListFields():
             template.literals.type_url = f"type.googleapis.com/{self.literals.DESCRIPTOR.full_name}"
@@ -48,30 +48,20 @@ class Template:
 def make_template(
     message_type: type[Message], where: str, positional: tuple[object, ...], fields: Mapping[str, object]
 ) -> Template:
-    """Builds a template from keyword arguments.
-
-    Arguments:
-        message_type: the type of the message.
-        where: what is being built, for the errors.
-        positional: arguments without a name; there may be none.
-        fields: by name, a reference or a literal of the field's type. None and an empty literal of a field without
-            presence mean "stays empty, and is not to be resolved by name".
-    """
+    """Build a template. A field given None or an empty literal without presence is not bound by name later."""
     if positional:
-        raise DefinitionError(
-            f"{where} takes its fields by name: write field=value, there are {len(positional)} without a name"
-        )
+        raise DefinitionError(f"{where} takes its fields by name: write field=value")
     descriptor = descriptor_of(message_type)
     named = sorted(
         ((find_field(descriptor, name), value) for name, value in fields.items()), key=lambda pair: pair[0].number
     )
-    _refuse_two_of_one_choice([field for field, _ in named], where)
+    _check_oneofs([field for field, _ in named], where)
     sources: list[tuple[str, Source]] = []
     literals, defaults = message_type(), list[str]()
     for field, value in named:
         source = source_of(value)
         if source is not None:
-            sources.append((field.name, _fitting(source, field, where)))
+            sources.append((field.name, _checked_source(source, field, where)))
             continue
         literal = _literal(message_type, field, value, where)
         if literal.ListFields():
@@ -81,7 +71,7 @@ def make_template(
     return Template(message_type, tuple(sources), literals, tuple(defaults))
 
 
-def _fitting(source: Source, field: FieldDescriptor, where: str) -> Source:
+def _checked_source(source: Source, field: FieldDescriptor, where: str) -> Source:
     wanted = shape_of_field(field)
     if not source.shape.fits(wanted):
         raise DefinitionError(
@@ -114,14 +104,14 @@ def _parts(value: object) -> Iterator[object]:
         yield from value
 
 
-def _refuse_two_of_one_choice(fields: list[FieldDescriptor], where: str) -> None:
+def _check_oneofs(fields: list[FieldDescriptor], where: str) -> None:
     taken: dict[str, str] = {}
     for field in fields:
-        choice = field.containing_oneof
-        if choice is None:
+        oneof = field.containing_oneof
+        if oneof is None:
             continue
-        if choice.name in taken:
+        if oneof.name in taken:
             raise DefinitionError(
-                f"{where}: {taken[choice.name]} and {field.name} exclude each other (oneof {choice.name}): give one"
+                f"{where}: {taken[oneof.name]} and {field.name} exclude each other (oneof {oneof.name}): give one"
             )
-        taken[choice.name] = field.name
+        taken[oneof.name] = field.name

@@ -1,7 +1,6 @@
-"""Finds the definitions that a command is given: sagas in Python modules, and files with a definition as JSON.
+"""Loads the definitions named on the command line, from Python modules or JSON files.
 
-A module is imported, so what it does when it is imported is done. A definition that can't be built (a step without its
-undo, a field that isn't there) is no reason to stop: it is one of the faults that the command reports.
+Importing a module runs its top-level code. A saga that fails to build is reported and does not stop the command.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ from amends.cli.errors import USAGE, CommandError
 from amends.errors import DefinitionError, WrongMessageError
 from amends.v1.saga_definition_pb2 import SagaDefinition
 
-FAULTS = (DefinitionError, WrongMessageError)
-"""What the builder raises at the line of a description that is wrong."""
+BUILDER_ERRORS = (DefinitionError, WrongMessageError)
+"""The errors that the saga builder raises."""
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A definition, or why there is none. `source` is what the command was given, and where in it."""
+    """A definition, or the error that prevented building it, with its source location."""
 
     source: str
     name: str
@@ -42,14 +41,11 @@ class Candidate:
 
 
 def candidates(targets: Sequence[str], described: FileDescriptorSet) -> Iterator[Candidate]:
-    """The definitions in all targets, those that stand in several targets once.
+    """Yield each definition in the targets once. Raises `CommandError` if a target cannot be loaded.
 
-    Arguments:
-        targets: `pkg.module`, `path/to/module.py`, both perhaps with `:name`, or `path/to/definition.json`.
-        described: types for definition files that don't carry their own.
-
-    Raises:
-        CommandError: a target isn't there, can't be imported, or has no saga.
+    Args:
+        targets: `pkg.module[:name]`, `path/to/module.py[:name]` or `path/to/definition.json`.
+        described: Descriptors for JSON files that do not carry their own.
     """
     seen: set[int] = set()
     for target in targets:
@@ -60,7 +56,7 @@ def candidates(targets: Sequence[str], described: FileDescriptorSet) -> Iterator
         place, _, name = target.partition(":")
         try:
             module = _imported(place)
-        except FAULTS as error:
+        except BUILDER_ERRORS as error:
             yield Candidate(f"{place}{_line(error, place)}", "", None, str(error))
             continue
         for attribute, saga in _sagas(module, target, name):
@@ -69,7 +65,7 @@ def candidates(targets: Sequence[str], described: FileDescriptorSet) -> Iterator
                 yield _built(f"{place}:{attribute}", saga)
 
 
-# Any: whatever goes into a saga and comes out of it.
+# Any: a saga may have any input and output type.
 def _built(source: str, saga: Saga[Any, Any]) -> Candidate:
     try:
         return Candidate(source, saga.name, saga.definition())
@@ -87,7 +83,7 @@ def _sagas(module: ModuleType, target: str, name: str) -> Iterator[tuple[str, Sa
         )
     if name and name not in known:
         raise CommandError(
-            f"{target}: {name!r} is no amends.Saga; the module has: {', '.join(sorted(known))}.", exit_code=USAGE
+            f"{target}: {name!r} is not an amends.Saga; the module has: {', '.join(sorted(known))}.", exit_code=USAGE
         )
     yield from ((attribute, saga) for attribute, saga in known.items() if name in ("", attribute))
 
@@ -99,12 +95,12 @@ def _at_module_level(module: ModuleType) -> Iterator[tuple[str, Saga[Any, Any]]]
 
 
 def _is_saga(value: object) -> TypeGuard[Saga[Any, Any]]:
-    # Not isinstance: it asks the value for its class, and a lazy object, like Django's settings, then loads what it is.
+    # isinstance reads `__class__`, which would load lazy objects such as Django's settings.
     return issubclass(type(value), Saga)
 
 
 def _imported(place: str) -> ModuleType:
-    """The module, imported as a program beside it would import it."""
+    """Import a module as a script in the same folder would."""
     _require_target(place)
     try:
         with _printing_to_stderr():
@@ -112,7 +108,7 @@ def _imported(place: str) -> ModuleType:
                 return _imported_file(Path(place).resolve())
             _search_in(Path.cwd())
             return importlib.import_module(place)
-    except FAULTS:
+    except BUILDER_ERRORS:
         raise
     except SyntaxError as error:
         raise CommandError(f"{place} can't be imported: {error}", exit_code=USAGE) from error
@@ -123,23 +119,21 @@ def _imported(place: str) -> ModuleType:
     except ImportError as error:
         raise CommandError(*_missing_name(f"{place}{_line(error, place)}", error), exit_code=USAGE) from error
     except Exception as error:
-        said = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-        raise CommandError(*_unguarded(f"{place}{_line(error, place)}", said), exit_code=USAGE) from error
+        reason = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+        raise CommandError(*_unguarded(f"{place}{_line(error, place)}", reason), exit_code=USAGE) from error
 
 
 @contextmanager
 def _printing_to_stderr() -> Generator[None]:
-    """What a module prints when it is imported must not stand in the middle of a report. Not only Python prints: C code
-    and processes that it starts write to the descriptor itself.
-    """
+    """Keep import-time output out of the report. C code and subprocesses write to the file descriptor directly."""
     try:
         kept = os.dup(1)
-    except OSError:  # it is closed: nobody reads a report
+    except OSError:  # stdout is closed.
         yield
         return
     try:
         _flush()
-        with suppress(OSError):  # nor is there anything to keep apart where stderr is closed
+        with suppress(OSError):  # stderr may be closed.
             os.dup2(2, 1)
         with redirect_stdout(sys.stderr):
             yield
@@ -150,7 +144,7 @@ def _printing_to_stderr() -> Generator[None]:
 
 
 def _flush() -> None:
-    """Have what was printed so far written to where it belongs: Python and C each keep some of it back."""
+    """Flush the output buffers of Python and C."""
     if sys.__stdout__ is not None:
         sys.__stdout__.flush()
     ctypes.CDLL(None).fflush(None)
@@ -176,10 +170,10 @@ def _imported_file(path: Path) -> ModuleType:
     _search_in(root)
     if len(names) > 1:
         return importlib.import_module(".".join(names).removesuffix(".__init__"))
-    # By its path: two programs may have modules of one name, and this process must not take one for the other.
+    # Load by path, because two targets may have the same module name.
     spec = importlib.util.spec_from_file_location(f"{path.stem}__{abs(hash(path))}", path)
     if spec is None or spec.loader is None:
-        raise CommandError(f"{path} is no Python module.", exit_code=USAGE)
+        raise CommandError(f"{path} is not a Python module.", exit_code=USAGE)
     module = importlib.util.module_from_spec(spec)
     sys.modules[spec.name] = module
     spec.loader.exec_module(module)
@@ -196,7 +190,7 @@ def _is_file(place: str) -> bool:
 
 
 def _line(error: Exception, place: str) -> str:
-    """Where in the target an error came up, as ":12"; empty if it was elsewhere."""
+    """Return the target's line that raised the error, as ":12", or an empty string."""
     module = f"/{place.replace('.', '/')}"
     endings = (Path(place).resolve().as_posix(),) if _is_file(place) else (f"{module}.py", f"{module}/__init__.py")
     frames = traceback.extract_tb(error.__traceback__)
@@ -226,8 +220,8 @@ def _missing_module(place: str, error: ModuleNotFoundError) -> list[str]:
     ]
 
 
-def _unguarded(place: str, said: str) -> list[str]:
+def _unguarded(place: str, reason: str) -> list[str]:
     return [
-        f"{place} can't be imported: {said}",
+        f"{place} can't be imported: {reason}",
         'A module is imported to find its sagas; what it runs belongs under `if __name__ == "__main__":`.',
     ]

@@ -1,4 +1,4 @@
-"""Message templates compiled into builders: literals, and fields copied from elsewhere in the saga, become bytes."""
+"""Compiles message templates into builders that serialize requests and outputs."""
 
 from __future__ import annotations
 
@@ -48,11 +48,10 @@ class StepMessages:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
-    """What is built, for whom: one call of a step, or (without a step) the saga's output.
+    """The message to build: a call's request or, without a step, the saga's output.
 
-    `may_lack_response`: steps whose response may be missing: then its fields are left out. A call's own step, if it
-    finds its work without them; steps that a person waived, or that the saga never came to, where that is told
-    afterwards. `may_lack_request`: the same for requests.
+    `may_lack_response` and `may_lack_request` name the steps whose payload may be missing, because the step did not
+    respond, was waived or never ran. Fields bound to a missing payload stay empty.
     """
 
     target: Descriptor
@@ -69,7 +68,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Surroundings:
-    """What templates of one definition may read."""
+    """The data that a definition's templates may read."""
 
     ledger_name: str
     input: Descriptor
@@ -77,7 +76,7 @@ class Surroundings:
 
 
 class Builder:
-    """Builds one message from a saga: always the same bytes from the same saga."""
+    """Builds one message from a saga, deterministically."""
 
     def __init__(self, template: pb.MessageTemplate, place: Place, surroundings: Surroundings) -> None:
         self._place = place
@@ -90,11 +89,11 @@ class Builder:
         )
 
     def build(self, saga: Saga) -> bytes:
-        """The message's bytes, serialised deterministically.
+        """Return the serialized message.
 
         Raises:
-            BindingError: something that is copied isn't there.
-            DamagedPayloadError: what it copies from doesn't parse.
+            BindingError: A source is missing, or its value does not fit.
+            DamagedPayloadError: A stored payload does not parse.
         """
         try:
             built = self._new()
@@ -110,14 +109,14 @@ class Builder:
             return built.SerializeToString(deterministic=True)
         except DecodeError as error:
             raise DamagedPayloadError(
-                f"{self._place} can't be built, because what is stored doesn't parse: {error}"
+                f"cannot build {self._place}: a stored payload does not parse: {error}"
             ) from error
         except (EncodeError, TypeError, ValueError) as error:
-            raise BindingError(f"{self._place} can't be built: {error}") from error
+            raise BindingError(f"cannot build {self._place}: {error}") from error
 
 
 def _prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[], Message]:
-    """Makes the message that bindings are written over: the literals, without what the bindings replace in any case."""
+    """Return a factory for the message with its literals, which the bindings then overwrite."""
     new = message_class(target)
     if not template.HasField("literals"):
         return new
@@ -129,8 +128,8 @@ def _prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[],
     return lambda: new.FromString(content)
 
 
-def _where_it_fits(copy: Move) -> Move:
-    """For the same reason: leaves a field empty if its value doesn't fit, like text of proto2 that isn't UTF-8."""
+def _best_effort(copy: Move) -> Move:
+    """Skip a value that does not fit, such as invalid UTF-8 from proto2. The output must not block a commit."""
 
     def copy_if_possible(origin: Message, built: Message) -> None:
         with suppress(TypeError, ValueError):
@@ -142,7 +141,7 @@ def _where_it_fits(copy: Move) -> Move:
 def _copies(
     template: pb.MessageTemplate, place: Place, surroundings: Surroundings
 ) -> tuple[tuple[Root, tuple[Move, ...]], ...]:
-    """The moves of a template, by the message that they read, so that each is parsed once."""
+    """Group the copies by source message, so that each message is parsed once."""
     moves: dict[tuple[str, str], list[Move]] = {}
     for binding in template.bindings:
         found = source_of(binding)
@@ -150,14 +149,14 @@ def _copies(
             kind, step, path = found
             source = find_path(_source_type(kind, StepName(step), surroundings), path)
             copy = move(source, find_path(place.target, binding.target))
-            moves.setdefault((kind, step), []).append(copy if place.step is not None else _where_it_fits(copy))
+            moves.setdefault((kind, step), []).append(copy if place.step is not None else _best_effort(copy))
     return tuple(
         (_root(kind, StepName(step), place, surroundings), tuple(copies)) for (kind, step), copies in moves.items()
     )
 
 
 def source_of(binding: pb.Binding) -> tuple[str, str, str] | None:
-    """(which message, of which step, path in it) that a binding copies from; None: it copies nothing."""
+    """Return the source kind, step and field path of a binding that copies a field."""
     kind = binding.WhichOneof("source")
     if kind == "input":
         return kind, "", binding.input

@@ -1,7 +1,6 @@
-"""Which participant serves a step where the saga's input chooses it: the check at registration, and the choice itself.
+"""Selects a step's participant from a field of the saga's input.
 
-The choice is made from the stored input whenever it is asked for, so action, compensation and lookup of a step go to
-one participant for the saga's whole life, also after a crash.
+The stored input never changes, so all calls of a step go to the same participant, even after a crash.
 """
 
 from __future__ import annotations
@@ -27,19 +26,12 @@ if TYPE_CHECKING:
 
 
 def check_chosen(step: pb.Step, input_type: Descriptor | None, path: str, faults: FaultList) -> None:
-    """Check a step's `participant_input`: a single string of the input, and the only thing that names a participant.
-
-    Args:
-        step: the step.
-        input_type: the input's type; None where that is at fault, which is reported elsewhere.
-        path: where the step stands in its definition.
-        faults: what is wrong is added here.
-    """
+    """Validate `participant_input`. `input_type` is None if it was already reported as invalid."""
     place = f"{path}.participant_input"
     if not step.participant_input:
         return
     if step.participant:
-        faults.add(place, f"`participant` names {quote(step.participant)} already; leave one of the two out")
+        faults.add(place, f"`participant` is already {quote(step.participant)}; set only one of the two")
     if input_type is None:
         return
     try:
@@ -50,18 +42,12 @@ def check_chosen(step: pb.Step, input_type: Descriptor | None, path: str, faults
     if shape != STRING:
         faults.add(
             place,
-            f"{quote(step.participant_input)} is of type {shape}, and a participant's name is a string;"
-            f" name a string of {input_type.full_name}",
+            f"{quote(step.participant_input)} is of type {shape}; use a string field of {input_type.full_name}",
         )
 
 
 class ChosenParticipants:
-    """The participants that an input chooses for the steps of one definition.
-
-    Args:
-        steps: all steps of the resolved definition.
-        input_type: the type of its input.
-    """
+    """Reads participant names from inputs. Raises `PayloadError` for an invalid input or name."""
 
     def __init__(self, steps: Sequence[pb.Step], input_type: Descriptor) -> None:
         self._parse = message_class(input_type).FromString
@@ -72,23 +58,14 @@ class ChosenParticipants:
         }
 
     def __contains__(self, step: StepName) -> bool:
-        """Whether the input chooses the participant of this step."""
         return step in self._paths
 
     def of(self, step: StepName, value: bytes) -> str:
-        """Name of the participant that the input chooses for one of these steps.
-
-        Raises:
-            PayloadError: the input names none there, or doesn't parse.
-        """
+        """Return the participant that a serialized input selects for a step."""
         return _named(self._parsed(value), *self._paths[step])
 
     def all(self, value: bytes) -> frozenset[str]:
-        """Names of all participants that the input chooses.
-
-        Raises:
-            PayloadError: at one of the places it names none, or it doesn't parse.
-        """
+        """Return every participant that a serialized input selects."""
         if not self._paths:
             return frozenset()
         given = self._parsed(value)
@@ -98,7 +75,7 @@ class ChosenParticipants:
         try:
             return self._parse(value)
         except DecodeError as error:
-            raise PayloadError("the input doesn't parse, so it chooses no participant") from error
+            raise PayloadError("cannot select a participant: the input does not parse") from error
 
 
 def _named(given: Message, path: str, fields: Sequence[FieldDescriptor]) -> str:
@@ -107,7 +84,6 @@ def _named(given: Message, path: str, fields: Sequence[FieldDescriptor]) -> str:
         found = getattr(found, field.name)
     name = str(found)
     if not PARTICIPANT_NAME.fullmatch(name):
-        what = f"{quote(name)} is no participant's name" if name else "it is empty"
-        reason = f"{what}, and it chooses the participant of a step; write [a-z][a-z0-9_-]{{0,63}}"
+        reason = f"invalid participant name {quote(name)}: expected {PARTICIPANT_NAME.pattern}"
         raise PayloadError(reason, path=f"input.{path}")
     return name

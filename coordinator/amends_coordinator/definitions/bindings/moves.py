@@ -1,7 +1,7 @@
-"""Closures that copy one field: all that can be decided from descriptors is decided once, when they are made.
+"""Closures that copy one field. Descriptors are inspected once, when a closure is created.
 
-A source that is absent (a field with presence that isn't set, or anything inside an unset message) leaves its target as
-it was. Messages of one definition come from one pool, so whole messages are copied without going by bytes.
+An unset source leaves its target unchanged, unless the source declares a default that the target would not read. A
+definition's messages share one pool, so whole messages are copied without serializing them.
 """
 
 from __future__ import annotations
@@ -18,18 +18,17 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor import FieldDescriptor
 
-# Any: what a field holds is known to descriptors only; registration has compared both sides.
+# Any: only descriptors know a field's type, and registration has compared both sides.
 Value: TypeAlias = Any
 Move: TypeAlias = "Callable[[Message, Message], None]"
 Read: TypeAlias = "Callable[[Message], Value]"
 Write: TypeAlias = "Callable[[Message, Value], None]"
 
 ABSENT = object()
-"""What a read answers where there is nothing to copy."""
 
 
 def move(source: Sequence[FieldDescriptor], target: Sequence[FieldDescriptor]) -> Move:
-    """Copies the field at the end of `source` (empty: the whole message) to the one at the end of `target`."""
+    """Return a function that copies `source` to `target`. An empty source path means the whole message."""
     if len(source) == 1 and len(target) == 1 and _is_plain(source[0]) and not target[0].message_type:
         return _plain_move(source[0].name, target[0].name)
     read, write = reader(source), writer(target)
@@ -58,7 +57,7 @@ def _declared_default(source: Sequence[FieldDescriptor], target: Sequence[FieldD
 
 
 def reader(path: Sequence[FieldDescriptor]) -> Read:
-    """Reads the field at the end of a path, or `ABSENT`."""
+    """Return a function that reads a field, or returns `ABSENT` if the field or a parent is unset."""
     if not path:
         return lambda origin: origin
     *parents, last = [field.name for field in path]
@@ -77,7 +76,7 @@ def reader(path: Sequence[FieldDescriptor]) -> Read:
 
 
 def writer(path: Sequence[FieldDescriptor]) -> Write:
-    """Writes the field at the end of a path over whatever it held; the messages on the way come into being."""
+    """Return a function that overwrites a field and creates its parents."""
     last = path[-1]
     put = _putter(last)
     if len(path) == 1:
@@ -87,7 +86,7 @@ def writer(path: Sequence[FieldDescriptor]) -> Write:
 
 
 def clearer(path: Sequence[FieldDescriptor]) -> Callable[[Message], None]:
-    """Clears the field at the end of a path; messages on the way that aren't set stay so."""
+    """Return a function that clears a field without creating its parents."""
     *parents, last = [field.name for field in path]
 
     def clear(built: Message) -> None:

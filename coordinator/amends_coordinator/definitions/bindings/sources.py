@@ -1,6 +1,4 @@
-"""What the bindings of a template may read, and what each of them copies from there.
-
-Resolves compensation and lookup requests by name: once, at registration, and then frozen as bindings."""
+"""Validates the sources of bindings, and binds compensation and lookup fields by name at registration."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepTypes:
-    """The types of a step's action. None: the method is at fault, which is reported elsewhere."""
+    """The types of a step's action, or None if its method is invalid."""
 
     request: Descriptor | None = None
     response: Descriptor | None = None
@@ -38,11 +36,13 @@ class StepTypes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scope:
-    """What a template may read: the input, and of all `steps` the `readable` ones.
+    """What a template may read: the input and the `readable` steps.
 
-    `afterwards`: those that begin only once the saga is compensated.
-    `own`: the step whose call is built; empty for the output. `is_call`: it has a key. `knows_failure`: it is built
-    while the saga rolls back, or afterwards. `awaits_response`: it is built because the response of `own` is missing.
+    Attributes:
+        afterwards: The `on_compensated` steps.
+        own: The step whose request is built. Empty for the output, which has no idempotency key.
+        knows_failure: The message is built during or after a rollback.
+        awaits_response: The message is a lookup, so the step's own response is missing.
     """
 
     input: Descriptor | None
@@ -56,7 +56,7 @@ class Scope:
 
 
 class SourceField(NamedTuple):
-    """A field in a message of the saga: which message, of which step, path, and the oneof that the field is in."""
+    """A field of the input or of a step's request or response."""
 
     kind: str
     step: str
@@ -64,7 +64,7 @@ class SourceField(NamedTuple):
     oneof: str
 
     def excludes(self, other: SourceField) -> bool:
-        """Whether at most one of the two can be set: they are different members of one oneof of one message."""
+        """Return whether the two fields are different members of the same oneof."""
         here, there = self.path.rpartition(".")[0], other.path.rpartition(".")[0]
         same_message = (self.kind, self.step, here) == (other.kind, other.step, there)
         return bool(self.oneof) and self.oneof == other.oneof and same_message and self.path != other.path
@@ -73,7 +73,7 @@ class SourceField(NamedTuple):
 def source_shape(
     binding: pb.Binding, scope: Scope, path: str, faults: FaultList
 ) -> tuple[Shape | None, SourceField | None]:
-    """The shape of what a binding copies; None where there is none, or where a fault is reported."""
+    """Return the type and field that a binding copies. The type is None if the binding is empty or invalid."""
     copied = source_of(binding)
     if copied is not None:
         return _copied(SourceField(*copied, oneof=""), scope, path, faults)
@@ -81,8 +81,7 @@ def source_shape(
     if kind is None:
         faults.add(
             path,
-            "it has no source; give it one (input, step_request, step_response, saga, failure), or `default_value` to"
-            " leave the field empty",
+            "a source is required: input, step_request, step_response, saga, failure or default_value",
         )
     if kind == "failure":
         return _failure(binding, scope, f"{path}.failure", faults), None
@@ -90,12 +89,10 @@ def source_shape(
         return None, None
     if binding.saga == pb.SAGA_FIELD_UNSPECIFIED or binding.saga not in pb.SagaField.values():
         known = choices("SAGA_FIELD_", dict(pb.SagaField.items()))
-        faults.add(
-            f"{path}.saga", f"{int(binding.saga)} is no SagaField that this release knows; choose one of {known}"
-        )
+        faults.add(f"{path}.saga", f"unknown SagaField {int(binding.saga)}; choose one of {known}")
         return None, None
     if not scope.is_call and binding.saga != pb.SAGA_FIELD_SAGA_ID:
-        faults.add(f"{path}.saga", "the output has no idempotency key; only SAGA_FIELD_SAGA_ID can stand here")
+        faults.add(f"{path}.saga", "the output has no idempotency key; only SAGA_FIELD_SAGA_ID is allowed")
         return None, None
     return STRING, None
 
@@ -104,13 +101,12 @@ def _failure(binding: pb.Binding, scope: Scope, path: str, faults: FaultList) ->
     if binding.failure == pb.FAILURE_FIELD_UNSPECIFIED or binding.failure not in pb.FailureField.values():
         number = int(binding.failure)
         known = choices("FAILURE_FIELD_", dict(pb.FailureField.items()))
-        faults.add(path, f"{number} is no FailureField that this release knows; choose one of {known}")
+        faults.add(path, f"unknown FailureField {number}; choose one of {known}")
         return None
     if not scope.knows_failure:
         faults.add(
             path,
-            "nothing has failed when this is built; only the request of a compensation or of an on_compensated step"
-            " can say why the saga rolls back",
+            "only compensations and on_compensated steps can read the failure",
         )
         return None
     return STRING
@@ -144,23 +140,21 @@ def _step_message(source: SourceField, scope: Scope, path: str, faults: FaultLis
         faults.add(path, f"there is no step {quote(source.step)}{instead}")
         return None
     if source.step == scope.own and source.step not in scope.readable:
-        faults.add(path, f"{source.step} is the step itself, and its request is only being built; name an earlier step")
+        faults.add(path, f"the action of {source.step} cannot read its own step; name an earlier step")
         return None
     if source.step in scope.afterwards and scope.own not in scope.afterwards:
-        faults.add(path, f"{source.step} begins only once the saga is compensated; name one of `steps`")
+        faults.add(path, f"{source.step} is an on_compensated step; name one of `steps`")
         return None
     if source.step not in scope.readable:
         faults.add(
             path,
-            f"{source.step} need not have run when this is built; wait for it (`after`), or name a step that is waited"
-            " for, directly or through others",
+            f"{source.step} may not have run yet; add it to `after`",
         )
         return None
     if source.step == scope.own and source.kind == "step_response" and scope.awaits_response:
         faults.add(
             path,
-            f"{source.step} has no response when its lookup is asked, so the field would be empty and nothing be found;"
-            " bind a field of its request, or saga.action_key",
+            f"the lookup of {source.step} runs when the response is missing; bind a request field or saga.action_key",
         )
         return None
     return types.request if source.kind == "step_request" else types.response
@@ -173,15 +167,7 @@ def resolve_by_name(
     path: str,
     faults: FaultList,
 ) -> None:
-    """Bind every field that has no value yet to the field of its name and type in the first source that has one.
-
-    Args:
-        template: the template; bindings are added to it.
-        target: the type that it builds.
-        sources: (which message, of which step, its type), the preferred first.
-        path: where the template stands.
-        faults: gets what can't be decided.
-    """
+    """Bind each unfilled field to the first source (kind, step, type) that has a field of the same name and type."""
     taken, taken_oneofs = _taken(template, target)
     members: dict[str, list[tuple[str, SourceField]]] = {}
     for each in sorted(target.fields, key=lambda each: each.number):
@@ -198,14 +184,14 @@ def resolve_by_name(
                 if not found.excludes(other):
                     faults.add(
                         path,
-                        f"{name} and {each.name} are both found by name, and oneof {oneof.name} holds one of them;"
-                        " bind one, or give one `default_value`",
+                        f"{name} and {each.name} both match by name, but belong to oneof {oneof.name}; bind one, or"
+                        " give one `default_value`",
                     )
             others.append((each.name, found))
 
 
 def _taken(template: pb.MessageTemplate, target: Descriptor) -> tuple[set[str], set[str]]:
-    """The top-level fields that are bound, literal or meant to stay empty, and the oneofs that thereby have a value."""
+    """Return the top-level fields that the template mentions, and the oneofs that it fills."""
     filled = {
         binding.target.partition(".")[0] for binding in template.bindings if not binding.HasField("default_value")
     }

@@ -1,16 +1,7 @@
-"""Files of descriptors as values: their canonical form and digest, their order, what is in them, what contradicts what.
+"""Helpers for file descriptors: canonical form, digests, import order and message classes.
 
-The same file has different bytes depending on where it comes from: generated code leaves out `json_name`, protoc and
-reflection don't, and comments may be there or not. The canonical form has neither, so equal files have equal bytes.
-Options that others have defined mean nothing here, aren't carried by JSON, and are written in another order by whoever
-knows them; no comparison looks at them.
-`google/protobuf/*` and our own annotations differ between releases and belong to no participant, so no comparison looks
-at them.
-
-Message classes of descriptors, however many types lead from one to the next.
-
-protobuf makes the classes of a message's fields by calling itself for each, so that a few hundred types that lead from
-one to the next end in a `RecursionError`; large schemas have such chains.
+Generated code, protoc and reflection serialize the same file differently, so the canonical form omits comments and
+default JSON names. Digests also ignore custom options, which JSON drops and serializers order differently.
 """
 
 from __future__ import annotations
@@ -42,17 +33,17 @@ ANNOTATIONS_FILE = annotations_pb2.DESCRIPTOR.name
 
 
 def is_library_file(file_name: str) -> bool:
-    """Whether a file comes with protobuf or with amends: another release of it is no other word of a participant."""
+    """Return whether a file ships with protobuf or amends. These vary by release and are never compared."""
     return file_name.startswith(GOOGLE_FILES) or file_name == ANNOTATIONS_FILE
 
 
 def is_of_every_server(service: str) -> bool:
-    """Whether a service is one that any server may have and that no saga calls: health or reflection."""
+    """Return whether a service is health or reflection, which sagas never call."""
     return service.startswith(("grpc.health.", "grpc.reflection."))
 
 
 def is_readable(message: Message) -> bool:
-    """Whether all text in a file is text. Descriptors are proto2, where broken UTF-8 parses and comes out as bytes."""
+    """Return whether all strings are valid UTF-8. Descriptors are proto2, where invalid text parses as `bytes`."""
     for field, value in message.ListFields():
         values = value if is_repeated(field) else (value,)
         if field.type == FieldDescriptor.TYPE_STRING and not all(isinstance(text, str) for text in values):
@@ -63,12 +54,12 @@ def is_readable(message: Message) -> bool:
 
 
 def readable_files(files: FileDescriptorSet) -> FileDescriptorSet:
-    """The files in which all text is text."""
+    """Return the files that contain only valid UTF-8."""
     return FileDescriptorSet(file=filter(is_readable, files.file))
 
 
 def canonical_file(file: FileDescriptorProto) -> FileDescriptorProto:
-    """A copy without comments, positions and the `json_name`s that are what protobuf would choose anyway."""
+    """Return a copy without source info and default JSON names."""
     copy = FileDescriptorProto()
     copy.CopyFrom(file)
     copy.ClearField("source_code_info")
@@ -79,27 +70,27 @@ def canonical_file(file: FileDescriptorProto) -> FileDescriptorProto:
 
 
 def comparable_file(file: FileDescriptorProto) -> FileDescriptorProto:
-    """The canonical form without options that neither protobuf nor amends has defined, whatever this process knows."""
-    known = _FILE_OF_FEW_OPTIONS.FromString(canonical_file(file).SerializeToString())
+    """Return the canonical form without custom options, whichever extensions this process has imported."""
+    known = _ISOLATED_FILE_CLASS.FromString(canonical_file(file).SerializeToString())
     known.DiscardUnknownFields()
     return FileDescriptorProto.FromString(known.SerializeToString())
 
 
 def file_digest(file: FileDescriptorProto) -> str:
-    """The fingerprint of a file's content: the same for generated code, protoc, reflection and JSON."""
+    """Return a digest that is equal for generated code, protoc, reflection and JSON."""
     return hashlib.sha256(_bytes(comparable_file(file))).hexdigest()
 
 
 def set_digest(files: FileDescriptorSet) -> str:
-    """The fingerprint of files as they stand, protobuf's own included."""
+    """Return a digest of a descriptor set's exact content."""
     return hashlib.sha256(_bytes(files)).hexdigest()
 
 
 def closure(names: Iterable[str], files: Mapping[str, FileDescriptorProto], *, skip: Container[str] = ()) -> list[str]:
-    """The named files and all that they import, each after its imports, in an order that depends on content alone.
+    """Return the named files and their transitive imports, except `skip`, in a deterministic dependency order.
 
     Raises:
-        DescriptorError: a file is missing, or files import each other in a circle.
+        DescriptorError: A file is missing, or the imports form a cycle.
     """
     ordered: dict[str, None] = {}
     entered: set[str] = set()
@@ -115,30 +106,24 @@ def closure(names: Iterable[str], files: Mapping[str, FileDescriptorProto], *, s
             entered.add(name)
             for needed in sorted(_file(name, wanted_by, files).dependency, reverse=True):
                 if needed in entered and needed not in ordered:
-                    raise DescriptorError(
-                        f"file {quote(needed)} imports itself by way of {quote(name)}; end the circle"
-                    )
+                    raise DescriptorError(f"import cycle: file {quote(needed)} imports itself via {quote(name)}")
                 stack.append((needed, name))
     return list(ordered)
 
 
 def add_file(pool: DescriptorPool, file: FileDescriptorProto) -> None:
-    """Add a file whose imports the pool has.
-
-    Raises:
-        DescriptorError: protobuf refuses the file.
-    """
+    """Add a file whose imports are in the pool, or raise `DescriptorError`."""
     try:
         pool.AddSerializedFile(file.SerializeToString())
         pool.FindFileByName(file.name)
     except (TypeError, KeyError, ValueError) as error:
         raise DescriptorError(
-            f"protobuf refuses file {quote(file.name)} ({quote(str(error))}); send files as protoc makes them"
+            f"invalid file {quote(file.name)} ({quote(str(error))}); regenerate it with protoc"
         ) from error
 
 
 def symbols_of(file: FileDescriptorProto) -> Iterator[tuple[str, Message]]:
-    """Every message (nested ones too), enum, service and extension of a file, by full name."""
+    """Yield a file's messages, enums, services and top-level extensions with their full names."""
     prefix = f"{file.package}." if file.package else ""
     pending = [(prefix, message) for message in file.message_type]
     while pending:
@@ -195,13 +180,13 @@ def _file(name: str, wanted_by: str, files: Mapping[str, FileDescriptorProto]) -
 
 
 def default_json_name(name: str) -> str:
-    """What protobuf makes of a field's name: underscores go, the letter behind each is upper case."""
+    """Return protobuf's lowerCamelCase form of a field name."""
     first, *others = name.split("_")
     return first + "".join(part[:1].upper() + part[1:] for part in others)
 
 
-def _files_of_few_options() -> type[Message]:
-    """The class of files in a pool that knows no options but those of protobuf and ours."""
+def _isolated_file_class() -> type[Message]:
+    """Return a FileDescriptorProto class that knows only the options of protobuf and amends."""
     pool = DescriptorPool()
     for module in (descriptor_pb2, duration_pb2, annotations_pb2):
         pool.AddSerializedFile(module.DESCRIPTOR.serialized_pb)
@@ -237,4 +222,4 @@ def reachable_types(descriptor: Descriptor) -> Iterator[Descriptor]:
                 pending.append(field.message_type)
 
 
-_FILE_OF_FEW_OPTIONS = _files_of_few_options()
+_ISOLATED_FILE_CLASS = _isolated_file_class()

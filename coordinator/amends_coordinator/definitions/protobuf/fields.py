@@ -1,10 +1,7 @@
-"""Paths of fields, and which value fits which field.
+"""Field paths and the type rules of bindings.
 
-| source -> target | rule |
-| --- | --- |
-| scalars | the same class, or a widening that loses nothing (see `WIDENINGS`); never string <-> bytes |
-| enums, messages | the same full name |
-| maps, repeated fields | only to their like, by key and value |
+A scalar fits the same type or a lossless widening; string and bytes do not mix. Enums and messages must have the same
+full name. A list fits only a list, and a map only a map.
 """
 
 from __future__ import annotations
@@ -37,17 +34,17 @@ SCALARS = {
     FieldDescriptor.TYPE_BYTES: "bytes",
 }
 LONGEST_PATH = 32
-"""Names in one path. No real message is as deep, and protobuf itself ends at 100."""
+"""Maximum segments in a path. Real messages are shallower, and protobuf stops at 100."""
 WIDENINGS = frozenset({("int32", "int64"), ("uint32", "uint64"), ("uint32", "int64"), ("float", "double")})
 
 
 class PathError(DefinitionError):
-    """A path doesn't lead to a field. The message says where it ends, and what to write instead."""
+    """A path does not lead to a field. Correct it as the message suggests."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shape:
-    """What a field holds: a single value, a list ("repeated") or a map, of a scalar class, message or enum."""
+    """A field's type. `form` is "single", "repeated" or "map"."""
 
     form: str
     name: str
@@ -76,7 +73,7 @@ def field_shape(field: FieldDescriptor) -> Shape:
 
 
 def mismatch(source: Shape, target: Shape) -> str | None:
-    """Why the source's value doesn't fit the target; None: it does."""
+    """Return why the source type does not fit the target, or None if it fits."""
     if source.form == target.form and _fits(source.name, target.name) and _fits(source.key, target.key):
         return None
     narrows = source.form == target.form and not source.key and (target.name, source.name) in WIDENINGS
@@ -106,13 +103,9 @@ def is_map(field: FieldDescriptor) -> bool:
 
 
 def find_path(message: Descriptor, path: str) -> tuple[FieldDescriptor, ...]:
-    """The fields along a path; empty for the empty path.
-
-    Raises:
-        PathError: a name is no field, or a field in the middle is not a single message.
-    """
+    """Return the fields along a dotted path, or raise `PathError`. An empty path has no fields."""
     if path.count(".") >= LONGEST_PATH:
-        raise PathError(f"{quote(path)} has more than {LONGEST_PATH} names, and no message is so deep; shorten it")
+        raise PathError(f"{quote(path)} has more than {LONGEST_PATH} names; shorten it")
     found: list[FieldDescriptor] = []
     scope: Descriptor | None = message
     for name in path.split(".") if path else ():
@@ -124,7 +117,7 @@ def find_path(message: Descriptor, path: str) -> tuple[FieldDescriptor, ...]:
         field = scope.fields_by_name.get(name)
         if field is None:
             known = [each.name for each in scope.fields]
-            instead = did_you_mean(name, known) or f"; name one of those it has: {listing(known)}"
+            instead = did_you_mean(name, known) or f"; choose one of: {listing(known)}"
             raise PathError(f"{quote(path)}: {scope.full_name} has no field {quote(name)}{instead}")
         found.append(field)
         scope = field.message_type

@@ -1,4 +1,4 @@
-"""The types and methods of one definition: a descriptor pool that loads only the files that are asked for."""
+"""A descriptor pool for one definition that loads files on demand."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ KNOWN_EVERYWHERE = {
         annotations_pb2,
     )
 }
-"""Files that need not be sent: they are part of protobuf, or ours."""
+"""Files that ship with protobuf or amends, which clients may omit."""
 
 
 class Schema:
-    """Finds messages and methods by name. Where two sets hold one file or one name, the first set wins.
+    """Finds types and methods in readable descriptor sets. The first set with a file or symbol wins.
 
-    Takes readable files only; see `readable_files`.
+    Lookups raise `DescriptorError` if the name is unknown or its file cannot be loaded.
     """
 
     def __init__(self, *sets: FileDescriptorSet) -> None:
@@ -59,63 +59,49 @@ class Schema:
             self._index(file)
 
     def message(self, full_name: str) -> Descriptor:
-        """The message of this name.
-
-        Raises:
-            DescriptorError: there is none, or its file can't be loaded.
-        """
+        """Return a message type by its full name."""
         self._load(full_name, what="message type")
         try:
             return self.pool.FindMessageTypeByName(full_name)
         except KeyError as error:
-            raise DescriptorError(f"{quote(full_name)} is no message type; give the full name of one") from error
+            raise DescriptorError(f"{quote(full_name)} is not a message type") from error
 
     def method(self, full_name: str) -> MethodDescriptor:
-        """The method "package.Service/Method".
-
-        Raises:
-            DescriptorError: there is none, or its file can't be loaded.
-        """
+        """Return the method named "package.Service/Method"."""
         service_name, slash, name = full_name.partition("/")
         if not (service_name and slash and name) or "/" in name:
-            raise DescriptorError(f"{quote(full_name)} is no method; write it as {self._as_method(full_name)}")
+            raise DescriptorError(f"invalid method {quote(full_name)}; write it as {self._suggest_method(full_name)}")
         service = self.service(service_name)
         method = service.methods_by_name.get(name)
         if method is None:
             known = sorted(service.methods_by_name)
-            instead = did_you_mean(name, known) or f"; name one of those it has: {listing(known)}"
+            instead = did_you_mean(name, known) or f"; choose one of: {listing(known)}"
             raise DescriptorError(f"service {service_name} has no method {quote(name)}{instead}")
         return method
 
     def service(self, full_name: str) -> ServiceDescriptor:
-        """The service of this name.
-
-        Raises:
-            DescriptorError: there is none, or its file can't be loaded.
-        """
+        """Return a service by its full name."""
         self._load(full_name, what="service")
         try:
             return self.pool.FindServiceByName(full_name)
         except KeyError as error:
-            raise DescriptorError(f"{quote(full_name)} is no service; give the full name of one") from error
+            raise DescriptorError(f"{quote(full_name)} is not a service") from error
 
     def used_files(self) -> FileDescriptorSet:
-        """The files that were needed so far, canonical, each after its imports."""
+        """Return the files loaded so far, in canonical form and dependency order."""
         ordered = closure(self._loaded, self._files)
         return FileDescriptorSet(file=(canonical_file(self._files[name]) for name in ordered))
 
-    def _as_method(self, written: str) -> str:
-        """How to write a method that is written as gRPC or Python write it, if there is one."""
+    def _suggest_method(self, written: str) -> str:
         service, _, name = written.strip("/").replace("/", ".").rpartition(".")
         return f'"{service}/{name}"' if service in self._file_of else '"package.Service/Method"'
 
-    def _instead(self, full_name: str) -> str:
-        """What to write instead of a name that is nowhere."""
+    def _suggest_name(self, full_name: str) -> str:
         bare = full_name.rpartition("/")[2].lstrip(".")
         if bare in self._file_of:
             return f"; write it as {bare!r}"
         scope, _, name = full_name.rpartition(".")
-        # The package alone would make all names in it look alike.
+        # Compare short names, because a shared package prefix makes all names look similar.
         short = {each.rpartition(".")[2]: each for each in self._file_of if each.rpartition(".")[0] == scope}
         elsewhere = [each for each in self._file_of if each.rpartition(".")[2] == name]
         found = elsewhere[:1] or [short[near] for near in nearest(name, short)]
@@ -132,8 +118,8 @@ class Schema:
     def _load(self, full_name: str, *, what: str) -> None:
         file_name = self._file_of.get(full_name)
         if file_name is None:
-            nowhere = f"no {what} {quote(full_name)} in the descriptors or at any participant"
-            raise DescriptorError(f"{nowhere}{self._instead(full_name)}")
+            missing = f"no {what} {quote(full_name)} in the descriptors or at any participant"
+            raise DescriptorError(f"{missing}{self._suggest_name(full_name)}")
         for name in closure((file_name,), self._files, skip=self._loaded):
             add_file(self.pool, self._files[name])
             self._loaded[name] = None

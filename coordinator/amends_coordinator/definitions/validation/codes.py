@@ -1,7 +1,6 @@
-"""What the status codes of a step's calls mean: from the definition, and where it is silent from the annotations.
+"""Resolves the meaning of each call's status codes.
 
-The definition's word about a code wins over the annotation's, in whichever list each of them speaks of it. What comes
-out is written into the definition, so resolving it once more changes nothing.
+The definition overrides the annotation code by code, whichever list names the code. Resolution is idempotent.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ if TYPE_CHECKING:
 
     Codes: TypeAlias = RepeatedScalarFieldContainer[annotations_pb2.StatusCode.ValueType]
 
-ON_ACTIONS = ("added_rejected_codes", "removed_rejected_codes", "already_done_codes")
+ACTION_CODE_FIELDS = ("added_rejected_codes", "removed_rejected_codes", "already_done_codes")
 
 
-OF_GRPC = {
+LIBRARY_CODES = {
     1: "CANCELLED",
     2: "UNKNOWN",
     4: "DEADLINE_EXCEEDED",
@@ -36,28 +35,28 @@ OF_GRPC = {
     14: "UNAVAILABLE",
     16: "UNAUTHENTICATED",
 }
-"""Status codes that gRPC's libraries answer without a participant's doing."""
+"""Status codes that gRPC libraries can generate without the participant."""
 
 
 @dataclass(frozen=True, slots=True)
 class CodeSets:
-    """What is said about an action's codes in one place."""
+    """The status code overrides of an action."""
 
     added: frozenset[annotations_pb2.StatusCode.ValueType]
     removed: frozenset[annotations_pb2.StatusCode.ValueType]
     done: frozenset[annotations_pb2.StatusCode.ValueType]
 
     @classmethod
-    def of(cls, said: pb.Call | annotations_pb2.StepOptions) -> CodeSets:
-        """What a call or an annotation says."""
+    def of(cls, declared: pb.Call | annotations_pb2.StepOptions) -> CodeSets:
+        """Read the overrides of a call or an annotation."""
         return cls(
-            added=frozenset(said.added_rejected_codes),
-            removed=frozenset(said.removed_rejected_codes),
-            done=frozenset(said.already_done_codes),
+            added=frozenset(declared.added_rejected_codes),
+            removed=frozenset(declared.removed_rejected_codes),
+            done=frozenset(declared.already_done_codes),
         )
 
     def before(self, annotated: CodeSets) -> CodeSets:
-        """This with what the annotation adds about codes that this doesn't speak of."""
+        """Add the annotation's overrides for the codes that this set does not mention."""
         return CodeSets(
             added=self.added | (annotated.added - self.removed - self.done),
             removed=self.removed | (annotated.removed - self.added),
@@ -65,46 +64,42 @@ class CodeSets:
         )
 
 
-NOTHING_SAID = CodeSets(frozenset(), frozenset(), frozenset())
+NO_OVERRIDES = CodeSets(frozenset(), frozenset(), frozenset())
 
 
 def fill_action_codes(
     step: pb.Step, options: annotations_pb2.StepOptions | None, path: str, faults: FaultList, *, may_look_up: bool
 ) -> None:
-    """Check and fill in the code sets of a step's action; its guarantee and its lookup are filled in already.
+    """Validate and fill an action's codes, after its guarantee and lookup are resolved.
 
-    Args:
-        step: the step.
-        options: the annotation of its action's method, if it has one.
-        path: where the action stands.
-        faults: gets what is wrong.
-        may_look_up: whether the step could have a lookup; else the annotation's word about one doesn't matter.
+    Unless `may_look_up` is set, the annotation's `already_done_codes` are ignored.
     """
     call = step.action
-    annotated = CodeSets.of(options) if options is not None else NOTHING_SAID
+    annotated = CodeSets.of(options) if options is not None else NO_OVERRIDES
     if not may_look_up:
         annotated = CodeSets(annotated.added, annotated.removed, frozenset())
     sets = CodeSets.of(call).before(annotated)
     _refuse_compensation_codes(call, path, faults)
-    for name, said, found in zip(ON_ACTIONS, _lists(call), (sets.added, sets.removed, sets.done), strict=True):
-        del said[:]
-        said.extend(sorted(found))
+    for name, declared, found in zip(
+        ACTION_CODE_FIELDS, _lists(call), (sets.added, sets.removed, sets.done), strict=True
+    ):
+        del declared[:]
+        declared.extend(sorted(found))
         _check_known(found, f"{path}.{name}", faults)
     _check_overlaps(sets, path, faults)
-    for name, codes in ((ON_ACTIONS[0], sets.added), (ON_ACTIONS[2], sets.done)):
+    for name, codes in ((ACTION_CODE_FIELDS[0], sets.added), (ACTION_CODE_FIELDS[2], sets.done)):
         _check_barrier(codes, call, f"{path}.{name}", faults)
     if sets.done and not step.HasField("lookup"):
         faults.add(
             f"{path}.already_done_codes",
-            f"{_names(sets.done)} makes the coordinator ask the lookup, and the step has none;"
-            " give it one, or leave the codes out",
+            f"{_names(sets.done)} requires a lookup; add one, or remove the codes",
         )
 
 
 def fill_compensation_codes(
     call: pb.Call, options: annotations_pb2.StepOptions | None, path: str, faults: FaultList
 ) -> None:
-    """Check and fill in what says that a compensation found nothing to undo."""
+    """Validate and fill a compensation's `nothing_to_undo_codes`."""
     _refuse_action_codes(call, path, faults)
     if not call.HasField("nothing_to_undo_codes"):
         if options is not None and options.HasField("nothing_to_undo_codes"):
@@ -120,13 +115,12 @@ def fill_compensation_codes(
     if annotations_pb2.STATUS_CODE_ABORTED in codes and call.guarantee == annotations_pb2.GUARANTEE_KEY:
         faults.add(
             f"{path}.nothing_to_undo_codes",
-            "ABORTED is what a participant that keeps keys answers while a copy of the call, or the action itself,"
-            " runs, so it doesn't say that there is nothing to undo; leave it out",
+            "under GUARANTEE_KEY, ABORTED means that a duplicate or the action is still running; remove it",
         )
 
 
 def refuse_codes_of_lookup(call: pb.Call, path: str, faults: FaultList) -> None:
-    """A lookup's answers always mean the same."""
+    """Report code overrides on a lookup, whose codes have fixed meanings."""
     _refuse_action_codes(call, path, faults)
     _refuse_compensation_codes(call, path, faults)
 
@@ -136,14 +130,14 @@ def _lists(call: pb.Call) -> tuple[Codes, Codes, Codes]:
 
 
 def _refuse_action_codes(call: pb.Call, path: str, faults: FaultList) -> None:
-    for name, codes in zip(ON_ACTIONS, _lists(call), strict=True):
+    for name, codes in zip(ACTION_CODE_FIELDS, _lists(call), strict=True):
         if codes:
-            faults.add(f"{path}.{name}", "only an action has such codes; leave it out")
+            faults.add(f"{path}.{name}", "only allowed on an action")
 
 
 def _refuse_compensation_codes(call: pb.Call, path: str, faults: FaultList) -> None:
     if call.HasField("nothing_to_undo_codes"):
-        faults.add(f"{path}.nothing_to_undo_codes", "only a compensation has such codes; leave it out")
+        faults.add(f"{path}.nothing_to_undo_codes", "only allowed on a compensation")
 
 
 def _check_known(codes: Iterable[int], path: str, faults: FaultList) -> None:
@@ -151,8 +145,8 @@ def _check_known(codes: Iterable[int], path: str, faults: FaultList) -> None:
     for code in sorted(codes):
         if code == annotations_pb2.STATUS_CODE_UNSPECIFIED or code not in known:
             known_names = choices("STATUS_CODE_", dict(annotations_pb2.StatusCode.items()))
-            made = OF_GRPC.get(int(code))
-            what = f"{made} can come from gRPC itself, so it proves nothing" if made else f"{int(code)} is no code"
+            made = LIBRARY_CODES.get(int(code))
+            what = f"{made} can come from gRPC itself, so it proves nothing" if made else f"unknown code {int(code)}"
             faults.add(path, f"{what}; choose one of {known_names}")
 
 
@@ -160,9 +154,7 @@ def _check_overlaps(sets: CodeSets, path: str, faults: FaultList) -> None:
     for name, codes in (("removed_rejected_codes", sets.removed), ("already_done_codes", sets.done)):
         both = sets.added & codes
         if both:
-            faults.add(
-                f"{path}.{name}", f"{_names(both)} stands in added_rejected_codes too; leave it out of one of them"
-            )
+            faults.add(f"{path}.{name}", f"{_names(both)} is also in added_rejected_codes; list it once")
 
 
 def _check_barrier(
@@ -171,8 +163,7 @@ def _check_barrier(
     if annotations_pb2.STATUS_CODE_ABORTED in codes and call.guarantee == annotations_pb2.GUARANTEE_BARRIER:
         faults.add(
             path,
-            "ABORTED is what a barrier answers while a copy of the call runs, so under GUARANTEE_BARRIER it proves"
-            " nothing; leave it out",
+            "under GUARANTEE_BARRIER, ABORTED means that a duplicate is still running; remove it",
         )
 
 
@@ -182,5 +173,5 @@ def _names(codes: Iterable[annotations_pb2.StatusCode.ValueType]) -> str:
 
 
 def code_name(code: annotations_pb2.StatusCode.ValueType) -> str:
-    """The gRPC code by name, as gRPC itself calls it."""
+    """Return a code's name in gRPC's spelling."""
     return annotations_pb2.StatusCode.Name(code).removeprefix("STATUS_CODE_")

@@ -25,7 +25,7 @@ LONGEST_WINDOW_US = 3_650 * DAY_US
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Budget:
-    """The defaults of one sort of call."""
+    """Default retry settings for one kind of call."""
 
     initial_delay_us: int
     maximum_delay_us: int
@@ -33,33 +33,28 @@ class Budget:
 
 
 QUICK = Budget(initial_delay_us=100 * MILLISECOND_US, maximum_delay_us=5 * SECOND_US, total_timeout_us=30 * SECOND_US)
-"""Actions before the point of no return, and the pivot: somebody waits for them, and they can still be undone."""
+"""For actions up to and including the pivot: a client is waiting, and the saga can still roll back."""
 
 PATIENT = Budget(initial_delay_us=SECOND_US, maximum_delay_us=60 * SECOND_US, total_timeout_us=HOUR_US)
-"""What has to succeed: actions behind the point of no return, compensations and lookups."""
+"""For calls that must succeed: actions after the point of no return, compensations and lookups."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Span:
-    """One duration of a definition: where it stands, what it is if it isn't given, and how long it may be.
-
-    Without a default it stays away where it isn't given.
-    """
+    """The default and maximum of a duration field. A field without a default may stay unset."""
 
     path: str
     default_us: int | None
     longest_us: int
 
     def fill(self, duration: Duration, faults: FaultList, *, given: bool) -> int | None:
-        """Fill in the default, or check what is given; answers the microseconds, None where they make no sense."""
+        """Apply the default or validate the given value. Return microseconds, or None if unset or invalid."""
         if not given:
             if self.default_us is not None:
                 duration.FromMicroseconds(self.default_us)
             return self.default_us
         if abs(duration.nanos) > 999_999_999 or duration.seconds * duration.nanos < 0:
-            faults.add(
-                self.path, "seconds and nanos have different signs or nanos is 1 s or more; send a valid duration"
-            )
+            faults.add(self.path, "invalid duration: nanos must be under 1 s and have the same sign as seconds")
             return None
         span_us = duration.seconds * SECOND_US + int(duration.nanos / 1_000)
         if not MILLISECOND_US <= span_us <= self.longest_us:
@@ -74,7 +69,7 @@ class Span:
 
 
 def readable(span_us: int) -> str:
-    """A duration in the largest unit in which it is a whole number."""
+    """Format a duration in the largest unit that divides it."""
     for unit_us, unit in ((DAY_US, "days"), (HOUR_US, "h"), (SECOND_US, "s"), (MILLISECOND_US, "ms")):
         if span_us and span_us % unit_us == 0:
             return f"{span_us // unit_us} {unit}"
@@ -82,7 +77,7 @@ def readable(span_us: int) -> str:
 
 
 def fill_call_timeout(call: pb.Call, annotated: Duration | None, path: str, faults: FaultList) -> None:
-    """A call's timeout: as given, else as its method is annotated, else the default."""
+    """Resolve a call's timeout from the call, the annotation or the default, in that order."""
     if not call.HasField("timeout") and annotated is not None:
         call.timeout.CopyFrom(annotated)
     span = Span(path=f"{path}.timeout", default_us=CALL_TIMEOUT_US, longest_us=HOUR_US)
@@ -90,7 +85,7 @@ def fill_call_timeout(call: pb.Call, annotated: Duration | None, path: str, faul
 
 
 def fill_idempotency_window(call: pb.Call, annotated: Duration | None, path: str, faults: FaultList) -> None:
-    """How long keys are remembered: as given, else as the method is annotated, else for ever."""
+    """Resolve a call's idempotency window from the call or the annotation. Unset means forever."""
     if not call.HasField("idempotency_window") and annotated is not None:
         call.idempotency_window.CopyFrom(annotated)
     span = Span(path=f"{path}.idempotency_window", default_us=None, longest_us=LONGEST_WINDOW_US)
@@ -98,7 +93,7 @@ def fill_idempotency_window(call: pb.Call, annotated: Duration | None, path: str
 
 
 def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, faults: FaultList) -> None:
-    """A call's retry policy: what is given is checked, the rest filled with the defaults of its sort."""
+    """Validate a retry policy and fill its unset fields from `budget`."""
     initial = Span(path=f"{path}.initial_delay", default_us=budget.initial_delay_us, longest_us=HOUR_US)
     initial_us = initial.fill(policy.initial_delay, faults, given=policy.HasField("initial_delay"))
     maximum = Span(path=f"{path}.maximum_delay", default_us=budget.maximum_delay_us, longest_us=HOUR_US)
@@ -106,7 +101,7 @@ def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, faults: FaultL
     if initial_us is not None and maximum_us is not None and initial_us > maximum_us:
         faults.add(
             f"{path}.maximum_delay",
-            f"{readable(maximum_us)} is less than initial_delay, {readable(initial_us)}; set both so that it is not",
+            f"must be at least initial_delay ({readable(initial_us)}), got {readable(maximum_us)}",
         )
     total = Span(path=f"{path}.total_timeout", default_us=budget.total_timeout_us, longest_us=30 * DAY_US)
     total.fill(policy.total_timeout, faults, given=policy.HasField("total_timeout"))

@@ -1,12 +1,8 @@
-"""Registration: checks a saga definition as a whole, and answers a copy in which nothing is left to be guessed.
+"""Validates a saga definition and resolves its defaults, annotations and by-name bindings.
 
-Everything that a definition may leave out is filled in here, once: kinds, `after`, timeouts, budgets, guarantees,
-codes, and the compensation and lookup that the methods' annotations name. Their requests are resolved field by field
-and stand in the copy as bindings. The copy carries the files that it needs and no others, so a later deploy of a
-participant changes no saga. Its version is computed from all of that, so the same content has the same version wherever
-it is registered, and resolving a resolved definition changes nothing.
-
-Registration's checks of what was sent, before anything of it is looked up: files, and fields that nobody knows."""
+The resolved copy carries exactly the files that it needs, so redeploying a participant changes no saga. Its version is
+a digest of that content and is the same on every coordinator. Resolution is idempotent.
+"""
 
 from __future__ import annotations
 
@@ -68,17 +64,14 @@ DEFINITION_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 
 
 def resolve(definition: pb.SagaDefinition, *, announced: Sequence[FileDescriptorSet] = ()) -> pb.SagaDefinition:
-    """Check a definition and fill in everything that it leaves out.
+    """Return a resolved copy of a definition, with its version and descriptors and without `create_time`.
 
     Args:
-        definition: as a client sent it; it isn't changed.
-        announced: what participants have announced, for types and methods that the definition carries no files of.
-
-    Returns:
-        The resolved copy, with its version and the descriptors that it needs. `create_time` is unset.
+        definition: The definition as a client sent it.
+        announced: Participants' descriptors, for types and methods that the definition does not carry.
 
     Raises:
-        InvalidDefinitionError: everything that is wrong with it, at once.
+        InvalidDefinitionError: Lists every violation.
     """
     resolved = pb.SagaDefinition()
     resolved.CopyFrom(definition)
@@ -96,7 +89,7 @@ def resolve(definition: pb.SagaDefinition, *, announced: Sequence[FileDescriptor
 
 
 def version_of(resolved: pb.SagaDefinition) -> str:
-    """16 hexadecimal digits of what a resolved definition says, whatever release of protobuf described its types."""
+    """Return a 16-digit hexadecimal content digest that does not depend on the protobuf release."""
     content = pb.SagaDefinition()
     content.CopyFrom(resolved)
     for field in ("version", "create_time", "descriptors"):
@@ -140,7 +133,7 @@ def _schema_for(definition: pb.SagaDefinition, sets: Sequence[FileDescriptorSet]
 
 
 class _Resolution:
-    """The checks of one definition, in the order in which they need each other."""
+    """Runs the checks of one definition in dependency order."""
 
     def __init__(self, definition: pb.SagaDefinition, schema: Schema, faults: FaultList) -> None:
         self._definition = definition
@@ -175,15 +168,14 @@ class _Resolution:
         if not DEFINITION_NAME.fullmatch(definition.name):
             faults.add(
                 "name",
-                f"{quote(definition.name)} is no name of a definition; write at most 64 small letters, digits, _ and -,"
-                " beginning with a letter",
+                f"invalid definition name {quote(definition.name)}: expected {DEFINITION_NAME.pattern}",
             )
         self._input = self._message(definition.input_type, "input_type")
         if definition.compensation_failure_policy == pb.COMPENSATION_FAILURE_POLICY_UNSPECIFIED:
             definition.compensation_failure_policy = pb.COMPENSATION_FAILURE_POLICY_CONTINUE
         elif definition.compensation_failure_policy not in pb.CompensationFailurePolicy.values():
             number = int(definition.compensation_failure_policy)
-            reason = f"{number} is no policy that this release knows; choose CONTINUE or HALT, or leave it out"
+            reason = f"unknown policy {number}; choose CONTINUE or HALT"
             faults.add("compensation_failure_policy", reason)
         span = Span(path="timeout", default_us=SAGA_TIMEOUT_US, longest_us=30 * DAY_US)
         span.fill(definition.timeout, faults, given=definition.HasField("timeout"))
@@ -198,7 +190,7 @@ class _Resolution:
     def _resolve_templates(self, order: StepOrder) -> None:
         for index, step in enumerate(self._definition.steps):
             self._resolve_step(step, order.steps.names_before(index), f"steps[{index}]")
-        # What the saga did before it was rolled back may be told; what of it never happened stays empty.
+        # An on_compensated step may read any step. Fields of steps that never ran stay empty.
         steps = frozenset(step.name for step in self._definition.steps)
         for index, step in enumerate(self._definition.on_compensated):
             readable = steps | order.on_compensated.names_before(index)
@@ -208,16 +200,16 @@ class _Resolution:
     def _resolve_step(self, step: pb.Step, before: frozenset[str], path: str) -> None:
         own = self._types[step.name]
         self._resolve_action(step.action, self._scope(before, own=step.name), f"{path}.action.request")
-        asked_for = ("step_request", step.name, own.request)
-        answered = ("step_response", step.name, own.response)
-        behind = before | {step.name}
+        request = ("step_request", step.name, own.request)
+        response = ("step_response", step.name, own.response)
+        readable = before | {step.name}
         if step.HasField("compensation"):
-            scope = self._scope(behind, own=step.name, knows_failure=True)
-            self._resolve(step.compensation, scope, (answered, asked_for), f"{path}.compensation")
+            scope = self._scope(readable, own=step.name, knows_failure=True)
+            self._resolve(step.compensation, scope, (response, request), f"{path}.compensation")
         if step.HasField("lookup"):
-            # A lookup is asked while there is no response, so only the request can tell it what to look for.
-            scope = self._scope(behind, own=step.name, awaits_response=True)
-            self._resolve(step.lookup, scope, (asked_for,), f"{path}.lookup")
+            # A lookup runs when the response is missing, so it can only copy from the request.
+            scope = self._scope(readable, own=step.name, awaits_response=True)
+            self._resolve(step.lookup, scope, (request,), f"{path}.lookup")
 
     def _resolve_action(self, call: pb.Call, scope: Scope, path: str) -> None:
         target, known = self._calls.request_type(call.method), len(self._faults)
@@ -239,7 +231,7 @@ class _Resolution:
         if target is not None and len(self._faults) == known:
             has_template = call.request.ByteSize() > 0
             resolve_by_name(call.request, target, sources, place, self._faults)
-            # Not where the action or the call itself is at fault: that says enough.
+            # Avoid follow-up errors if the action or the call is already invalid.
             if all(message is not None for _, _, message in sources) and not self._faults.at(path, f"{path}.method"):
                 check_filled(call, target, has_template=has_template, path=place, faults=self._faults)
             if len(self._faults) == known:
@@ -254,7 +246,6 @@ class _Resolution:
     def _scope(
         self, readable: frozenset[str], *, own: str = "", knows_failure: bool = False, awaits_response: bool = False
     ) -> Scope:
-        """What the request of a call of the step `own`, or (without one) the output, may read."""
         return Scope(
             input=self._input,
             steps=self._types,
@@ -270,11 +261,11 @@ class _Resolution:
         definition = self._definition
         if not definition.output_type:
             if definition.HasField("output"):
-                self._faults.add("output", "there is no output_type to build; name one, or leave the output out")
+                self._faults.add("output", "output requires output_type; set both or neither")
             return
         target = self._message(definition.output_type, "output_type")
         if not definition.HasField("output"):
-            self._faults.add("output", f"nothing says how the {definition.output_type} is built; bind its fields")
+            self._faults.add("output", f"required with output_type; bind the fields of {definition.output_type}")
         elif target is not None:
             scope, known = self._scope(frozenset(step.name for step in definition.steps)), len(self._faults)
             check_template(definition.output, target, scope, "output", self._faults)
@@ -284,7 +275,7 @@ class _Resolution:
 
     def _message(self, full_name: str, path: str) -> Descriptor | None:
         if not full_name:
-            self._faults.add(path, "it is required; give the full name of a message type")
+            self._faults.add(path, "required; give the full name of a message type")
             return None
         try:
             return self._schema.message(full_name)
@@ -294,24 +285,22 @@ class _Resolution:
 
 
 def check_files(files: FileDescriptorSet, faults: FaultList) -> None:
-    """One name, one content: protobuf would take the first and never look at the second."""
+    """Report unreadable files, and differing files of the same name: protobuf would silently ignore the second."""
     digests: dict[str, str] = {}
     for index, file in enumerate(files.file):
         if not is_readable(file):
-            faults.add(f"descriptors.file[{index}]", "it has text that is not UTF-8; send files as protoc makes them")
+            faults.add(f"descriptors.file[{index}]", "the file contains invalid UTF-8; regenerate it with protoc")
             continue
         digest = file_digest(file)
         if digests.setdefault(file.name, digest) != digest:
-            faults.add(
-                f"descriptors.file[{index}]", f"{quote(file.name)} is there twice with different content; send it once"
-            )
+            faults.add(f"descriptors.file[{index}]", f"{quote(file.name)} appears twice with different content")
 
 
 def check_unknown_fields(message: Message, path: str, faults: FaultList) -> None:
-    """A field that this release doesn't know would be dropped unseen, so it is refused (descriptors may have some)."""
+    """Report unknown fields outside the descriptors, which would otherwise be dropped silently."""
     unknown = UnknownFieldSet(message)
     for index in range(len(unknown)):
-        reason = f"this release doesn't know its field number {unknown[index].field_number}"
+        reason = f"unknown field number {unknown[index].field_number}"
         faults.add(path, f"{reason}; leave it out, or use a newer coordinator")
     for field, value in message.ListFields():
         if field.message_type is None or field.message_type.full_name == FileDescriptorSet.DESCRIPTOR.full_name:

@@ -1,7 +1,7 @@
-"""The order of a definition's steps: names, kinds, what follows what, and what may stand where.
+"""Validates the names, kinds and dependencies of a definition's steps.
 
-Whatever can be refused has to be over before the point of no return is passed. So each such step precedes the pivot
-through `after` (without a pivot: every retriable step), and everything else follows it: nothing runs beside a pivot.
+Every step that can be rejected must finish before the point of no return: the pivot or, without one, each retriable
+step. All other steps must follow it, so nothing runs in parallel with a pivot.
 """
 
 from __future__ import annotations
@@ -20,33 +20,31 @@ if TYPE_CHECKING:
 
 STEP_NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
 PARTICIPANT_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
-MOST_STEPS = 64
+MAX_STEPS = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
-    """Steps of one list ("steps" or "on_compensated"), and for each the indices of all that it follows."""
+class StepGraph:
+    """The `steps` or `on_compensated` list, with the indices of each step's transitive dependencies."""
 
     path: str
     steps: Sequence[pb.Step]
     ancestors: tuple[frozenset[int], ...]
 
     def names_before(self, index: int) -> frozenset[str]:
-        """Names of the steps that certainly have succeeded when this one begins."""
+        """Return the steps that have succeeded when this one starts."""
         return frozenset(self.steps[each].name for each in self.ancestors[index])
 
 
 @dataclass(frozen=True, slots=True)
 class StepOrder:
-    """What follows what in both lists of a definition."""
+    """The dependency graphs of a definition's two step lists."""
 
-    steps: Listed
-    on_compensated: Listed
+    steps: StepGraph
+    on_compensated: StepGraph
 
     def is_forward_only(self, index: int) -> bool:
-        """Whether one of `steps` is never rejected: it is retriable, or read-only behind the pivot or a retriable
-        step.
-        """
+        """Return whether a step is never rejected: it is retriable, or read-only after the point of no return."""
         kind = self.steps.steps[index].kind
         points = _of_kind(self.steps.steps, pb.STEP_KIND_PIVOT) + _of_kind(self.steps.steps, pb.STEP_KIND_RETRIABLE)
         follows = not self.steps.ancestors[index].isdisjoint(points)
@@ -57,10 +55,10 @@ def fill_order(definition: pb.SagaDefinition, faults: FaultList) -> StepOrder:
     """Check the steps' names and their order, and fill in `kind` and `after`."""
     count = len(definition.steps) + len(definition.on_compensated)
     if not definition.steps:
-        faults.add("steps", "there are none; a saga has 1 to 64 steps")
-    if count > MOST_STEPS:
-        also = ", those of on_compensated included" if definition.on_compensated else ""
-        faults.add("steps", f"{count} are too many; a saga has 1 to 64 steps{also}")
+        faults.add("steps", "a saga must have 1 to 64 steps, got none")
+    if count > MAX_STEPS:
+        also = ", including on_compensated" if definition.on_compensated else ""
+        faults.add("steps", f"a saga must have 1 to 64 steps{also}, got {count}")
     first_use: dict[str, str] = {}
     for path, steps in (("steps", definition.steps), ("on_compensated", definition.on_compensated)):
         for index, step in enumerate(steps):
@@ -68,7 +66,7 @@ def fill_order(definition: pb.SagaDefinition, faults: FaultList) -> StepOrder:
     for index, step in enumerate(definition.steps):
         _fill_kind(step, f"steps[{index}].kind", faults)
     for index, step in enumerate(definition.on_compensated):
-        _fill_kind_of_follower(step, f"on_compensated[{index}].kind", faults)
+        _fill_on_compensated_kind(step, f"on_compensated[{index}].kind", faults)
     order = StepOrder(
         steps=_fill_list("steps", definition.steps, first_use, faults),
         on_compensated=_fill_list("on_compensated", definition.on_compensated, first_use, faults),
@@ -82,16 +80,14 @@ def _check_names(step: pb.Step, path: str, first_use: dict[str, str], faults: Fa
     if not STEP_NAME.fullmatch(step.name):
         faults.add(
             f"{path}.name",
-            f"{quote(step.name)} is no name of a step; write at most 64 small letters, digits and _, beginning with a"
-            " letter",
+            f"invalid step name {quote(step.name)}: expected {STEP_NAME.pattern}",
         )
     elif first != path:
-        faults.add(f"{path}.name", f"{first} is called {step.name} too; names are unique, choose another")
+        faults.add(f"{path}.name", f"{first} is already named {step.name}; step names must be unique")
     if step.participant and not PARTICIPANT_NAME.fullmatch(step.participant):
         faults.add(
             f"{path}.participant",
-            f"{quote(step.participant)} is no name of a participant; write at most 64 small letters, digits, _ and -,"
-            " beginning with a letter",
+            f"invalid participant name {quote(step.participant)}: expected {PARTICIPANT_NAME.pattern}",
         )
 
 
@@ -100,18 +96,17 @@ def _fill_kind(step: pb.Step, path: str, faults: FaultList) -> None:
         step.kind = pb.STEP_KIND_COMPENSATABLE
     elif step.kind not in pb.StepKind.values():
         known = choices("STEP_KIND_", dict(pb.StepKind.items()))
-        faults.add(path, f"{int(step.kind)} is no kind that this release knows; choose one of {known}")
+        faults.add(path, f"unknown kind {int(step.kind)}; choose one of {known}")
 
 
-def _fill_kind_of_follower(step: pb.Step, path: str, faults: FaultList) -> None:
-    """A step that begins once the saga is compensated has nothing behind it that could be rolled back."""
+def _fill_on_compensated_kind(step: pb.Step, path: str, faults: FaultList) -> None:
     if step.kind not in (pb.STEP_KIND_UNSPECIFIED, pb.STEP_KIND_RETRIABLE):
-        faults.add(path, "steps of on_compensated are repeated like retriable ones; leave the kind out")
+        faults.add(path, "on_compensated steps are always retriable; leave the kind out")
     step.kind = pb.STEP_KIND_RETRIABLE
 
 
-def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], faults: FaultList) -> Listed:
-    """Fill in `after` of every step of a list, in list order and each name once."""
+def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], faults: FaultList) -> StepGraph:
+    """Normalize each step's `after` to unique names in list order."""
     places: dict[str, int] = {}
     ancestors: list[frozenset[int]] = []
     followed: set[int] = set()
@@ -126,16 +121,16 @@ def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], f
         del step.after[:]
         step.after.extend(steps[each].name for each in sorted(direct))
         step.after_none = index > 0 and not direct
-    return Listed(path, steps, tuple(ancestors))
+    return StepGraph(path, steps, tuple(ancestors))
 
 
 def _direct(
     step: pb.Step, index: int, places: dict[str, int], first_use: dict[str, str], path: str, faults: FaultList
 ) -> set[int] | None:
-    """The earlier steps that a step names; None where it leaves that open."""
+    """Return a step's explicit dependencies, or None if it uses the default."""
     if step.after_none:
         if step.after:
-            faults.add(f"{path}.after_none", "`after` names steps that it waits for; leave one of the two out")
+            faults.add(f"{path}.after_none", "`after` and `after_none` are mutually exclusive")
         return set()
     if not step.after:
         return None
@@ -146,13 +141,13 @@ def _direct(
             direct.add(where)
         elif where is not None:
             reason = (
-                f"{name} is the step itself, which could never begin; leave it out"
+                f"{name} cannot depend on itself"
                 if where == index
-                else f"{name} is a later step; name an earlier one, or move this step behind it"
+                else f"{name} is a later step; name an earlier one, or move this step after it"
             )
             faults.add(f"{path}.after[{position}]", reason)
         elif name in first_use:
-            reason = f"{name} is {first_use[name]}, and only steps of one list wait for each other"
+            reason = f"{name} is {first_use[name]}, which is in the other step list"
             faults.add(f"{path}.after[{position}]", f"{reason}; name an earlier step of this list")
         else:
             instead = did_you_mean(name, list(places)[:index]) or "; name an earlier step"
@@ -164,64 +159,59 @@ def _of_kind(steps: Sequence[pb.Step], kind: pb.StepKind.ValueType) -> list[int]
     return [index for index, step in enumerate(steps) if step.kind == kind]
 
 
-def _check_kinds(listed: Listed, faults: FaultList) -> None:
-    """At most one pivot; what can be refused precedes it, everything else follows it."""
-    steps = listed.steps
+def _check_kinds(graph: StepGraph, faults: FaultList) -> None:
+    steps = graph.steps
     pivots, retriables = (_of_kind(steps, kind) for kind in (pb.STEP_KIND_PIVOT, pb.STEP_KIND_RETRIABLE))
     for index in pivots[1:]:
         first = quote(steps[pivots[0]].name)
-        faults.add(
-            f"steps[{index}].kind", f"{first} is the pivot already; a saga has at most one, make this one retriable"
-        )
+        faults.add(f"steps[{index}].kind", f"{first} is already the pivot; make this step retriable")
     for pivot in pivots[:1]:
-        _check_retriables(listed, pivot, retriables, faults)
+        _check_retriables(graph, pivot, retriables, faults)
     points = pivots[:1] or retriables
     for index, step in enumerate(steps):
         if step.kind in (pb.STEP_KIND_COMPENSATABLE, pb.STEP_KIND_READ_ONLY):
-            _check_rejectable(listed, index, points, faults)
+            _check_rejectable(graph, index, points, faults)
 
 
-def _check_retriables(listed: Listed, pivot: int, retriables: Sequence[int], faults: FaultList) -> None:
-    name = quote(listed.steps[pivot].name)
+def _check_retriables(graph: StepGraph, pivot: int, retriables: Sequence[int], faults: FaultList) -> None:
+    name = quote(graph.steps[pivot].name)
     early = [index for index in retriables if index < pivot]
     if early:
         faults.add(
             f"steps[{pivot}].kind",
-            f"the pivot comes before every retriable step, but {quote(listed.steps[early[0]].name)} precedes it;"
-            " move it up",
+            f"the pivot must precede every retriable step; move it before {quote(graph.steps[early[0]].name)}",
         )
     for index in retriables:
-        if index > pivot and pivot not in listed.ancestors[index]:
+        if index > pivot and pivot not in graph.ancestors[index]:
             faults.add(
                 f"steps[{index}].after",
-                f"a retriable step waits for the pivot, directly or through others; add {name}, or leave `after` out",
+                f"a retriable step must depend on the pivot; add {name}",
             )
 
 
-def _check_rejectable(listed: Listed, index: int, points: Sequence[int], faults: FaultList) -> None:
-    """A step that can be refused: over before the point of no return, or (read-only) behind it."""
-    step = listed.steps[index]
-    passed = [point for point in points if point in listed.ancestors[index]]
+def _check_rejectable(graph: StepGraph, index: int, points: Sequence[int], faults: FaultList) -> None:
+    step = graph.steps[index]
+    passed = [point for point in points if point in graph.ancestors[index]]
     if passed and step.kind == pb.STEP_KIND_COMPENSATABLE:
         faults.add(
             f"steps[{index}].kind",
-            f"behind the point of no return ({quote(listed.steps[passed[0]].name)}) nothing is undone;"
-            " move this step before it, or make it retriable or read-only",
+            f"nothing is compensated after the point of no return ({quote(graph.steps[passed[0]].name)}); move this"
+            " step before it, or make it retriable or read-only",
         )
-    beside = [point for point in points if index not in listed.ancestors[point]]
-    if passed or not beside:
+    parallel = [point for point in points if index not in graph.ancestors[point]]
+    if passed or not parallel:
         return
-    point, name = beside[0], quote(step.name)
-    of_point = quote(listed.steps[point].name)
+    point, name = parallel[0], quote(step.name)
+    of_point = quote(graph.steps[point].name)
     if index < point:
         faults.add(
             f"steps[{point}].after",
-            f"{name} can be refused, so this step waits for it, directly or through others;"
-            " add it, or leave `after` out",
+            f"{name} can be rejected, so this step must depend on it; add it",
         )
     else:
-        also = ", or make it wait for it" if step.kind == pb.STEP_KIND_READ_ONLY else ""
+        also = ", or add the dependency" if step.kind == pb.STEP_KIND_READ_ONLY else ""
         faults.add(
             f"steps[{index}].after",
-            f"it can be refused, so it may not run beside {of_point}, the point of no return; move it before it{also}",
+            f"this step can be rejected, so it cannot run in parallel with {of_point}, the point of no return; move it"
+            f" earlier{also}",
         )

@@ -1,21 +1,4 @@
-"""Registration's checks of message templates: literals, targets, and whether the sources' types agree with them.
-
-Finds fields that a message type requires (proto2) and that a template leaves empty: it could never be sent.
-
-Finds the fields of a compensation's or lookup's request that nothing fills: called so, it would undo nothing.
-
-A field that was renamed on one side only is no longer found by name, and an empty id in a compensation is answered
-"OK, nothing to undo" by many a participant. So what nobody fills has to be left empty on purpose:
-
-| the definition gives | a fault is |
-| --- | --- |
-| no template: the annotation alone names the method, or `Call.request` is unset | every field that nothing fills |
-| a template, and at least one field is filled, by it or by name | nothing: its author chose the fields |
-| a template, and no field is filled | every field that it doesn't leave empty with `default_value` |
-
-What is filled with the failure says why, and not what is to be undone: it doesn't count. Of a oneof one filled member
-is enough. A compensation that is `by_key` finds its work without its request.
-"""
+"""Validates message templates: literals, binding targets, types and unfilled fields."""
 
 from __future__ import annotations
 
@@ -45,7 +28,7 @@ TYPE_URL_PREFIX = "type.googleapis.com/"
 
 @dataclass(slots=True)
 class Targets:
-    """The targets of one template so far: what is bound, what lies above it, and which members of oneofs."""
+    """Tracks a template's bound fields, their parents and their oneofs, to detect overlaps."""
 
     bound: dict[tuple[str, ...], int] = field(default_factory=dict[tuple[str, ...], int])
     above: dict[tuple[str, ...], int] = field(default_factory=dict[tuple[str, ...], int])
@@ -54,7 +37,7 @@ class Targets:
     )
 
     def clash(self, path: Sequence[FieldDescriptor], index: int) -> str | None:
-        """Take a target; why it can't be taken, or None."""
+        """Record a target, and describe its overlap with an earlier one, if any."""
         names = tuple(each.name for each in path)
         if names in self.bound:
             return f"bindings[{self.bound[names]}] has the same target; bind it once"
@@ -62,15 +45,13 @@ class Targets:
             return f"bindings[{self.above[names]}] binds a field inside it; bind the whole or its parts"
         for length in range(1, len(names)):
             if names[:length] in self.bound:
-                return (
-                    f"it lies inside the target of bindings[{self.bound[names[:length]]}]; bind the whole or its parts"
-                )
+                return f"bindings[{self.bound[names[:length]]}] binds its parent; bind the whole or its parts"
             self.above.setdefault(names[:length], index)
         self.bound[names] = index
         return None
 
     def oneof_clash(self, path: Sequence[FieldDescriptor], source: SourceField | None) -> str | None:
-        """Take the members of oneofs along a target; why they can't be taken, or None."""
+        """Record the oneof members along a target's path, and describe a collision, if any."""
         names = tuple(each.name for each in path)
         for depth, each in enumerate(path):
             if each.containing_oneof is None:
@@ -79,9 +60,7 @@ class Targets:
             mine = source if depth == len(path) - 1 else None
             for name, other in members.items():
                 if name != each.name and not (mine and other and mine.excludes(other)):
-                    return (
-                        f"{name} is bound too, and oneof {each.containing_oneof.name} holds one of them; bind only one"
-                    )
+                    return f"{name} is also bound and shares oneof {each.containing_oneof.name}; bind only one"
             members.setdefault(each.name, mine)
         return None
 
@@ -89,7 +68,7 @@ class Targets:
 def check_template(
     template: pb.MessageTemplate, target: Descriptor, scope: Scope, path: str, faults: FaultList
 ) -> None:
-    """Check one template against the type that it builds; its literals are brought into their canonical form."""
+    """Validate a template against its message type and canonicalize its literals."""
     if template.HasField("literals"):
         _check_literals(template, target, f"{path}.literals", faults)
     targets = Targets()
@@ -111,14 +90,14 @@ def check_template(
 
 
 def tidy(call: pb.Call) -> None:
-    """Bring a call's request into its canonical form: calls that mean the same have the same version."""
+    """Canonicalize a call's request, so that equivalent calls give the same version."""
     sort_bindings(call.request)
     if not call.request.ByteSize():
         call.ClearField("request")
 
 
 def sort_bindings(template: pb.MessageTemplate) -> None:
-    """Bring bindings into the order of their targets; each target is bound once, so their order means nothing."""
+    """Sort bindings by target. Targets are unique, so the order has no meaning."""
     ordered = sorted(template.bindings, key=lambda binding: binding.target)
     del template.bindings[:]
     template.bindings.extend(ordered)
@@ -127,7 +106,7 @@ def sort_bindings(template: pb.MessageTemplate) -> None:
 def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str, faults: FaultList) -> None:
     literals = template.literals
     if literals.type_url.rpartition("/")[2] != target.full_name:
-        faults.add(path, f"{quote(literals.type_url)} is another type; send a {target.full_name}")
+        faults.add(path, f"expected a {target.full_name}, got {quote(literals.type_url)}")
         return
     try:
         message = message_class(target).FromString(literals.value)
@@ -144,7 +123,7 @@ def _target_fields(
     binding: pb.Binding, target: Descriptor, path: str, faults: FaultList
 ) -> tuple[FieldDescriptor, ...]:
     if not binding.target:
-        faults.add(path, f"it is required; name a field of {target.full_name}")
+        faults.add(path, f"required; name a field of {target.full_name}")
         return ()
     try:
         return find_path(target, binding.target)
@@ -154,17 +133,10 @@ def _target_fields(
 
 
 def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, faults: FaultList) -> None:
-    """Report what is required and never filled, one fault a field.
-
-    Args:
-        template: has no faults otherwise, and is resolved by name where that is done.
-        target: the type that it builds.
-        path: where it stands.
-        faults: gets the fields.
-    """
-    # Any: the stubs of messages don't know how they tell what they lack.
+    """Report each `required` field that an otherwise valid, resolved template leaves unset."""
+    # Any: the stubs lack FindInitializationErrors.
     built: Any = message_class(target).FromString(template.literals.value)
-    wholes: list[str] = []  # what is in a message that is copied as a whole is its source's affair
+    wholes: list[str] = []  # A message that is copied whole brings its own required fields.
     for binding in template.bindings:
         fields = find_path(target, binding.target)
         *parents, last = fields
@@ -187,26 +159,23 @@ def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, 
 
 
 def check_filled(call: pb.Call, target: Descriptor, *, has_template: bool, path: str, faults: FaultList) -> None:
-    """Report what nothing fills, one fault a field.
+    """Report the fields of a compensation or lookup that are still empty after binding by name.
 
-    Args:
-        call: the call; its request is resolved by name.
-        target: the type of its request.
-        has_template: whether the definition itself said anything about the request.
-        path: where the request stands: "….compensation.request" or "….lookup.request".
-        faults: gets the fields.
+    A field renamed on one side no longer matches, and many services answer an empty id with "nothing to undo". So every
+    field or oneof must be filled or marked `default_value`, unless the call is `by_key`, or the author wrote a template
+    and at least one field is filled. Failure bindings do not count: they do not identify the work to undo.
     """
-    filled, left_empty = _said(call.request, target)
-    told_why = {each.target for each in call.request.bindings if each.HasField("failure")}
-    if call.by_key or (has_template and not filled <= told_why):
+    filled, left_empty = _mentioned_fields(call.request, target)
+    failure_fields = {each.target for each in call.request.bindings if each.HasField("failure")}
+    if call.by_key or (has_template and not filled <= failure_fields):
         return
     for name, choice in _choices(target):
         if not choice & (filled | left_empty):
-            faults.add(path, _sentence(name, choice, call, is_undo=path.endswith(".compensation.request")))
+            faults.add(path, _unfilled_message(name, choice, call, is_undo=path.endswith(".compensation.request")))
 
 
-def _said(template: pb.MessageTemplate, target: Descriptor) -> tuple[set[str], set[str]]:
-    """The top-level fields that get a value, and those that are said to stay empty."""
+def _mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple[set[str], set[str]]:
+    """Return the top-level fields that get a value, and those marked `default_value`."""
     filled: set[str] = set()
     left_empty: set[str] = set()
     for binding in template.bindings:
@@ -217,11 +186,11 @@ def _said(template: pb.MessageTemplate, target: Descriptor) -> tuple[set[str], s
 
 
 def _choices(target: Descriptor) -> Iterator[tuple[str, set[str]]]:
-    """What can be filled: each field, and each oneof with its members; in the order of the numbers."""
+    """Yield each plain field, and each oneof with its members, in field number order."""
     seen: set[str] = set()
     for each in sorted(target.fields, key=_number):
         oneof = each.containing_oneof
-        if oneof is None or len(oneof.fields) == 1:  # `optional` makes a oneof of one
+        if oneof is None or len(oneof.fields) == 1:  # `optional` creates a oneof with one member.
             yield each.name, {each.name}
         elif oneof.name not in seen:
             seen.add(oneof.name)
@@ -232,13 +201,13 @@ def _number(field: FieldDescriptor) -> int:
     return field.number
 
 
-def _sentence(name: str, choice: set[str], call: pb.Call, *, is_undo: bool) -> str:
+def _unfilled_message(name: str, choice: set[str], call: pb.Call, *, is_undo: bool) -> str:
     method = call.method.rpartition("/")[2]
     what, field = (name, name) if choice == {name} else (f"oneof {name}", min(choice))
     origin = "neither the action's response nor its request has" if is_undo else "the action's request doesn't have"
-    said_by = "compensated_by" if is_undo else "looked_up_by"
+    builder_method = "compensated_by" if is_undo else "looked_up_by"
     often, or_else = ("", ", or make it by_key") if is_undo else (", often to saga.action_key", "")
     return (
-        f"nothing fills {what}: {origin} a field of that name and type; bind it ({said_by}({method}({field}=...)))"
+        f"nothing fills {what}: {origin} a field of that name and type; bind it ({builder_method}({method}({field}=...)))"
         f"{often}, rename it, or leave it empty on purpose (`default_value`; in Python {method}({field}=None)){or_else}"
     )

@@ -1,4 +1,4 @@
-"""What participants say of themselves, or what is said of static ones, as values; and whether it makes sense."""
+"""Participant registrations and the validation of their services."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
 
 
-MOST_SERVICES = 64
-"""So many services are taken without being named."""
+MAX_SERVICES = 64
+"""The most services that are registered without being named."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Announcement:
-    """One instance of a participant, and what it serves. `descriptors` None: as announced before."""
+    """One instance's registration. `descriptors` is None in a renewal."""
 
     participant: str
     services: tuple[str, ...]
@@ -36,7 +36,7 @@ class Announcement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StaticParticipant:
-    """A participant that doesn't announce itself, and how it is reached. No `services`: all that are described."""
+    """A participant that an operator configured. Empty `services` means all services in the descriptors."""
 
     participant: str
     services: tuple[str, ...]
@@ -46,9 +46,7 @@ class StaticParticipant:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Announced:
-    """A participant with its instances whose lease hasn't ended, in the order of their ids. A static one has a
-    `connection` instead of instances.
-    """
+    """A participant with its live instances, sorted by id. A static participant has a `connection` instead."""
 
     participant: ParticipantRow
     instances: tuple[InstanceRow, ...]
@@ -56,32 +54,22 @@ class Announced:
 
 
 def steps_services(files: FileDescriptorSet) -> tuple[str, ...]:
-    """All services in these files that a saga may call.
-
-    Raises:
-        DescriptorError: the files aren't readable.
-        UnclearServicesError: there is none, or there are too many.
-    """
+    """Return the services that sagas may call. Raises `UnclearServicesError` if there are none or too many."""
     found = tuple(sorted(name for name in services_of(files) if not is_of_every_server(name)))
-    if not 0 < len(found) <= MOST_SERVICES:
+    if not 0 < len(found) <= MAX_SERVICES:
         raise UnclearServicesError(len(found))
     return found
 
 
 def load_services(files: FileDescriptorSet, services: Iterable[str]) -> None:
-    """Load every method of these services, so that a schema with a hole is refused now and not at the first call, and
-    so is a name that protobuf wouldn't have.
+    """Load the services now, so that incomplete or invalid descriptors fail before the first call.
 
     Raises:
-        UndescribedServicesError, DescriptorError.
+        UndescribedServicesError: A service is not in the files.
+        DescriptorError: A file is invalid.
     """
     if missing := tuple(sorted(set(services) - services_of(files))):
         raise UndescribedServicesError(missing)
-    schema, wanted = Schema(files), set(services)
-    for file in files.file:
-        for service in file.service:
-            full_name = f"{file.package}.{service.name}" if file.package else service.name
-            if full_name in wanted:
-                schema.service(full_name)
-                for method in service.method:
-                    schema.method(f"{full_name}/{method.name}")
+    schema = Schema(files)
+    for service in services:
+        schema.service(service)

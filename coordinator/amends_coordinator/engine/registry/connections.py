@@ -1,4 +1,4 @@
-"""How static participants are reached, between the values of the port and the bytes that the ledger keeps."""
+"""Converts static connections to and from protobuf."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 
 
 def connection_of(message: pb.StaticConnection) -> StaticConnection:
-    """A message as a value."""
+    """Convert a protobuf message to a connection."""
     tls = message.tls if message.HasField("tls") else None
     return StaticConnection(
         target=message.target,
@@ -26,7 +26,7 @@ def connection_of(message: pb.StaticConnection) -> StaticConnection:
 
 
 def connection_message(connection: StaticConnection) -> pb.StaticConnection:
-    """A value as a message, values of headers included."""
+    """Convert a connection to protobuf, including its header values."""
     message = pb.StaticConnection(
         target=connection.target,
         headers=dict(connection.headers),
@@ -46,10 +46,10 @@ def connection_message(connection: StaticConnection) -> pb.StaticConnection:
 
 
 def connection_to_bytes(connection: StaticConnection) -> bytes:
-    """As the ledger keeps it."""
+    """Serialize a connection for the ledger."""
     return connection_message(connection).SerializeToString(deterministic=True)
 
 
 def connection_from_bytes(stored: bytes) -> StaticConnection:
-    """As the ledger kept it."""
+    """Parse a connection stored in the ledger."""
     return connection_of(pb.StaticConnection.FromString(stored))

@@ -1,4 +1,4 @@
-"""Everything that the registry of participants raises."""
+"""Errors of the participant registry."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ if TYPE_CHECKING:
 
 
 class RegistryError(Exception):
-    """Root of what the registry raises; nothing was changed."""
+    """Base class of registry errors. The registry is unchanged."""
 
 
 class UnknownParticipantError(RegistryError):
     """The participant has never sent its descriptors. Announce it once with them."""
 
     def __init__(self, name: str) -> None:
-        super().__init__(f"participant {name} is not known here; announce it with its descriptors")
+        super().__init__(f"unknown participant {name}; announce it with its descriptors")
         self.name = name
 
 
 class UndescribedServicesError(RegistryError):
-    """Services are announced that the descriptors don't describe. Send the files that define them."""
+    """The descriptors lack an announced service. Send the file that defines it."""
 
     def __init__(self, services: tuple[str, ...]) -> None:
         super().__init__(f"no descriptors for {', '.join(services)}; send the files that define them")
@@ -29,18 +29,18 @@ class UndescribedServicesError(RegistryError):
 
 
 class UnclearServicesError(RegistryError):
-    """Which services of a static participant are meant can't be told by its descriptors. Send others, or name them."""
+    """A static participant's descriptors have no service or too many. Send other files, or name the services."""
 
     def __init__(self, count: int) -> None:
         super().__init__(
             f"describe {count} services; name those that sagas call"
             if count
-            else "describe no service, beside health and reflection; give the files that define the services it serves"
+            else "describe no service except health and reflection; send the files that define the services"
         )
 
 
 class DescriptorConflictError(RegistryError):
-    """Another participant announces a file, type or service of the same name with other content. Rename one of them."""
+    """A type is wire-incompatible with another live participant's. Change the type, or rename its package."""
 
     def __init__(self, contradictions: list[str]) -> None:
         found = "; ".join(contradictions)
@@ -49,33 +49,27 @@ class DescriptorConflictError(RegistryError):
 
 
 class NameTakenError(RegistryError):
-    """A participant of this name is of the other kind: static, or one that announces itself. Choose another name, or
-    take that one out.
-    """
+    """A static and a self-announcing participant cannot share a name. Rename or remove one."""
 
     def __init__(self, name: str, *, is_static: bool) -> None:
         super().__init__(
-            f"participant {name} is static, so no process can announce itself under its name; choose another name, or "
-            "take the static one out first (`amends participant remove`)"
+            f"participant {name} is static; choose another name, or run `amends participant remove` first"
             if is_static
-            else f"participant {name} announces itself just now; choose another name, or stop its processes first"
+            else f"participant {name} announces itself; choose another name, or stop its processes first"
         )
         self.name = name
 
 
 class NotStaticError(RegistryError):
-    """A participant that announces itself can't be taken out as a whole. Name the instance, or stop its processes."""
+    """Only a static participant can be removed by name. Remove an instance, or stop the processes."""
 
     def __init__(self, name: str) -> None:
-        super().__init__(
-            f"participant {name} announces itself, so it leaves instance by instance: stop its processes, or name the "
-            "instance_id of one"
-        )
+        super().__init__(f"participant {name} announces itself; stop its processes, or give an instance_id")
         self.name = name
 
 
 class UnusableConnectionError(RegistryError):
-    """A static participant can't be reached as it is said: `faults` has a sentence by the path in the connection."""
+    """A static connection is invalid. Correct the fields whose paths are the keys of `faults`."""
 
     def __init__(self, faults: Mapping[str, str]) -> None:
         super().__init__("; ".join(faults.values()))

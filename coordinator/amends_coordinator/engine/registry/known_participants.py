@@ -1,4 +1,4 @@
-"""The participants that a node knows, in memory, put together so that a call finds its instances without a search."""
+"""The in-memory index of participants and their instances."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.connections import StaticConnection
 
 STATIC_ID = "static"
-"""What the one instance of a static participant is called."""
+"""The instance id of every static participant."""
 
 FOREVER = Instant(2**62)
-"""When the lease of a static participant ends."""
 
 
 class KnownParticipants:
-    """Participants, their instances and their descriptors. Changes nothing but itself; `index` after a change."""
+    """Participants with their instances and descriptors. Call `index` after each change."""
 
     def __init__(self) -> None:
         self._participants: dict[str, ParticipantRow] = {}
@@ -37,60 +36,58 @@ class KnownParticipants:
         self._symbols: dict[str, Symbols] = {}
 
     def get(self, name: str) -> ParticipantRow | None:
-        """The participant of this name."""
+        """Return a participant by name."""
         return self._participants.get(name)
 
     def schema(self, name: str) -> FileDescriptorSet:
-        """The descriptors of a participant that is known."""
+        """Return a known participant's descriptors."""
         return self._schemas[name]
 
     def schemas(self, now: Instant) -> dict[str, FileDescriptorSet]:
-        """The descriptors of every participant by its name; first those of participants with a living instance."""
-        ordered = sorted(self._schemas, key=lambda name: (not self.lives(name, now), name))
+        """Return descriptors by participant name, live participants first."""
+        ordered = sorted(self._schemas, key=lambda name: (not self.is_live(name, now), name))
         return {name: self._schemas[name] for name in ordered}
 
     def live_symbols(self, now: Instant) -> dict[str, Symbols]:
-        """What every participant with a living instance holds, by its name. Made once, or the announcements that come
-        together after a stop would take a time that grows with the square of their number.
-        """
-        living = [name for name in self._schemas if self.lives(name, now)]
-        for name in living:
+        """Return each live participant's symbols. Cached, or mass registration after a restart would be quadratic."""
+        live = [name for name in self._schemas if self.is_live(name, now)]
+        for name in live:
             if name not in self._symbols:
                 self._symbols[name] = participant_symbols(self._schemas[name])
-        return {name: self._symbols[name] for name in living}
+        return {name: self._symbols[name] for name in live}
 
     def instance(self, name: str, instance_id: str) -> InstanceRow | None:
-        """One instance of a participant."""
+        """Return an instance by participant name and id."""
         return self._instances.get(name, {}).get(instance_id)
 
     def instances_of(self, name: str) -> Sequence[InstanceRow]:
-        """All instances of a participant, in the order of their ids."""
+        """Return a participant's instances, sorted by id."""
         rows = self._instances.get(name, {})
         return [rows[instance_id] for instance_id in sorted(rows)]
 
     def all_instances(self) -> Sequence[InstanceRow]:
-        """All instances of everybody."""
+        """Return the instances of all participants."""
         return [row for rows in self._instances.values() for row in rows.values()]
 
     def serving(self, service: str) -> Sequence[InstanceRow]:
-        """All instances that serve a service, whether their lease holds or not, in a stable order."""
+        """Return a service's instances, including expired ones, in a stable order."""
         return self._by_service.get(service, ())
 
     def serving_as(self, name: str, service: str) -> Sequence[InstanceRow]:
-        """The instances of one participant that serve a service, as of `serving`."""
+        """Like `serving`, but for one participant."""
         return self._by_participant.get((name, service), ())
 
-    def lives(self, name: str, now: Instant) -> bool:
-        """Whether a participant is static or has an instance whose lease holds."""
+    def is_live(self, name: str, now: Instant) -> bool:
+        """Return whether a participant is static or has an unexpired lease."""
         return any(row.lease_end_time > now for row in self._instances.get(name, {}).values())
 
     def connection(self, name: str) -> StaticConnection | None:
-        """How a static participant is reached; None: there is none of this name."""
+        """Return a participant's connection if it is static."""
         instance = self.instance(name, STATIC_ID)
         return None if instance is None else instance.connection
 
     def static(self, name: str) -> StaticParticipant | None:
-        """The static participant of this name."""
+        """Return a static participant by name."""
         connection = self.connection(name)
         if connection is None:
             return None
@@ -102,36 +99,30 @@ class KnownParticipants:
         )
 
     def announced(self, now: Instant) -> Sequence[Announced]:
-        """All participants by name, those without a living instance too."""
+        """Return all participants, live or not, sorted by name."""
         return [self.announced_one(self._participants[name], now) for name in sorted(self._participants)]
 
     def announced_one(self, participant: ParticipantRow, now: Instant) -> Announced:
-        """One participant with its living instances, or with its connection."""
+        """Return a participant with its live instances or its connection."""
         if participant.connection is not None:
             return Announced(participant=participant, instances=(), connection=self.connection(participant.name))
-        living = (row for row in self.instances_of(participant.name) if row.lease_end_time > now)
-        return Announced(participant=participant, instances=tuple(living))
+        live = (row for row in self.instances_of(participant.name) if row.lease_end_time > now)
+        return Announced(participant=participant, instances=tuple(live))
 
     def put(self, participant: ParticipantRow) -> None:
-        """Add or replace a participant; a static one gets its only instance.
-
-        Raises:
-            DecodeError: its descriptors, or how it is reached, don't parse; nothing was changed.
-        """
-        how = None if participant.connection is None else connection_from_bytes(participant.connection)
+        """Add or replace a participant. Raises `DecodeError` and changes nothing if its row is corrupt."""
+        connection = None if participant.connection is None else connection_from_bytes(participant.connection)
         known = self._participants.get(participant.name)
         if known is None or known.descriptors != participant.descriptors:
             self._schemas[participant.name] = FileDescriptorSet.FromString(participant.descriptors)
             self._symbols.pop(participant.name, None)
         self._participants[participant.name] = participant
-        if how is not None:
-            instance = _static_instance(participant.name, how)
+        if connection is not None:
+            instance = _static_instance(participant.name, connection)
             self._instances[participant.name] = {STATIC_ID: instance}
 
     def put_instance(self, instance: InstanceRow, services: tuple[str, ...] | None = None) -> None:
-        """Add or replace an instance. `services`: what it serves itself, which during a deployment isn't what the next
-        one of its name does; None where only what was said last in its name is known.
-        """
+        """Add or replace an instance. During a deploy its `services` may differ from the participant's latest list."""
         self._instances.setdefault(instance.participant, {})[instance.instance_id] = instance
         if services is not None:
             self._served_by_instance[instance.participant, instance.instance_id] = services
@@ -149,13 +140,13 @@ class KnownParticipants:
         del self._participants[name], self._schemas[name]
 
     def index(self) -> None:
-        """Put the instances together by service."""
+        """Rebuild the lookup tables by service."""
         by_service: dict[str, list[InstanceRow]] = {}
         by_participant: dict[tuple[str, str], list[InstanceRow]] = {}
         for name in sorted(self._participants):
-            said_last = self._participants[name].services
+            latest = self._participants[name].services
             for row in self.instances_of(name):
-                for service in self._served_by_instance.get((name, row.instance_id), said_last):
+                for service in self._served_by_instance.get((name, row.instance_id), latest):
                     by_service.setdefault(service, []).append(row)
                     by_participant.setdefault((name, service), []).append(row)
         self._by_service = {service: tuple(rows) for service, rows in by_service.items()}

@@ -1,8 +1,7 @@
-"""The types that this process knows just now: its own, the participants' and those of the definitions.
+"""Collects the types that reflection serves.
 
-A participant that is alive comes before one that is gone, and both before the definitions, the newest of which come
-first: so a file that grew over the years is served as it is now, and types that only an old definition still has are
-found too. The ledger's definitions are read when something isn't found elsewhere, each of them once.
+In order of priority: the coordinator's own, live participants', other participants', then definitions', newest first. A
+file is therefore served in its current form, plus the types that only old sagas still use.
 """
 
 from __future__ import annotations
@@ -25,22 +24,15 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.ports.ledger import Ledger
 
-PIECE = 16
-"""Definitions that are read at once: so many sets of descriptors are in memory."""
+PAGE_SIZE = 16
+"""Definitions per ledger read. Bounds the descriptor sets in memory."""
 
 CAPACITY = 256
-"""Different sets of descriptors of definitions that are kept; most definitions of a service share theirs."""
+"""Distinct descriptor sets to cache. Most definitions of a service share one."""
 
 
 class KnownTypes:
-    """Where reflection looks. To be used on one event loop.
-
-    Args:
-        own: this process' files.
-        registry: knows the participants.
-        ledger: has the definitions.
-        capacity: how many different sets of descriptors of definitions are kept.
-    """
+    """Caches the merged types. Use it on one event loop."""
 
     def __init__(
         self, own: Sequence[FileDescriptorProto], *, registry: Registry, ledger: Ledger, capacity: int = CAPACITY
@@ -74,23 +66,23 @@ class KnownTypes:
                 self._read.add((stored.name, stored.version))
 
     async def _unread(self) -> list[StoredDefinition]:
-        """The newest definitions that haven't been read, at most as many as are kept; newest first."""
+        """Return unread definitions, newest first, up to the cache's capacity."""
         unread: list[StoredDefinition] = []
         before = None
-        # Once some have been read there is mostly nothing new, and a definition with its descriptors is no small thing.
-        limit = 1 if self._read else PIECE
+        # Usually nothing is new and definitions are large, so probe with a single row.
+        limit = 1 if self._read else PAGE_SIZE
         while len(unread) < self._capacity:
             page = await self._ledger.list_definitions(limit=limit, before=before)
             fresh = [stored for stored in page.definitions if (stored.name, stored.version) not in self._read]
             unread += fresh
-            before, limit = page.next, PIECE
+            before, limit = page.next, PAGE_SIZE
             if before is None or not fresh:
                 break
         return unread
 
 
 def _descriptors(stored: StoredDefinition) -> tuple[str, FileDescriptorSet]:
-    """The types of a definition and their fingerprint. One that is damaged has none: who asks for it itself is told."""
+    """Return a definition's digest and descriptors. A corrupt definition has none; its own RPCs report it."""
     try:
         descriptors = parse_definition(stored).descriptors
     except DescriptorError:

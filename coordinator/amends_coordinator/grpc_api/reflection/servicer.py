@@ -1,12 +1,7 @@
-"""Server reflection, v1 and v1alpha: what lets grpcurl call us without a proto and print every payload as JSON.
+"""Server reflection v1 and v1alpha, which have the same wire format.
 
-The library's own servicer serves one pool of this process' types, fixed at the start, and v1alpha only. Ours answers
-from what is known at the moment of the question: the public API with its error details, then the participants' types,
-then those of the definitions; so a payload in an `Any` is readable whoever sent it, also when its participant is gone.
-A type that nobody knows is answered with NOT_FOUND: the reader shows that payload as bytes, and all others as JSON.
-
-Only services that answer here are listed; those of participants can be described. The messages of both versions of the
-protocol are the same on the wire, so one implementation answers at both paths.
+grpcio's servicer supports only v1alpha and a fixed pool. This one also serves the changing types of participants and
+definitions, so that grpcurl can print `Any` payloads as JSON. It lists only the coordinator's own services.
 """
 
 from __future__ import annotations
@@ -29,7 +24,7 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.protobuf.type_index import TypeIndex
     from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 
-    # Any: requests and responses pass as bytes, and the library's stubs say otherwise.
+    # Any: requests and responses are bytes, which grpcio's stubs do not allow.
     Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 # Any: grpcio-reflection ships no types.
@@ -43,49 +38,44 @@ SERVICES = tuple(f"grpc.reflection.{version}.ServerReflection" for version in VE
 
 
 def own_files(modules: Iterable[FileDescriptor]) -> list[FileDescriptorProto]:
-    """The files of this process that are served: these, what they import, and reflection's own in both versions."""
+    """Return the given files, their imports, and both versions of the reflection protocol."""
     alpha = FileDescriptorProto.FromString(_messages.DESCRIPTOR.serialized_pb)
     found: dict[str, FileDescriptorProto] = {}
     for module in modules:
         _collect(module, found)
-    return [*found.values(), alpha, _first_version(alpha)]
+    return [*found.values(), alpha, _v1_file(alpha)]
 
 
 class Reflection:
-    """Answers questions about types.
-
-    Args:
-        services: full names of the services that answer on this server.
-        types: what is known, at the moment of each question.
-    """
+    """The reflection servicer. `services` are the full names to list."""
 
     def __init__(self, services: Sequence[str], types: KnownTypes) -> None:
         self._services = sorted((*services, *SERVICES))
         self._types = types
 
     def handlers(self) -> list[grpc.GenericRpcHandler]:
-        """What is put on the server: one handler for each version."""
+        """Return one handler per protocol version."""
         # Any: grpcio's stubs describe the handlers of the synchronous server only.
-        answer: Any = self._answer_all
-        handler: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(answer)
+        response: Any = self._serve
+        handler: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(response)
         return [
             grpc.method_handlers_generic_handler(service, {"ServerReflectionInfo": handler}) for service in SERVICES
         ]
 
-    async def _answer_all(self, questions: AsyncIterator[bytes], context: Context) -> AsyncGenerator[bytes]:
-        async for question in questions:
+    async def _serve(self, requests: AsyncIterator[bytes], context: Context) -> AsyncGenerator[bytes]:
+        async for data in requests:
             try:
-                asked = _messages.ServerReflectionRequest.FromString(question)
+                request = _messages.ServerReflectionRequest.FromString(data)
             except DecodeError:
-                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "this is no ServerReflectionRequest")
-            answer = await self._answer(asked)
-            yield answer.SerializeToString()
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "cannot parse the ServerReflectionRequest")
+            response = await self._respond(request)
+            yield response.SerializeToString()
 
-    async def _answer(self, request: Any) -> Any:
+    async def _respond(self, request: Any) -> Any:
         response = _messages.ServerReflectionResponse(valid_host=request.host, original_request=request)
         kind = request.WhichOneof("message_request")
         if kind is None:
-            return _refused(response, grpc.StatusCode.INVALID_ARGUMENT, "message_request is required")
+            return _with_error(response, grpc.StatusCode.INVALID_ARGUMENT, "message_request is required")
         if kind == "list_services":
             for service in self._services:
                 response.list_services_response.service.add(name=service)
@@ -101,7 +91,7 @@ class Reflection:
             types = await self._types.index()
         name = _find_file(request, kind, types)
         if name is None:
-            return _refused(response, *failure)
+            return _with_error(response, *failure)
         if kind == "all_extension_numbers_of_type":
             # Return an empty list for a type without extensions: clients take an error to mean an unknown type.
             numbers = response.all_extension_numbers_response
@@ -127,9 +117,9 @@ def _find_file(request: Any, kind: str, types: TypeIndex) -> str | None:
     return types.file_of_symbol(wanted)
 
 
-def _refused(answer: Any, code: grpc.StatusCode, text: str) -> Any:  # Any: messages without types, see above
-    answer.error_response.error_code, answer.error_response.error_message = code.value[0], text
-    return answer
+def _with_error(response: Any, code: grpc.StatusCode, text: str) -> Any:
+    response.error_response.error_code, response.error_response.error_message = code.value[0], text
+    return response
 
 
 def _collect(file: FileDescriptor, found: dict[str, FileDescriptorProto]) -> None:
@@ -139,8 +129,8 @@ def _collect(file: FileDescriptor, found: dict[str, FileDescriptorProto]) -> Non
             _collect(dependency, found)
 
 
-def _first_version(alpha: FileDescriptorProto) -> FileDescriptorProto:
-    """The file of v1, which the library doesn't ship: v1alpha's under another package."""
+def _v1_file(alpha: FileDescriptorProto) -> FileDescriptorProto:
+    """Derive the v1 file from v1alpha, because grpcio does not ship it."""
     file = FileDescriptorProto()
     file.CopyFrom(alpha)
     file.ClearField("options")

@@ -1,16 +1,8 @@
-"""Keeps one payload that can't be shown from spoiling all that is shown beside it.
+"""Replaces payloads that clients cannot convert to JSON with their bytes.
 
-Readers like grpcurl and `buf curl` turn a whole answer into JSON or fail: one payload that they can't turn into it, and
-they print nothing at all, neither the saga that a person looks for nor the ninety-nine others of a list. So such a
-payload is shown as what it is, bytes of no type. There are two kinds:
-
-* It doesn't parse as its type. Payloads are parsed before they are stored, so only a row that somebody has damaged
-  holds such bytes.
-* It parses, but says something that protobuf's JSON has no words for: a `Timestamp` with a billion nanoseconds, a
-  `Value` without a kind, an `Any` whose bytes don't parse as the type that it names. Any participant may answer so.
-
-Which type it should be stands before that of the bytes in the `@type`. An `Any` in a payload whose type isn't among the
-definition's is left as it is: grpcurl shows its bytes.
+grpcurl and `buf curl` print nothing if one payload in a response fails to convert. That happens for a corrupt row, and
+for values that parse but have no JSON form, such as an out-of-range `Timestamp` or a `Value` without a kind. The
+original type stays in the type URL as a prefix. A nested `Any` of an unknown type is kept: grpcurl shows its bytes.
 """
 
 from __future__ import annotations
@@ -48,14 +40,7 @@ _REVERSIBLE_PATH = re.compile(r"(?:[^A-Z_]|_[a-z])*")
 
 
 def show_as_bytes(saga: saga_pb2.Saga, definition: CompiledDefinition) -> saga_pb2.Saga:
-    """The saga itself, in which every payload that can't be shown has become a `google.protobuf.BytesValue`.
-
-    For answers that people look at. What programs wait for, the answers to starts and waits, is handed on as it is.
-
-    Args:
-        saga: with its rows or without; it is changed.
-        definition: knows the types.
-    """
+    """Wrap each unconvertible payload in `BytesValue`, in place. Start and wait responses must not use this."""
     payloads = [saga.input, saga.output]
     for intent in saga.intents:
         payloads += (intent.request, intent.response)
@@ -66,26 +51,23 @@ def show_as_bytes(saga: saga_pb2.Saga, definition: CompiledDefinition) -> saga_p
 
 
 class _Reader(NamedTuple):
-    """What reads messages of one type, and whether one could parse and yet be none that JSON has words for."""
-
     parse: Callable[[bytes], Message]
-    may_defy_json: bool
+    needs_check: bool
 
 
 _readers: WeakKeyDictionary[Schema, dict[str, _Reader]] = WeakKeyDictionary()
-"""Of types that were asked for; looking through one for the first time takes longer than a payload of most."""
+"""Cached, because inspecting a type takes longer than checking most payloads."""
 
 
 def _reader(type_name: str, schema: Schema) -> _Reader:
-    """Raises `DescriptorError`: there is no such type."""
     known = _readers.get(schema)
     if known is None:
         known = _readers[schema] = {}
     found = known.get(type_name)
     if found is None:
         descriptor = schema.message(type_name)
-        may_defy_json = any(map(_is_delicate, reachable_types(descriptor)))
-        found = known[type_name] = _Reader(message_class(descriptor).FromString, may_defy_json)
+        needs_check = any(map(_needs_json_check, reachable_types(descriptor)))
+        found = known[type_name] = _Reader(message_class(descriptor).FromString, needs_check)
     return found
 
 
@@ -95,11 +77,11 @@ def _can_be_shown(payload: AnyMessage, schema: Schema) -> bool:
         message = reader.parse(payload.value)
     except (DecodeError, DescriptorError):
         return False
-    return not reader.may_defy_json or _fits_json(message, schema)
+    return not reader.needs_check or _fits_json(message, schema)
 
 
-def _is_delicate(descriptor: Descriptor) -> bool:
-    """A type that JSON has rules of its own for, or one of proto2, which has required fields and text that is none."""
+def _needs_json_check(descriptor: Descriptor) -> bool:
+    """Return whether a type has special JSON rules, or may have required fields or invalid UTF-8."""
     if descriptor.full_name == ANY or descriptor.full_name in _RULES:
         return True
     return FileDescriptorProto.FromString(descriptor.file.serialized_pb).syntax != "proto3"
@@ -133,8 +115,8 @@ def _values(field: FieldDescriptor, value: Any) -> Iterable[Any]:  # Any: fields
     return values
 
 
-def _unpacked(packed: Any, schema: Schema) -> tuple[list[Message], bool]:  # Any: of the definition's own class
-    """What is in an `Any`, if its type is known here; and whether it parses as that."""
+def _unpacked(packed: Any, schema: Schema) -> tuple[list[Message], bool]:  # Any: the class is built at run time.
+    """Return the content of an `Any` whose type is known, and whether it parses."""
     try:
         reader = _reader(packed.type_url.rpartition("/")[2], schema)
     except DescriptorError:
@@ -145,8 +127,8 @@ def _unpacked(packed: Any, schema: Schema) -> tuple[list[Message], bool]:  # Any
         return [], False
 
 
-# Any below: the messages are of the definition's own classes, which no stub describes.
-def _is_in_calendar(time: Any) -> bool:
+# Any below: the classes are built at run time and have no stubs.
+def _is_timestamp(time: Any) -> bool:
     return bool(_EARLIEST_S <= time.seconds <= _LATEST_S and 0 <= time.nanos < _NANOS_PER_S)
 
 
@@ -164,9 +146,9 @@ def _is_mask(mask: Any) -> bool:
 
 
 _RULES: Mapping[str, Callable[[Any], bool]] = {
-    "google.protobuf.Timestamp": _is_in_calendar,
+    "google.protobuf.Timestamp": _is_timestamp,
     "google.protobuf.Duration": _is_duration,
     "google.protobuf.Value": _is_value,
     "google.protobuf.FieldMask": _is_mask,
 }
-"""Where a field's own type allows more than JSON does (protobuf's ProtoJSON page has the ranges)."""
+"""Well-known types whose ProtoJSON range is narrower than their fields allow."""

@@ -1,4 +1,4 @@
-"""The command `check`: the checks of registration, without a coordinator, and what each step will do when in doubt."""
+"""The `check` command: validates and explains definitions offline."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def check(
     descriptors: Descriptors = None,
     proto: Protos = None,
     include: Includes = None,
-    strict: Annotated[bool, typer.Option("--strict", help="Warnings count as faults.")] = False,
+    strict: Annotated[bool, typer.Option("--strict", help="Treat warnings as errors.")] = False,
     as_data: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Check saga definitions as registration does, and say what each step does when nobody knows what happened.
+    """Validate saga definitions and explain how each step handles an unknown outcome.
 
-    Needs no coordinator. Exits with 0 if all is well, 1 if there are faults, 2 if a target can't be used.
+    Needs no coordinator. Exits with 0 if all are valid, 1 if one has errors, and 2 if a target cannot be loaded.
     """
     found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include))]
     if as_data:
@@ -50,8 +50,8 @@ def check(
 
 
 def checked(candidate: Candidate) -> Checked:
-    """What registration would say of a definition, and what it will do."""
-    # Here and below: the other commands load nothing of the coordinator.
+    """Validate and explain a candidate, which may have failed to build."""
+    # Imported here and below, so that other commands start without loading the coordinator.
     from amends_coordinator.definitions.errors import Fault
 
     if candidate.definition is None:
@@ -61,7 +61,7 @@ def checked(candidate: Candidate) -> Checked:
 
 
 def checked_definition(definition: SagaDefinition, source: str) -> Checked:
-    """The same for a definition in hand."""
+    """Validate and explain a definition."""
     from amends_coordinator.definitions.explain import outlook_of
     from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 

@@ -1,8 +1,4 @@
-"""The command `generate`: runs protoc with amends' own include path and typed stubs, and explains the classic mistakes.
-
-Everything is generated into a temporary folder first, so that a failing run leaves nothing half written.
-
-Explains what protoc says about mistakes that everybody makes once."""
+"""The `generate` command. It runs protoc in a temporary folder, so that a failed run writes nothing."""
 
 from __future__ import annotations
 
@@ -32,7 +28,7 @@ MODULE_IMPORT = re.compile(r"^(?:from (?P<source>[\w.]+) )?import (?P<names>(?P<
 
 
 class Handlers(StrEnum):
-    """What type checkers let a handler of a servicer be."""
+    """The handler style that servicer stubs accept."""
 
     ASYNC = "async"
     PLAIN = "plain"
@@ -40,7 +36,7 @@ class Handlers(StrEnum):
 
 
 STUBS = {Handlers.ASYNC: "quiet,only_async", Handlers.PLAIN: "quiet,only_sync", Handlers.BOTH: "quiet"}
-"""What mypy-protobuf is told for each."""
+"""The mypy-protobuf options for each style."""
 
 
 def generate(
@@ -55,7 +51,7 @@ def generate(
         typer.Option("-I", "--include", help="Folder that imports are relative to; may be repeated.  [default: .]"),
     ] = None,
     handlers: Annotated[
-        Handlers, typer.Option(help="What the typed stubs let handlers be: `async def`, plain `def`, or both.")
+        Handlers, typer.Option(help="Handler style in the type stubs: `async def`, plain `def`, or both.")
     ] = Handlers.ASYNC,
     package: Annotated[
         bool | None,
@@ -67,7 +63,7 @@ def generate(
     ] = None,
     show_include: Annotated[
         bool,
-        typer.Option("--show-include", help="Only print the folder that a protoc of your own needs after -I."),
+        typer.Option("--show-include", help="Print the -I folder for running protoc yourself, and exit."),
     ] = False,
 ) -> None:
     """Generate Python modules and typed stubs from your protos, which may import "amends/v1/annotations.proto"."""
@@ -80,37 +76,37 @@ def generate(
     names = [proto_name(proto, includes) for proto in protos]
     command = [*protoc_command(), *include_flags(includes)]
     with tempfile.TemporaryDirectory() as scratch:
-        fresh, described = Path(scratch, "fresh"), Path(scratch, "described")
-        fresh.mkdir()
-        messages = [f"--python_out={fresh}", f"--mypy_out=quiet:{fresh}", f"--descriptor_set_out={described}"]
+        staging, descriptor_file = Path(scratch, "fresh"), Path(scratch, "described")
+        staging.mkdir()
+        messages = [f"--python_out={staging}", f"--mypy_out=quiet:{staging}", f"--descriptor_set_out={descriptor_file}"]
         run_protoc([*command, *messages, *names], includes)
-        files = FileDescriptorSet.FromString(described.read_bytes()).file
+        files = FileDescriptorSet.FromString(descriptor_file.read_bytes()).file
         refuse_unknown_methods(files)
         services = [file.name for file in files if file.service]
         if services:
-            stubs = [f"--grpc_python_out={fresh}", f"--mypy_grpc_out={STUBS[handlers]}:{fresh}"]
+            stubs = [f"--grpc_python_out={staging}", f"--mypy_grpc_out={STUBS[handlers]}:{staging}"]
             run_protoc([*command, *stubs, *services], includes)
         if package is None:
             package = (out / "__init__.py").is_file() or Path.cwd() in out.resolve().parents[1:]
-        for module in fresh.rglob("*.py*" if package else "*.py"):
-            _relocate_imports(module, fresh, out)
-        for path in install(fresh, out):
+        for module in staging.rglob("*.py*" if package else "*.py"):
+            _relocate_imports(module, staging, out)
+        for path in install(staging, out):
             typer.echo(f"wrote {path}")
 
 
-def _relocate_imports(module: Path, fresh: Path, out: Path) -> None:
+def _relocate_imports(module: Path, staging: Path, out: Path) -> None:
     """Make the imports between generated modules work when `out` is a package.
 
     protoc writes absolute imports, which need `out` on `sys.path`. A module keeps those for that use and chooses by its
     own `__name__`. A stub cannot choose, so it gets only the relative form.
     """
-    parts = module.relative_to(fresh).with_suffix("").parts
+    parts = module.relative_to(staging).with_suffix("").parts
     name = ".".join(parts)
 
     def rewrite(found: re.Match[str]) -> str:
         source = found["source"].split(".") if found["source"] else []
         imported = "/".join([*source, found["first"]] if found["first"].endswith("_pb2") else source)
-        if not imported.endswith("_pb2") or not any((root / f"{imported}.py").is_file() for root in (fresh, out)):
+        if not imported.endswith("_pb2") or not any((root / f"{imported}.py").is_file() for root in (staging, out)):
             return found[0]
         shared = next(depth for depth in reversed(range(len(parts))) if tuple(source[:depth]) == parts[:depth])
         relative = f"from {'.' * (len(parts) - shared)}{'.'.join(source[shared:])} import {found['names']}"
@@ -137,10 +133,7 @@ def include_flags(includes: Sequence[Path]) -> list[str]:
 
 
 def proto_name(proto: Path, includes: Sequence[Path]) -> str:
-    """The name of a proto as others import it: its path below one of the include folders.
-
-    protoc itself compares paths letter by letter; here they are resolved first.
-    """
+    """Return a proto's import path. Paths are resolved first, because protoc compares them textually."""
     for folder in includes:
         if not folder.is_dir():
             raise CommandError(f"no such folder: {folder} (given with -I)")
@@ -159,7 +152,7 @@ def proto_name(proto: Path, includes: Sequence[Path]) -> str:
 
 
 def protoc_command() -> list[str]:
-    """How to run protoc with the plugins for typed stubs, wherever they were installed."""
+    """Return the protoc command with the mypy-protobuf plugins."""
     if find_spec("grpc_tools") is None:
         raise CommandError(f"protoc is missing (the package grpcio-tools): {EXTRA}")
     command = [sys.executable, "-m", "grpc_tools.protoc"]
@@ -172,19 +165,19 @@ def protoc_command() -> list[str]:
 
 
 def run_protoc(command: list[str], includes: Sequence[Path]) -> None:
-    """Run protoc once; what it refuses is explained where the mistake is a known one."""
+    """Run protoc, and raise `CommandError` with an explanation if it fails."""
     done = subprocess.run(
         command, check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="backslashreplace"
     )
     if done.returncode:
         lines = explain(done.stderr, ", ".join(map(str, includes))) or [
-            done.stderr.strip() or "protoc failed and said nothing"
+            done.stderr.strip() or "protoc failed without output"
         ]
         raise CommandError(*lines, exit_code=done.returncode)
 
 
 def refuse_unknown_methods(files: Iterable[FileDescriptorProto]) -> None:
-    """Say which annotations name methods that aren't there: protoc takes any text for one."""
+    """Raise `CommandError` if an annotation names a missing method."""
     faults = [
         f"{file.name}: {fault}"
         for file in files
@@ -195,11 +188,11 @@ def refuse_unknown_methods(files: Iterable[FileDescriptorProto]) -> None:
         raise CommandError(*faults)
 
 
-def install(fresh: Path, out: Path) -> list[Path]:
-    """Copy what was generated to where it belongs; the paths written."""
+def install(staging: Path, out: Path) -> list[Path]:
+    """Copy the generated files to `out` and return their paths."""
     written: list[Path] = []
-    for source in sorted(path for path in fresh.rglob("*") if path.is_file()):
-        target = out / source.relative_to(fresh)
+    for source in sorted(path for path in staging.rglob("*") if path.is_file()):
+        target = out / source.relative_to(staging)
         try:
             target.parent.mkdir(parents=True, exist_ok=True)
             target.write_bytes(source.read_bytes())
@@ -210,7 +203,7 @@ def install(fresh: Path, out: Path) -> list[Path]:
 
 
 def _script_folders() -> Iterator[str | None]:
-    """Where the plugins may be: beside this Python, where pip puts scripts, on the PATH (None)."""
+    """Yield the folders to search for plugins. None means PATH."""
     yield str(Path(sys.executable).parent)
     yield sysconfig.get_path("scripts")
     yield sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))
@@ -228,19 +221,14 @@ UNKNOWN_FIELD = re.compile(
 UNKNOWN_OPTION = re.compile(r'^(?P<where>.+?:\d+:\d+): Option "(?P<name>\(amends\.v1\.[^"]+)" unknown\.', re.MULTILINE)
 
 
-def explain(said: str, searched: str) -> list[str]:
-    """Lines for people in place of `said`, what protoc wrote; none if it is no classic mistake.
-
-    Arguments:
-        said: protoc's standard error.
-        searched: the include folders that were given, as words.
-    """
-    return [*_missing_imports(said, searched), *_unknown_options(said), *_unknown_fields(said)]
+def explain(stderr: str, searched: str) -> list[str]:
+    """Explain the common mistakes in protoc's stderr. `searched` lists the include folders."""
+    return [*_missing_imports(stderr, searched), *_unknown_options(stderr), *_unknown_fields(stderr)]
 
 
-def _missing_imports(said: str, searched: str) -> Iterator[str]:
-    absent = {match["name"] for match in NOT_FOUND.finditer(said)}
-    for match in MISSING_IMPORT.finditer(said):
+def _missing_imports(stderr: str, searched: str) -> Iterator[str]:
+    absent = {match["name"] for match in NOT_FOUND.finditer(stderr)}
+    for match in MISSING_IMPORT.finditer(stderr):
         if match["name"] not in absent:
             continue
         yield f'{match["where"]}: the import "{match["name"]}" is in no include folder ({searched}).'
@@ -250,12 +238,12 @@ def _missing_imports(said: str, searched: str) -> Iterator[str]:
             yield "Name the folder that the import is relative to with -I."
 
 
-def _unknown_options(said: str) -> Iterator[str]:
-    for match in UNKNOWN_OPTION.finditer(said):
+def _unknown_options(stderr: str) -> Iterator[str]:
+    for match in UNKNOWN_OPTION.finditer(stderr):
         yield f'{match["where"]}: the option {match["name"]} needs this line above: import "{OWN_IMPORT}";'
 
 
-def _unknown_fields(said: str) -> Iterator[str]:
+def _unknown_fields(stderr: str) -> Iterator[str]:
     known = ", ".join(field.name for field in StepOptions.DESCRIPTOR.fields)
-    for match in UNKNOWN_FIELD.finditer(said):
+    for match in UNKNOWN_FIELD.finditer(stderr):
         yield f"{match['where']}: (amends.v1.step) has no field {match['name']!r}; it has: {known}."

@@ -1,8 +1,4 @@
-"""What `check` found, for people and as data.
-
-A line says one thing. Names and sentences come from whoever wrote the definition: they are printed as text, never as
-markup.
-"""
+"""Renders the result of `check` as text or JSON. Text from a definition is never treated as markup."""
 
 from __future__ import annotations
 
@@ -30,7 +26,7 @@ PLACE = re.compile(r"(?:steps|on_compensated)\[\d+\]")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checked:
-    """A definition with its faults, or with what it will do. `source` says where it stands."""
+    """A definition with its errors or its explanation. `source` is the file or module that it came from."""
 
     source: str
     name: str
@@ -40,33 +36,33 @@ class Checked:
 
     @property
     def version(self) -> str:
-        """The version that it has or would have; empty where it has faults."""
+        """The definition's version, or an empty string if it is invalid."""
         return self.outlook.version if self.outlook is not None else ""
 
     @property
     def warnings(self) -> tuple[Fault, ...]:
-        """What its author should know."""
+        """The warnings about a valid definition."""
         return self.outlook.warnings if self.outlook is not None else ()
 
     @property
     def lacks_types(self) -> bool:
-        """Whether it carries no types at all, and a fault says so."""
+        """Whether the definition is invalid and carries no descriptors."""
         return bool(self.faults) and self.definition is not None and not self.definition.descriptors.file
 
     def step_at(self, path: str) -> str:
-        """The name of the step that a path leads into; empty where it leads into none."""
+        """Return the name of the step that a path points into, or an empty string."""
         found = PLACE.match(path)
         return step_names(self.definition).get(found[0], "") if found and self.definition is not None else ""
 
 
 def step_names(definition: SagaDefinition) -> Mapping[str, str]:
-    """The names of a definition's steps by their place, for example "steps[0]"."""
+    """Map paths such as "steps[0]" to step names."""
     lists = {"steps": definition.steps, "on_compensated": definition.on_compensated}
     return {f"{path}[{index}]": step.name for path, steps in lists.items() for index, step in enumerate(steps)}
 
 
 def as_json(checked: Checked) -> dict[str, Json]:
-    """Everything that was found, as data."""
+    """Return the result for `--json`."""
     found: dict[str, Json] = {
         "source": checked.source,
         "name": checked.name,
@@ -83,7 +79,7 @@ def _listed(checked: Checked, faults: tuple[Fault, ...]) -> list[dict[str, str]]
 
 
 def print_report(checked: Checked, output: Console) -> None:
-    """Print what was found of one definition."""
+    """Print the result for one definition."""
     for line in (*_headline(checked), *_lines(checked), Text()):
         output.print(line, soft_wrap=True)
 
