@@ -1,4 +1,4 @@
-"""Annotations that name methods which aren't there: protoc lets them pass, `amends generate` and `add()` don't."""
+"""Annotations that name missing methods, which protoc accepts."""
 
 from __future__ import annotations
 
@@ -27,13 +27,11 @@ def annotated(**names: str) -> ServiceDescriptorProto:
         {"compensation": "o.O/X"},
     ],
 )
-def test_names_that_are_there_or_elsewhere(names: dict[str, str]) -> None:
-    """Methods of the service, by either name; those of other services are not judged."""
+def test_known_and_external_methods_are_accepted(names: dict[str, str]) -> None:
     assert not [*unknown_methods(annotated(**names), "t.Tickets")]
 
 
-def test_names_that_are_not_there() -> None:
-    """Each with what was most likely meant, or with what there is."""
+def test_missing_methods_get_a_suggestion() -> None:
     misspelt, elsewhere = unknown_methods(annotated(compensation="Relase", lookup="t.Tickets/Xyzzy"), "t.Tickets")
     assert misspelt == (
         "t.Tickets/Hold: the annotation (amends.v1.step) says compensation: 'Relase', but the service has no such "

@@ -1,4 +1,4 @@
-"""Reflection over real gRPC: payloads stay readable whoever comes and goes, in both versions of the protocol."""
+"""Server reflection v1 and v1alpha over real gRPC."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ Ask: Any = _messages.ServerReflectionRequest
 async def ask(
     served: Served, *questions: Any, service: str = SERVICES[0]
 ) -> list[Any]:  # Any: untyped, see the imports
-    """The answers to questions on one stream."""
     call = served.channel.stream_stream(
         f"/{service}/ServerReflectionInfo",
         request_serializer=Ask.SerializeToString,
@@ -34,14 +33,13 @@ async def ask(
 
 
 def files(answer: Any) -> dict[str, FileDescriptorProto]:  # Any: untyped, see the imports
-    """The files of an answer."""
     parsed = (FileDescriptorProto.FromString(raw) for raw in answer.file_descriptor_response.file_descriptor_proto)
     return {file.name: file for file in parsed}
 
 
 @pytest.mark.parametrize("service", SERVICES)
-async def test_both_versions_list_what_answers_here(served: Served, service: str) -> None:
-    """grpcurl before 1.8.8 speaks v1alpha only, buf curl v1."""
+async def test_both_versions_list_services(served: Served, service: str) -> None:
+    """grpcurl before 1.8.8 speaks only v1alpha; buf curl speaks v1."""
     (answer,) = await ask(served, Ask(list_services=""), service=service)
     names = {each.name for each in answer.list_services_response.service}
     assert {"amends.v1.SagaService", "amends.v1.OperatorService", "grpc.health.v1.Health", *SERVICES} <= names
@@ -49,8 +47,7 @@ async def test_both_versions_list_what_answers_here(served: Served, service: str
     assert all(files(answer) for answer in described)
 
 
-async def test_types_of_a_participant_stay_when_it_has_gone(served: Served) -> None:
-    """A payload is readable before and after participants come and go."""
+async def test_types_outlive_their_participant(served: Served) -> None:
     question = Ask(file_containing_symbol="scenario.v1.DoRequest")
     (before,) = await ask(served, question)
     assert before.error_response.error_code == 5
@@ -64,7 +61,6 @@ async def test_types_of_a_participant_stay_when_it_has_gone(served: Served) -> N
 
 
 async def test_types_of_a_definition_need_no_participant(served: Served) -> None:
-    """A saga's payloads are readable although its participants were never seen by this process."""
     (before,) = await ask(served, Ask(file_containing_symbol="scenario.v1.StepService.Do"))
     assert before.error_response.error_code == 5
     await served.register()
@@ -75,14 +71,13 @@ async def test_types_of_a_definition_need_no_participant(served: Served) -> None
 
 
 async def test_our_own_fields_have_json_names(served: Served) -> None:
-    """One answer shows all fields in one spelling."""
     (answer,) = await ask(served, Ask(file_containing_symbol="amends.v1.Saga"))
     saga = next(each for each in files(answer)["amends/v1/saga.proto"].message_type if each.name == "Saga")
     assert "sagaId" in {field.json_name for field in saga.field}
 
 
-async def test_extension_numbers_of_a_known_type_are_no_error(served: Served) -> None:
-    """A reader that got an error for a type without extensions showed its payloads as unknown."""
+async def test_type_without_extensions_returns_an_empty_list(served: Served) -> None:
+    """Clients take an error to mean that the type is unknown."""
     known, unknown = await ask(
         served,
         Ask(all_extension_numbers_of_type="amends.v1.Saga"),
@@ -93,15 +88,13 @@ async def test_extension_numbers_of_a_known_type_are_no_error(served: Served) ->
     assert unknown.error_response.error_code == 5
 
 
-async def test_a_bad_question_ends_no_stream(served: Served) -> None:
-    """What asks nothing is told so, and the next question is answered."""
+async def test_invalid_request_keeps_the_stream_open(served: Served) -> None:
     nothing, listed = await ask(served, Ask(), Ask(list_services=""))
     assert nothing.error_response.error_code == 3
     assert listed.list_services_response.service
 
 
-async def test_error_details_and_protobufs_own_types_are_known(served: Served) -> None:
-    """Details of refusals, and payloads of types that none of our messages uses, are printed as JSON."""
+async def test_error_details_and_well_known_types_are_served(served: Served) -> None:
     names = ("google.rpc.BadRequest", "google.rpc.Status", "google.protobuf.StringValue", "google.protobuf.Struct")
     answers = await ask(served, *(Ask(file_containing_symbol=name) for name in names))
     assert all(files(answer) for answer in answers)

@@ -1,4 +1,4 @@
-"""`amends check` on Python modules and on definition files: faults, warnings, and what each step does when in doubt."""
+"""`amends check` on Python modules and JSON definitions."""
 
 from __future__ import annotations
 
@@ -29,15 +29,19 @@ Close = method(Lodging.Close, CloseRequest, CloseResponse)
 trip = Saga("trip", input=Trip, timeout=timedelta(minutes=2))
 i = trip.input
 """
+ASSUMED = (
+    "Deduplication is assumed for Pay: at a static participant, a retry after an unknown outcome marks the saga"
+    " unproven. Declare it with guarantee=Guarantee.KEY on the step or option (amends.v1.step).guarantee on the method"
+)
 UNSEALED = (
-    "steps[1].guarantee (step pay): Pay has neither a barrier nor a lookup that seals, so if it doesn't answer a person"
-    " has to find out whether it happened; serve it with the barrier (GUARANTEE_BARRIER), best with a lookup"
+    "steps[1].guarantee (step pay): Pay has neither a barrier nor a sealing lookup, so an operator must resolve"
+    " an unknown outcome; serve it with the barrier (GUARANTEE_BARRIER), ideally with a lookup"
 )
 
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The working directory; what a command adds to the import path is taken out again."""
+    """Change to a temporary folder and restore `sys.path` afterwards."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     return tmp_path
@@ -48,8 +52,7 @@ def check(runner: CliRunner, *arguments: str) -> Result:
     return runner.invoke(app, ["check", *arguments])
 
 
-def test_a_sound_saga_is_shown_step_by_step(folder: Path, runner: CliRunner) -> None:
-    """Per step: the calls and where their fields come from, key use, who serves it, and what happens in doubt."""
+def test_valid_saga_is_explained_step_by_step(folder: Path, runner: CliRunner) -> None:
     (folder / "trips.py").write_text(
         HEAD
         + """
@@ -76,10 +79,10 @@ trip: fine, version {version}, 1 warning  (trips.py:trip)
                    reason = failure.message
     lookup       definitions_test.v1.LodgingService/FindHold
                    guest = hold.request.guest
-    key          BARRIER: once per key, remembered for 1 h; an action that comes after its compensation is refused
+    key          BARRIER: once per key, remembered for 1 h; an action that arrives after its compensation is rejected
     served by    the one that serves definitions_test.v1.LodgingService
-    if unknown   repeated with the same key for 30 s of trying, at most 1 h after the first call
-                 then FindHold is asked, for 1 h: OK says that it happened, a sealed NOT_FOUND that it never will
+    if unknown   retried with the same key for 30 s, at most 1 h after the first call
+                 then FindHold is called for 1 h: OK means it happened, a sealed NOT_FOUND means it never will
                  else undone as if it had happened, and the saga rolls back: Free finds it by the action's key
   pay, pivot, after hold
     action       definitions_test.v1.LodgingService/Pay
@@ -89,24 +92,23 @@ trip: fine, version {version}, 1 warning  (trips.py:trip)
     lookup       none
     key          KEY: once per key
     served by    the one that serves definitions_test.v1.LodgingService
-    if unknown   not repeated: it is to be called at most once
-                 else parked for a person, never guessed; the saga stays RUNNING
+    if unknown   not retried (at_most_once)
+                 else parked for an operator; the saga stays RUNNING
   sorry, once the saga is compensated, at once
     action       definitions_test.v1.LodgingService/Pay
                    booking_id = saga.id
     undo         none
     lookup       none
-    key          KEY: once per key
+    key          KEY: once per key. {ASSUMED}
     served by    desk
-    if unknown   repeated with the same key for 1 h of trying
-                 else parked for a person; the saga stays COMPENSATED
+    if unknown   retried with the same key for 1 h
+                 else parked for an operator; the saga stays COMPENSATED
 
 """
     )
 
 
-def test_warnings_count_if_they_are_to(folder: Path, runner: CliRunner) -> None:
-    """Exit code for CI: 0 with warnings, 1 with `--strict`."""
+def test_strict_fails_on_warnings(folder: Path, runner: CliRunner) -> None:
     (folder / "warned.py").write_text(HEAD + 'trip.pivot("pay", Pay())\n')
     assert check(runner, "warned.py").exit_code == 0
     assert check(runner, "warned.py", "--strict").exit_code == 1
@@ -114,8 +116,7 @@ def test_warnings_count_if_they_are_to(folder: Path, runner: CliRunner) -> None:
     assert check(runner, "safe.py", "--strict").exit_code == 0
 
 
-def test_every_fault_of_registration_with_its_step(folder: Path, runner: CliRunner) -> None:
-    """The same faults as at a coordinator, each with its path and the name of its step."""
+def test_errors_name_their_path_and_step(folder: Path, runner: CliRunner) -> None:
     (folder / "bad.py").write_text(
         HEAD
         + """
@@ -143,10 +144,9 @@ trip.step("astray", method(Lodging.Astray, AstrayRequest, PayResponse)())
     ],
     ids=["field", "undo", "input"],
 )
-def test_what_the_builder_refuses_is_a_fault_too(
+def test_builder_error_is_reported_with_its_line(
     folder: Path, runner: CliRunner, line: str, where: str, said: str
 ) -> None:
-    """A description that can't be built is told with its line, in the builder's words."""
     (folder / "wrong.py").write_text(f"{HEAD}{line}\n")
     done = check(runner, "wrong.py")
     assert (done.exit_code, done.stderr) == (1, "")
@@ -164,15 +164,13 @@ sys.exit(main())
 """
 
 
-def test_nothing_of_a_coordinator_has_to_be_installed(folder: Path) -> None:
-    """The checks need protobuf and no more, so a pipeline can do with `amends[cli]`."""
+def test_check_needs_no_coordinator_extra(folder: Path) -> None:
     (folder / "sound.py").write_text(HEAD + 'trip.pivot("pay", Pay())\n')
     done = subprocess.run([sys.executable, "-c", WITHOUT_COORDINATOR], check=False, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_one_saga_of_several_and_none_twice(folder: Path, runner: CliRunner) -> None:
-    """`module:name` chooses; a saga that stands in two targets is checked once."""
+def test_targets_select_and_deduplicate_sagas(folder: Path, runner: CliRunner) -> None:
     (folder / "two.py").write_text(
         HEAD
         + """
@@ -193,8 +191,8 @@ print("what a module prints stands in no report")
     assert names("two.py:alias", "two.py:rest") == ["two.py:alias trip", "two.py:rest rest"]
 
 
-def test_json_is_all_there_is_on_stdout(folder: Path) -> None:
-    """A script reads the report also where imported code writes past Python's own stdout: C code, another process."""
+def test_import_output_stays_out_of_json(folder: Path) -> None:
+    """C code and subprocesses bypass `sys.stdout`."""
     (folder / "loud.py").write_text(
         HEAD
         + """
@@ -212,8 +210,7 @@ trip.pivot("pay", Pay())
     assert all(word in done.stderr for word in ("written", "called", "kept back", "buffered"))
 
 
-def test_a_module_of_a_package_is_imported_as_its_program_does(folder: Path, runner: CliRunner) -> None:
-    """By name from the working directory, or by path: relative imports work, and so do modules beside it."""
+def test_package_module_imports_by_name_or_path(folder: Path, runner: CliRunner) -> None:
     package = folder / "agency_to_check"
     package.mkdir()
     (package / "__init__.py").touch()
@@ -233,7 +230,7 @@ def test_a_module_of_a_package_is_imported_as_its_program_does(folder: Path, run
         ("gone.json", None, "can't read gone.json: No such file or directory"),
         ("gone_to_check", None, "no module 'gone_to_check'"),
         ("empty.py", "", "empty.py: there is no amends.Saga at module level."),
-        ("named.py:other", HEAD, "'other' is no amends.Saga; the module has: trip."),
+        ("named.py:other", HEAD, "'other' is not an amends.Saga; the module has: trip."),
         ("syntax.py", "def (", "syntax.py can't be imported: invalid syntax (syntax.py, line 1)"),
         ("needs.py", "\nimport not_there", "needs.py can't be imported: it needs the module 'not_there'"),
         ("crash.py", "\n1 / 0", "crash.py:2 can't be imported: ZeroDivisionError: division by zero"),
@@ -247,10 +244,9 @@ def test_a_module_of_a_package_is_imported_as_its_program_does(folder: Path, run
         ("odd.json", '{"steps": [{"nme": "a"}]}', "odd.json: steps.nme is no field of amends.v1.Step."),
     ],
 )
-def test_a_target_that_cannot_be_used(
+def test_unusable_target_exits_with_2(
     folder: Path, runner: CliRunner, target: str, content: str | None, said: str
 ) -> None:
-    """Exit code 2, one or two sentences, never a traceback."""
     if content is not None:
         (folder / target.partition(":")[0]).write_text(content)
     done = check(runner, target)
@@ -259,8 +255,7 @@ def test_a_target_that_cannot_be_used(
     assert "Traceback" not in done.stderr
 
 
-def test_no_line_of_another_file_is_named(folder: Path, runner: CliRunner) -> None:
-    """Where an error came up elsewhere, the target's line that led there is told, not the number of another file's."""
+def test_error_line_belongs_to_the_target(folder: Path, runner: CliRunner) -> None:
     broken = folder / "broken_to_check"
     broken.mkdir()
     (broken / "__init__.py").write_text("\n" * 40 + "1 / 0")
@@ -269,8 +264,7 @@ def test_no_line_of_another_file_is_named(folder: Path, runner: CliRunner) -> No
         assert check(runner, target).stderr.startswith(f"{target}:3 can't be imported: ZeroDivisionError")
 
 
-def test_an_object_that_is_what_it_is_only_later_stays_asleep(folder: Path, runner: CliRunner) -> None:
-    """Lazy objects, like the settings of a web framework, load when they are asked for their class: they aren't."""
+def test_lazy_objects_are_not_loaded(folder: Path, runner: CliRunner) -> None:
     lazy = "class Lazy:\n    __class__ = property(lambda self: 1 / 0)\nsettings = Lazy()\n"
     (folder / "lazy_to_check.py").write_text(f'{HEAD}{lazy}trip.pivot("pay", Pay())\n')
     assert check(runner, "lazy_to_check.py").exit_code == 0
@@ -285,15 +279,13 @@ def definition_file(folder: Path, text: str = TRIP, *, carries_types: bool = Fal
     return "trip.json"
 
 
-def test_a_definition_file_that_carries_its_types(folder: Path, runner: CliRunner) -> None:
-    """The proto's JSON of a definition is checked like a module."""
+def test_json_definition_with_descriptors(folder: Path, runner: CliRunner) -> None:
     done = check(runner, definition_file(folder, carries_types=True))
     assert (done.exit_code, done.stdout.splitlines()[0][:20]) == (0, "trip: fine, version ")
     assert "(trip.json)" in done.stdout
 
 
 def test_types_from_a_descriptor_set(folder: Path, runner: CliRunner) -> None:
-    """A file without types takes them from `--descriptors`; without that, the fault says what is missing."""
     target = definition_file(folder)
     (folder / "types.binpb").write_bytes(ANNOUNCED.SerializeToString())
     assert check(runner, target, "--descriptors", "types.binpb").exit_code == 0
@@ -306,7 +298,6 @@ def test_types_from_a_descriptor_set(folder: Path, runner: CliRunner) -> None:
 
 
 def test_types_from_protos(folder: Path, runner: CliRunner) -> None:
-    """Types from `--proto`, with our own annotations found unasked; the version is that of the generated code."""
     protos = Path(__file__).parents[2] / "protos"
     types = ("--proto", "definitions_test/v1/lodging.proto", "-I", str(protos), "--json")
     (by_proto,) = json.loads(check(runner, definition_file(folder), *types).stdout)["definitions"]
@@ -317,7 +308,6 @@ def test_types_from_protos(folder: Path, runner: CliRunner) -> None:
 
 
 def test_literals_of_a_definition_file(folder: Path, runner: CliRunner) -> None:
-    """Literals are written as fields of their message; where its type is missing, that is said."""
     written = json.loads(json_format.MessageToJson(definition(TRIP)))
     request = {"@type": f"type.googleapis.com/{PACKAGE}.EverythingRequest", "key": "fixed", "price": {"units": 7}}
     written["steps"][2]["action"]["request"] = {"literals": request}
@@ -331,8 +321,7 @@ def test_literals_of_a_definition_file(folder: Path, runner: CliRunner) -> None:
     assert "Literals need their type: " in bare.stderr
 
 
-def test_faults_as_data(folder: Path, runner: CliRunner) -> None:
-    """`--json` has everything: faults with path and step, or the steps and the warnings."""
+def test_json_report(folder: Path, runner: CliRunner) -> None:
     text = TRIP.replace(f"{SERVICE}/Pay", f"{SERVICE}/Pya")
     (bad,) = json.loads(check(runner, definition_file(folder, text, carries_types=True), "--json").stdout)[
         "definitions"

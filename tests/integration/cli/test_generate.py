@@ -1,4 +1,4 @@
-"""`amends generate` really run: what it writes works, and the classic mistakes are explained."""
+"""`amends generate` with real protoc."""
 
 from __future__ import annotations
 
@@ -50,7 +50,6 @@ def protos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_generated_modules_work(protos: Path, runner: CliRunner, tmp_path: Path) -> None:
-    """Modules and typed stubs for messages and services, at the protos' own relative paths; ours are found unasked."""
     done = runner.invoke(
         app,
         ["generate", str(protos / "bakery.proto"), "bakery/v1/cake.proto", "-I", "protos", "--out", "made"],
@@ -77,8 +76,7 @@ def test_generated_modules_work(protos: Path, runner: CliRunner, tmp_path: Path)
     ],
     ids=["plain", "both"],
 )
-def test_handlers_may_be_plain(protos: Path, runner: CliRunner, tmp_path: Path, handlers: str, lets: str) -> None:
-    """Whoever writes `def` instead of `async def` gets stubs that let them."""
+def test_sync_handler_stubs(protos: Path, runner: CliRunner, tmp_path: Path, handlers: str, lets: str) -> None:
     done = runner.invoke(
         app, ["generate", str(protos / "bakery.proto"), "-I", "protos", "--out", "made", "--handlers", handlers]
     )
@@ -89,7 +87,6 @@ def test_handlers_may_be_plain(protos: Path, runner: CliRunner, tmp_path: Path, 
 def test_the_working_directory_is_the_default_include_path(
     protos: Path, runner: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without -I imports are relative to where the command runs, however the proto is spelled."""
     monkeypatch.chdir(protos.parent.parent)
     done = runner.invoke(app, ["generate", "./bakery/../bakery/v1/bakery.proto", "--out", "."])
     assert done.exit_code == 0, done.stderr
@@ -97,7 +94,7 @@ def test_the_working_directory_is_the_default_include_path(
 
 
 def refused(runner: CliRunner, *arguments: str) -> list[str]:
-    """The lines of the error that the command ends with; nothing may have been written."""
+    """Return the command's error lines, and check that it wrote nothing."""
     done = runner.invoke(app, ["generate", *arguments, "--out", "made"])
     assert (done.exit_code, done.stdout) == (1, "")
     assert not Path("made").exists()
@@ -105,7 +102,6 @@ def refused(runner: CliRunner, *arguments: str) -> list[str]:
 
 
 def test_wrong_import_of_the_annotations(protos: Path, runner: CliRunner) -> None:
-    """The path that is wrong and the one that is right."""
     proto = protos / "bakery.proto"
     proto.write_text(SERVICE.replace("amends/v1/annotations", "amends/annotations"), "utf-8")
     assert refused(runner, str(proto), "-I", "protos") == [
@@ -114,8 +110,7 @@ def test_wrong_import_of_the_annotations(protos: Path, runner: CliRunner) -> Non
     ]
 
 
-def test_an_import_that_is_not_found(protos: Path, runner: CliRunner) -> None:
-    """-I is the way out."""
+def test_missing_import(protos: Path, runner: CliRunner) -> None:
     (protos / "cake.proto").unlink()
     assert refused(runner, str(protos / "bakery.proto"), "-I", "protos") == [
         f'{protos / "bakery.proto"}:4:1: the import "bakery/v1/cake.proto" is in no include folder (protos).',
@@ -124,7 +119,6 @@ def test_an_import_that_is_not_found(protos: Path, runner: CliRunner) -> None:
 
 
 def test_annotations_used_without_their_import(protos: Path, runner: CliRunner) -> None:
-    """The line that is missing."""
     proto = protos / "bakery.proto"
     proto.write_text(SERVICE.replace('import "amends/v1/annotations.proto";', ""), "utf-8")
     (line,) = refused(runner, str(proto), "-I", "protos")
@@ -133,7 +127,6 @@ def test_annotations_used_without_their_import(protos: Path, runner: CliRunner) 
 
 
 def test_a_proto_outside_the_include_path(protos: Path, runner: CliRunner) -> None:
-    """Which folder to name."""
     Path("elsewhere").mkdir()
     assert refused(runner, str(protos / "bakery.proto"), "-I", "elsewhere") == [
         f"{protos / 'bakery.proto'} is outside the include path (elsewhere).",
@@ -143,28 +136,24 @@ def test_a_proto_outside_the_include_path(protos: Path, runner: CliRunner) -> No
 
 @pytest.mark.usefixtures("protos")
 def test_paths_that_do_not_exist(runner: CliRunner) -> None:
-    """A missing proto and a missing include folder."""
     assert refused(runner, "nope.proto")[0] == "no such file: nope.proto"
     assert refused(runner, "nope.proto", "-I", "nowhere") == ["no such folder: nowhere (given with -I)"]
 
 
-def test_what_protoc_itself_refuses(protos: Path, runner: CliRunner) -> None:
-    """Any other mistake: protoc's own words and its exit code."""
+def test_other_protoc_errors_pass_through(protos: Path, runner: CliRunner) -> None:
     (protos / "cake.proto").write_text('syntax = "proto3";\nmessage Cake { int32 layers = ; }\n', "utf-8")
     lines = refused(runner, str(protos / "cake.proto"), "-I", "protos")
     assert any("cake.proto:2:31: " in line for line in lines)
 
 
 def test_a_missing_plugin(protos: Path, runner: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The package to install."""
     monkeypatch.setattr(generate, "PLUGINS", ("protoc-gen-absent",))
     assert refused(runner, str(protos / "bakery.proto"), "-I", "protos") == [
         f"the protoc plugin protoc-gen-absent is missing (the package mypy-protobuf): {generate.EXTRA}"
     ]
 
 
-def test_a_place_that_cannot_be_written(protos: Path, runner: CliRunner) -> None:
-    """A file where the folder should be."""
+def test_unwritable_output_folder(protos: Path, runner: CliRunner) -> None:
     Path("taken").write_text("", "utf-8")
     done = runner.invoke(app, ["generate", str(protos / "cake.proto"), "-I", "protos", "--out", "taken"])
     assert (done.exit_code, done.stdout) == (1, "")
@@ -172,7 +161,6 @@ def test_a_place_that_cannot_be_written(protos: Path, runner: CliRunner) -> None
 
 
 def test_include_directory_holds_the_annotations() -> None:
-    """The folder for people who run protoc themselves."""
     assert (include_directory() / "amends" / "v1" / "annotations.proto").is_file()
 
 

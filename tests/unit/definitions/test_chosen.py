@@ -1,4 +1,4 @@
-"""The participant of a step that the saga's input chooses: which one it is, and what input chooses none."""
+"""Participants selected by the saga's input."""
 
 from __future__ import annotations
 
@@ -18,16 +18,14 @@ on_compensated { name: "sorry" participant_input: "card"
 """
 
 
-def test_the_input_chooses_for_life() -> None:
-    """Promise: which participant serves a step is read from the stored input, so it is the same after a crash."""
+def test_participant_is_read_from_the_stored_input() -> None:
     of = compiled(CHOSEN)
     found = saga(of, Trip(guest="inn-2").SerializeToString())
     names = [of.participant(found, StepName(step)) for step in ("book", "pay", "tell")]
     assert names == ["", "inn-2", "post"]
 
 
-def test_what_is_chosen_is_known_at_the_start() -> None:
-    """Promise: the participants that an input chooses are told once each, those of `on_compensated` steps too."""
+def test_selected_participants_are_listed_once() -> None:
     of = compiled(CHOSEN + AFTERWARDS)
     assert of.chosen_participants(Trip(guest="inn-2", card="inn-2").SerializeToString()) == {"inn-2"}
     assert of.chosen_participants(Trip(guest="inn-2", card="post").SerializeToString()) == {"inn-2", "post"}
@@ -35,24 +33,22 @@ def test_what_is_chosen_is_known_at_the_start() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "Inn", "an inn", "i" * 65, "inn\n", "1st"])
-def test_an_input_that_names_nobody_is_refused(name: str) -> None:
-    """Promise: a start whose input names no participant is refused with the field's path."""
+def test_invalid_participant_name_is_rejected(name: str) -> None:
     of = compiled(CHOSEN)
-    with pytest.raises(PayloadError, match="chooses the participant of a step") as caught:
+    with pytest.raises(PayloadError, match="invalid participant name") as caught:
         of.chosen_participants(Trip(guest=name).SerializeToString())
     assert caught.value.path == "input.guest"
 
 
-def test_a_damaged_input_chooses_nobody() -> None:
-    """L2: rows that somebody damaged end in an error of their own, and never in a call of whoever serves the method."""
+def test_corrupt_input_selects_no_participant() -> None:
+    """Covers L2."""
     of = compiled(CHOSEN)
     for damaged in (b"", b"\xff"):
         with pytest.raises(PayloadError):
             of.participant(saga(of, damaged), StepName("pay"))
 
 
-def test_the_choice_stays_in_the_resolved_definition() -> None:
-    """Promise: another choice is another version, and resolving again changes nothing."""
+def test_participant_input_is_part_of_the_version() -> None:
     chosen = registered(definition(CHOSEN))
     assert [step.participant_input for step in chosen.steps] == ["", "guest", ""]
     assert registered(chosen) == chosen

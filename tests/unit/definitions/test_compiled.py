@@ -1,4 +1,4 @@
-"""Compiled definitions: what is built from a saga, and what can't be."""
+"""Building requests and outputs from compiled definitions."""
 
 from __future__ import annotations
 
@@ -47,14 +47,12 @@ def everything(bindings: str, *, literals: str = "") -> str:
 
 
 def built(trip: lodging_pb2.Trip, bindings: str, *, literals: str = "") -> lodging_pb2.EverythingRequest:
-    """What the action of `everything` is called with."""
     of = compiled(everything(bindings, literals=literals))
     bound = of.bind(saga(of, trip.SerializeToString()), StepName("all"), Direction.ACTION)
     return lodging_pb2.EverythingRequest.FromString(bound)
 
 
 def test_fields_of_every_form_are_copied() -> None:
-    """Promise: bytes in, bytes out: whatever a field holds arrives at its target."""
     trip = lodging_pb2.Trip(
         guest="Ada",
         nights=3,
@@ -92,8 +90,7 @@ def test_fields_of_every_form_are_copied() -> None:
     assert request == expected
 
 
-def test_an_absent_source_leaves_its_target_alone() -> None:
-    """Promise: what isn't set is not made up: no empty messages, no zero where there was nothing."""
+def test_unset_source_leaves_target_unset() -> None:
     bindings = """
     bindings { target: "floor" input: "floor" } bindings { target: "price.units" input: "price.units" }
     bindings { target: "begin_time" input: "begin_time" } bindings { target: "key" input: "card" }
@@ -103,7 +100,6 @@ def test_an_absent_source_leaves_its_target_alone() -> None:
 
 
 def test_bindings_are_written_over_literals() -> None:
-    """Promise: literals stand where nothing is bound or nothing is there; lists and maps are replaced, not extended."""
     literal = lodging_pb2.EverythingRequest(
         wishes=["literal"],
         scores={"literal": 1},
@@ -126,8 +122,8 @@ def test_bindings_are_written_over_literals() -> None:
     assert request == lodging_pb2.EverythingRequest(wishes=["bound"], key="Ada", floor=7, photo=b"kept")
 
 
-def test_the_sagas_own_data() -> None:
-    """S2: the keys in a request are the keys in the metadata, in both forms and all directions."""
+def test_bound_keys_match_the_metadata() -> None:
+    """Covers S2."""
     names = ("SAGA_ID", "KEY", "ACTION_KEY", "ACTION_KEY_UUID")
     bindings = "".join(f'bindings {{ target: "{name.lower()}" saga: SAGA_FIELD_{name} }}' for name in names)
     of = compiled(f"""
@@ -145,8 +141,8 @@ def test_the_sagas_own_data() -> None:
     assert request.action_key_uuid == key_uuid("default", "trip-1/all/action")
 
 
-def test_keys_as_uuids_depend_on_the_ledger() -> None:
-    """S2: staging and production may share a participant; their keys differ, each the same for ever."""
+def test_key_uuids_differ_between_ledgers() -> None:
+    """Covers S2."""
     assert key_uuid("default", "order-1042/reserve/action") == "cfd066db-eccf-5434-9af2-5a87dc4794d9"
     definitions = [
         Catalog(ledger_name=name).compiled(stored(registered(definition()))) for name in ("default", "staging")
@@ -161,8 +157,8 @@ def test_keys_as_uuids_depend_on_the_ledger() -> None:
     assert len(set(expected)) == 2
 
 
-def test_compensation_and_lookup_are_built_from_what_the_action_left() -> None:
-    """S4: a compensation names what its action made; without the response it is not built with an empty id."""
+def test_compensation_and_lookup_copy_from_the_action() -> None:
+    """Covers S4."""
     of = compiled()
     asked = lodging_pb2.BookRequest(guest="Ada", nights=2, invoice="ACME").SerializeToString()
     answered = lodging_pb2.BookResponse(booking_id="b-7", guest="A. Lovelace").SerializeToString()
@@ -171,14 +167,14 @@ def test_compensation_and_lookup_are_built_from_what_the_action_left() -> None:
     assert cancel == lodging_pb2.CancelRequest(booking_id="b-7", guest="A. Lovelace", nights=2, invoice="ACME")
     find = lodging_pb2.FindBookingRequest.FromString(of.bind(unknown, BOOK, Direction.LOOKUP))
     assert find == lodging_pb2.FindBookingRequest(guest="Ada")
-    with pytest.raises(BindingError, match="the response of step book, which never arrived"):
+    with pytest.raises(BindingError, match="step book has no response"):
         of.bind(unknown, BOOK, Direction.COMPENSATION)
     with pytest.raises(BindingError, match="step pay of definition trip has no compensation"):
         of.bind(known, PAY, Direction.COMPENSATION)
 
 
 def test_by_key_a_compensation_is_built_without_the_response() -> None:
-    """S4: a compensation that finds its work by key can be called although the action never answered."""
+    """Covers S4."""
     written = definition()
     written.steps[0].compensation.method, written.steps[0].compensation.by_key = f"{SERVICE}/Cancel", True
     of = compile_definition(stored(registered(written)))
@@ -188,7 +184,6 @@ def test_by_key_a_compensation_is_built_without_the_response() -> None:
 
 
 def test_the_output_is_built_from_the_steps() -> None:
-    """Promise: the output says what the steps answered; a definition without one has none."""
     of = compiled()
     done = saga(
         of,
@@ -201,7 +196,7 @@ def test_the_output_is_built_from_the_steps() -> None:
     assert lodging_pb2.Booked.FromString(output) == lodging_pb2.Booked(
         booking_id="b-7", receipt_id="r-8", saga_id="trip-1"
     )
-    with pytest.raises(DamagedPayloadError, match="the saga's output can't be built"):
+    with pytest.raises(DamagedPayloadError, match="cannot build the saga's output"):
         of.output(saga(of, b"", intent("book", b"", b"\xff")))
     without = compiled(everything(""))
     assert without.output_type is None
@@ -209,25 +204,23 @@ def test_the_output_is_built_from_the_steps() -> None:
 
 
 def test_a_waived_step_leaves_its_part_of_the_output_empty() -> None:
-    """S3, L1: a step that a named person waived has no response, and holds up no commit."""
+    """Covers S3, L1."""
     of = compiled()
     booked = intent("book", b"", lodging_pb2.BookResponse(booking_id="b-7").SerializeToString())
     for waived in ((intent("pay", b"", None),), ()):
         output = of.output(saga(of, b"", booked, *waived))
         assert output is not None
         assert lodging_pb2.Booked.FromString(output) == lodging_pb2.Booked(booking_id="b-7", saga_id="trip-1")
-    with pytest.raises(
-        BindingError, match="the request of step pay, action can't be built: it copies from the respons"
-    ):
+    with pytest.raises(BindingError, match="the request of step pay, action: step book has no response"):
         of.bind(saga(of, b"", intent("book", b"", None)), PAY, Direction.ACTION)
 
 
-def test_stored_bytes_that_do_not_parse_are_no_fault_of_the_binding() -> None:
-    """L2: garbage in the ledger or from a participant ends in a defined outcome, never in a traceback."""
+def test_corrupt_payload_raises_damaged_payload_error() -> None:
+    """Covers L2."""
     of = compiled()
-    with pytest.raises(DamagedPayloadError, match="the request of step book, action can't be built"):
+    with pytest.raises(DamagedPayloadError, match="the request of step book, action: a stored payload"):
         of.bind(saga(of, b"\xff"), BOOK, Direction.ACTION)
-    with pytest.raises(BindingError, match="step book was never called"):
+    with pytest.raises(BindingError, match="step book has no request"):
         of.bind(saga(of, b""), BOOK, Direction.LOOKUP)
     assert of.parser(BOOK, Direction.ACTION)(lodging_pb2.BookResponse(guest="Ada").SerializeToString())
     assert of.parser(BOOK, Direction.COMPENSATION)(b"")
@@ -236,7 +229,6 @@ def test_stored_bytes_that_do_not_parse_are_no_fault_of_the_binding() -> None:
 
 
 def test_types_of_calls() -> None:
-    """Promise: `GetSaga` names the type of every payload."""
     of = compiled()
     assert of.request_type(BOOK, Direction.LOOKUP) == f"{PACKAGE}.FindBookingRequest"
     assert of.response_type(BOOK, Direction.LOOKUP) == f"{PACKAGE}.BookResponse"
@@ -246,7 +238,6 @@ def test_types_of_calls() -> None:
 
 
 def test_an_input_of_another_type_is_refused() -> None:
-    """Promise: a payload that doesn't parse, or is of another type, is refused and nothing is stored."""
     of = compiled()
     with pytest.raises(PayloadError, match=r"takes a definitions_test\.v1\.Trip, not a 'definitions_test\.v1\.Money'"):
         of.canonical_input(f"{PACKAGE}.Money", b"")
@@ -256,7 +247,7 @@ def test_an_input_of_another_type_is_refused() -> None:
 
 @given(st.dictionaries(st.text(), st.integers(-(2**31), 2**31 - 1), max_size=30))
 def test_equal_sagas_give_equal_bytes(scores: dict[str, int]) -> None:
-    """S9: equal inputs have equal bytes, however their maps were written; every attempt sends the same request."""
+    """Covers S9."""
     backwards = lodging_pb2.Trip(guest="Ada", scores=dict(reversed(scores.items())))
     forwards = lodging_pb2.Trip(guest="Ada", scores=scores)
     of = EVERYTHING
@@ -274,8 +265,8 @@ def test_equal_sagas_give_equal_bytes(scores: dict[str, int]) -> None:
 EVERYTHING = compiled(everything('bindings { target: "scores" input: "scores" } bindings { target: "trip" input: "" }'))
 
 
-def test_the_catalog_keeps_what_was_used_last() -> None:
-    """L2: definitions in memory have a bound; what fell out is compiled again, to the same plan."""
+def test_catalog_evicts_least_recently_used() -> None:
+    """Covers L2."""
     catalog = Catalog(capacity=2)
     definitions: list[StoredDefinition] = []
     for seconds in (1, 2, 3):
@@ -303,14 +294,13 @@ class SlowToRead:
 
     @property
     def content(self) -> bytes:
-        """The content, once it may be had."""
         self.asked.set()
         assert self.may_go_on.wait(timeout=30)
         return self.of.content
 
 
-def test_nobody_waits_for_another_definition_to_be_compiled() -> None:
-    """L2: the event loop asks for what is kept at every event, also while a large schema is compiled in a thread."""
+def test_cache_hit_does_not_wait_for_a_compilation() -> None:
+    """Covers L2."""
     catalog = Catalog()
     kept = catalog.compiled(stored(registered(definition())))
     slow = SlowToRead(stored(registered(definition())), threading.Event(), threading.Event())
@@ -330,8 +320,8 @@ def test_nobody_waits_for_another_definition_to_be_compiled() -> None:
 @pytest.mark.parametrize(
     "content", [b"\xff", b"", pb.SagaDefinition(steps=[pb.Step(name="a")]).SerializeToString(), TRIP.encode()]
 )
-def test_a_stored_definition_of_another_kind_is_a_clear_error(content: bytes) -> None:
-    """L2: a row that can't be read is an error with the definition's name, not a traceback of protobuf."""
+def test_corrupt_definition_raises_descriptor_error(content: bytes) -> None:
+    """Covers L2."""
     row = StoredDefinition(name="trip", version=DefinitionVersion("0" * 16), content=content, created_time=Instant(0))
     with pytest.raises(DescriptorError):
         compile_definition(row)

@@ -1,4 +1,4 @@
-"""Files of descriptors: their order, their fingerprints, and who contradicts whom."""
+"""Import order, digests and validity of file descriptors."""
 
 from __future__ import annotations
 
@@ -31,20 +31,19 @@ def money(*fields: str, name: str = "common/money.proto") -> FileDescriptorSet:
 
 
 @given(st.permutations(range(len(ANNOUNCED.file))))
-def test_a_pool_is_built_whatever_the_order(order: list[int]) -> None:
-    """Promise: participants may announce their files in any order."""
+def test_files_load_in_any_order(order: list[int]) -> None:
     schema = Schema(FileDescriptorSet(file=[ANNOUNCED.file[index] for index in order]))
     assert schema.method(f"{SERVICE}/Book").input_type.full_name == f"{PACKAGE}.BookRequest"
 
 
-def test_files_that_are_missing_or_go_in_a_circle_are_refused() -> None:
-    """L2: whatever a participant announces ends in a clear error."""
+def test_missing_and_cyclic_imports_are_rejected() -> None:
+    """Covers L2."""
     missing = FileDescriptorSet(file=[FileDescriptorProto(name="a.proto", dependency=["b.proto"])])
     missing.file[0].message_type.add(name="A")
     with pytest.raises(DescriptorError, match=r"file 'b.proto', which 'a.proto' imports, is not among the descriptors"):
         Schema(missing).message("A")
     missing.file.add(name="b.proto", dependency=["a.proto"])
-    with pytest.raises(DescriptorError, match="end the circle"):
+    with pytest.raises(DescriptorError, match="import cycle"):
         Schema(missing).message("A")
     chain = FileDescriptorSet(
         file=[
@@ -56,8 +55,7 @@ def test_files_that_are_missing_or_go_in_a_circle_are_refused() -> None:
     assert Schema(chain).message("A").full_name == "A"
 
 
-def test_comments_and_default_json_names_are_no_content() -> None:
-    """Promise: the same file has one fingerprint, from generated code, protoc or reflection."""
+def test_digest_ignores_comments_and_default_json_names() -> None:
     plain, rich = money("units_whole").file[0], money("units_whole").file[0]
     rich.source_code_info.location.add(leading_comments="what it is")
     rich.message_type[0].field[0].json_name = "unitsWhole"
@@ -67,12 +65,10 @@ def test_comments_and_default_json_names_are_no_content() -> None:
 
 
 def test_services_are_listed_by_full_name() -> None:
-    """Promise: a participant's services are those in its files."""
     assert services_of(ANNOUNCED) == {SERVICE}
 
 
 def test_protobufs_own_files_never_conflict() -> None:
-    """Promise: participants built with different releases of protobuf can serve one coordinator."""
     older = FileDescriptorSet(
         file=[FileDescriptorProto(name="google/protobuf/descriptor.proto", package="google.protobuf")]
     )
@@ -84,7 +80,7 @@ def test_protobufs_own_files_never_conflict() -> None:
 
 
 def test_our_own_annotations_never_conflict() -> None:
-    """L2: a participant that is built with a newer release of amends is no stranger to one with an older."""
+    """Covers L2."""
     newer, older = FileDescriptorSet(), FileDescriptorSet()
     annotations_pb2.DESCRIPTOR.CopyToProto(newer.file.add())
     annotations_pb2.DESCRIPTOR.CopyToProto(older.file.add())
@@ -93,8 +89,8 @@ def test_our_own_annotations_never_conflict() -> None:
     assert conflicts({"payments": participant_symbols(older)}, participant_symbols(newer)) == []
 
 
-def test_broken_text_in_descriptors_is_refused() -> None:
-    """L2: descriptors are proto2, where broken UTF-8 parses; it is refused before anything reads it as text."""
+def test_invalid_utf8_is_rejected() -> None:
+    """Covers L2."""
     for broken in (b"\x0a\x01\xff", b"\x22\x03\x0a\x01\xff", b"\x1a\x01\xff"):
         files = FileDescriptorSet()
         files.CopyFrom(ANNOUNCED)
@@ -105,6 +101,6 @@ def test_broken_text_in_descriptors_is_refused() -> None:
         written.descriptors.CopyFrom(files)
         with pytest.raises(InvalidDefinitionError) as caught:
             resolve(written, announced=[files])
-        assert Fault("descriptors.file[0]", "it has text that is not UTF-8; send files as protoc makes them") in (
+        assert Fault("descriptors.file[0]", "the file contains invalid UTF-8; regenerate it with protoc") in (
             caught.value.faults
         )

@@ -1,4 +1,4 @@
-"""Large schemas: many types that lead from one to the next."""
+"""Schemas with long chains of message types."""
 
 from __future__ import annotations
 
@@ -30,10 +30,8 @@ TYPES = [
 CHAIN = FileDescriptorProto(name="chain.proto", package="chain", syntax="proto3", message_type=TYPES)
 
 
-def test_types_that_lead_from_one_to_the_next_for_long() -> None:
-    """L2: what `check` accepts compiles, however large the schema: protobuf's own way of making classes would end in a
-    RecursionError.
-    """
+def test_long_type_chain_compiles() -> None:
+    """L2: protobuf's message factory would raise RecursionError."""
     action = f'method: "{SERVICE}/Everything" request {{ bindings {{ target: "key" input: "next.next.text" }} }}'
     step = f'steps {{ name: "all" kind: STEP_KIND_READ_ONLY action {{ {action} }} }}'
     written = definition(f'name: "all" input_type: "chain.M0" {step}')

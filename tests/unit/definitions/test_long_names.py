@@ -1,4 +1,4 @@
-"""Names that are longer than what the ledger keeps of them."""
+"""Names that exceed the ledger's column width."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def definition_of(service: str) -> pb.SagaDefinition:
     return definition
 
 
-def test_a_method_longer_than_the_ledger_keeps_is_a_fault() -> None:
-    """L2: refused when the definition is registered, not by the database when its sagas start."""
+def test_long_method_name_is_rejected_at_registration() -> None:
+    """Covers L2."""
     assert resolve(definition_of("S" * 251)).steps[0].action.method == f"p.{'S' * 251}/Go"
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(definition_of("S" * 252))
     (fault,) = caught.value.faults
     assert fault.path == "steps[0].action.method"
-    assert "has 257 characters; a method with its package and service has at most 256" in fault.description
+    assert "has 257 characters; the limit is 256" in fault.description

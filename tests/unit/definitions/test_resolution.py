@@ -1,4 +1,4 @@
-"""What registration fills in, and what a definition's version depends on."""
+"""Defaults that registration fills in, and definition versions."""
 
 from __future__ import annotations
 
@@ -31,7 +31,6 @@ PATIENT = RetryPlan(
 
 
 def test_defaults_by_kind_and_direction() -> None:
-    """Promise: budgets and timeouts are those of semantics.md section 5, and annotations come before defaults."""
     plan = compiled().plan
     book, pay, tell = plan.steps
     assert (book.kind, pay.kind, tell.kind) == (StepKind.COMPENSATABLE, StepKind.PIVOT, StepKind.RETRIABLE)
@@ -48,8 +47,8 @@ def test_defaults_by_kind_and_direction() -> None:
     assert plan.failure_policy is FailurePolicy.CONTINUE
 
 
-def test_a_read_only_step_behind_the_pivot_is_patient() -> None:
-    """L1: behind the point of no return a read-only step is repeated like a retriable one."""
+def test_read_only_step_after_the_pivot_has_the_long_budget() -> None:
+    """Covers L1."""
     written = definition()
     written.steps[2].kind = pb.STEP_KIND_READ_ONLY
     before = written.steps.add(name="before", kind=pb.STEP_KIND_READ_ONLY)
@@ -64,7 +63,6 @@ def test_a_read_only_step_behind_the_pivot_is_patient() -> None:
 
 
 def test_requests_are_resolved_by_name() -> None:
-    """Promise: a compensation's fields come from the response, else from the request; never guessed at run time."""
     book = registered(definition()).steps[0]
     assert bindings(book.compensation) == {
         "booking_id": "step_response book booking_id",
@@ -77,8 +75,7 @@ def test_requests_are_resolved_by_name() -> None:
     assert bindings(book.lookup) == {"guest": "step_request book guest"}, "a lookup has no response to read"
 
 
-def test_what_is_written_wins_over_names() -> None:
-    """Promise: explicit bindings, literals and `default_value` are never overwritten by a name."""
+def test_explicit_bindings_override_names() -> None:
     written = definition()
     call = written.steps[0].compensation
     call.method = f"{SERVICE}/Cancel"
@@ -97,7 +94,6 @@ def test_what_is_written_wins_over_names() -> None:
 
 
 def test_a_compensation_needs_the_response_only_if_it_reads_it() -> None:
-    """Promise: a compensation is never called with an empty id, and one that finds its work by key always can be."""
     book = compiled().plan.steps[0]
     assert book.compensation is not None
     assert book.lookup is not None
@@ -110,7 +106,6 @@ def test_a_compensation_needs_the_response_only_if_it_reads_it() -> None:
 
 
 def test_resolving_is_idempotent() -> None:
-    """Promise: registering what `GetSagaDefinition` answers is the same version again."""
     resolved = registered(definition())
     again = resolve(resolved)
     assert again == resolved
@@ -122,14 +117,12 @@ def test_resolving_is_idempotent() -> None:
 
 
 def test_the_argument_is_not_changed() -> None:
-    """Promise: resolving answers a copy."""
     written = definition()
     resolve(written, announced=[ANNOUNCED])
     assert written == definition()
 
 
 def test_equal_content_has_one_version() -> None:
-    """Promise: versions depend on content: not on who sent the types, nor how their files were made or ordered."""
     expected = registered(definition()).version
     sent = definition()
     sent.descriptors.CopyFrom(ANNOUNCED)
@@ -152,10 +145,8 @@ def test_equal_content_has_one_version() -> None:
     assert registered(shuffled).version == expected
 
 
-def test_options_that_others_defined_are_no_content() -> None:
-    """F19: a definition as `definition get --json` shows it has the version that it had: JSON carries no options that
-    it doesn't know, and whoever knows them writes them in another order.
-    """
+def test_version_ignores_custom_options() -> None:
+    """F19: JSON drops unknown options, and serializers order known ones differently."""
     http = b"\x82\xd3\xe4\x93\x02\x03\x22\x01/"  # option (google.api.http) = { post: "/" }
     behind, before = definition(), definition()
     for sent in (behind, before):
@@ -180,12 +171,10 @@ def test_options_that_others_defined_are_no_content() -> None:
     ],
 )
 def test_other_content_has_another_version(change: str) -> None:
-    """Promise: running sagas keep their version, because other content never gets the same one."""
     assert registered(definition(TRIP + change)).version != registered(definition()).version
 
 
 def test_another_type_is_another_version() -> None:
-    """Promise: a participant's deploy changes no running saga: new types make a new version."""
     newer = FileDescriptorSet()
     newer.CopyFrom(ANNOUNCED)
     money = next(file for file in newer.file if file.name.endswith("money.proto"))
@@ -194,7 +183,6 @@ def test_another_type_is_another_version() -> None:
 
 
 def test_only_the_needed_files_are_kept() -> None:
-    """Promise: a stored definition carries all that it needs, dependencies first, and nothing else."""
     written = definition()
     written.descriptors.file.append(FileDescriptorProto(name="a/stranger.proto", package="stranger"))
     names = [file.name for file in registered(written).descriptors.file]
@@ -204,7 +192,6 @@ def test_only_the_needed_files_are_kept() -> None:
 
 
 def test_own_files_come_before_announced_ones() -> None:
-    """Promise: what a definition carries is what it means; announced files only fill what is missing."""
     written = definition()
     own = FileDescriptorProto()
     own.CopyFrom(next(file for file in ANNOUNCED.file if file.name.endswith("money.proto")))
@@ -214,8 +201,8 @@ def test_own_files_come_before_announced_ones() -> None:
     assert [field.name for field in kept[own.name].message_type[0].field] == ["units", "currency", "exponent"]
 
 
-def test_files_that_make_no_schema_are_a_fault() -> None:
-    """L2: descriptors may hold anything; whatever protobuf says of them becomes a fault with a path."""
+def test_invalid_descriptors_are_reported() -> None:
+    """Covers L2."""
     written = definition()
     written.descriptors.CopyFrom(ANNOUNCED)
     lodging = next(file for file in written.descriptors.file if file.name.endswith("lodging.proto"))
@@ -227,8 +214,8 @@ def test_files_that_make_no_schema_are_a_fault() -> None:
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(written)
     found = {fault.path: fault.description for fault in caught.value.faults}
-    assert "is there twice with different content" in found[f"descriptors.file[{len(written.descriptors.file) - 1}]"]
+    assert "appears twice with different content" in found[f"descriptors.file[{len(written.descriptors.file) - 1}]"]
     assert "file 'missing.proto', which 'definitions_test/v1/lodging.proto' imports," in found["input_type"]
     lodging.dependency.remove("missing.proto")
-    with pytest.raises(InvalidDefinitionError, match="protobuf refuses file"):
+    with pytest.raises(InvalidDefinitionError, match="invalid file"):
         resolve(written)

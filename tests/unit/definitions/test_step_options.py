@@ -1,4 +1,4 @@
-"""Options of steps and calls: who wins, what is filled in, and what the core sees of them."""
+"""Precedence and defaults of step and call options."""
 
 from __future__ import annotations
 
@@ -54,8 +54,7 @@ def first(text: str) -> StepPlan:
     return compile_definition(stored(resolved)).plan.steps[0]
 
 
-def test_annotations_fill_what_the_definition_leaves_open() -> None:
-    """Promise: everything that the methods say is stored with the definition, so a later deploy changes no saga."""
+def test_annotations_fill_unset_options() -> None:
     step = first(held())
     assert step.action.rejected_codes == REJECTED_CODES - {"NOT_FOUND", "ALREADY_EXISTS"} | {"DATA_LOSS"}
     assert step.action.already_done_codes == {"ALREADY_EXISTS"}
@@ -70,8 +69,8 @@ def test_annotations_fill_what_the_definition_leaves_open() -> None:
     assert resolved.on_unknown == pb.ON_UNKNOWN_COMPENSATE
 
 
-def test_without_a_word_the_usual_codes_count() -> None:
-    """S4: a clear no is one of the five documented codes; NOT_FOUND says that there was nothing to undo."""
+def test_default_status_codes() -> None:
+    """Covers S4."""
     step = first(TRIP)
     assert (step.action.rejected_codes, step.action.already_done_codes) == (REJECTED_CODES, frozenset())
     assert step.compensation is not None
@@ -95,16 +94,15 @@ def test_without_a_word_the_usual_codes_count() -> None:
         ),
     ],
 )
-def test_the_definitions_word_about_a_code_wins(said: str, rejected: set[str], already_done: set[str]) -> None:
-    """Promise: what a definition says wins over the annotation, code by code, and again when it is registered again."""
+def test_definition_overrides_annotation_per_code(said: str, rejected: set[str], already_done: set[str]) -> None:
     step = first(held(said))
     always = {"FAILED_PRECONDITION", "INVALID_ARGUMENT", "OUT_OF_RANGE"}
     assert step.action.rejected_codes == always | rejected
     assert step.action.already_done_codes == already_done
 
 
-def test_a_list_that_is_empty_on_purpose_stays_empty() -> None:
-    """S4: a compensation for which no answer means that there was nothing to undo."""
+def test_explicit_empty_code_list_stays_empty() -> None:
+    """Covers S4."""
     for said, codes in (
         ("nothing_to_undo_codes {}", set[str]()),
         ("nothing_to_undo_codes { codes: [STATUS_CODE_NOT_FOUND, STATUS_CODE_NOT_FOUND] }", {"NOT_FOUND"}),
@@ -114,15 +112,14 @@ def test_a_list_that_is_empty_on_purpose_stays_empty() -> None:
         assert step.compensation.nothing_to_undo_codes == codes
 
 
-def test_a_step_that_can_have_no_lookup_forgets_what_asks_it() -> None:
-    """Promise: an annotation is a default, and none where the step has no use for it."""
+def test_already_done_annotation_is_ignored_without_a_lookup() -> None:
     step = first(held(kind="kind: STEP_KIND_READ_ONLY"))
     assert (step.action.already_done_codes, step.lookup) == (frozenset(), None)
     assert "ALREADY_EXISTS" in step.action.rejected_codes
 
 
-def test_a_step_promises_what_the_weakest_of_its_calls_does() -> None:
-    """S4: nothing is claimed that one of the three methods doesn't keep."""
+def test_step_guarantee_is_the_weakest_of_its_calls() -> None:
+    """Covers S4."""
     assert first(held()).guarantee is Guarantee.BARRIER
     for weakened in (held("guarantee: GUARANTEE_KEY"), held(undo="guarantee: GUARANTEE_KEY")):
         assert first(weakened).guarantee is Guarantee.KEY
@@ -134,8 +131,8 @@ def test_a_step_promises_what_the_weakest_of_its_calls_does() -> None:
     )
 
 
-def test_one_barrier_serves_one_service() -> None:
-    """S4, V17: an undo at another service knows nothing of the action, whatever both promise."""
+def test_barrier_does_not_span_services() -> None:
+    """Covers S4, V17."""
     written = definition(held())
     written.descriptors.CopyFrom(ANNOUNCED)
     lodging = next(file for file in written.descriptors.file if file.name.endswith("lodging.proto"))
@@ -150,7 +147,7 @@ def test_one_barrier_serves_one_service() -> None:
 
 
 def test_under_one_barrier_the_lookup_seals_and_the_undo_goes_by_key() -> None:
-    """S4: what runs under the action's own barrier finds its work by the action's key."""
+    """Covers S4."""
     step = first(held())
     assert step.lookup_seals
     assert step.compensation is not None
@@ -161,21 +158,21 @@ def test_under_one_barrier_the_lookup_seals_and_the_undo_goes_by_key() -> None:
     assert (behind.guarantee, behind.lookup_seals) == (Guarantee.BARRIER, False), "a retriable step's never does"
 
 
-def test_under_a_barrier_what_fills_the_undo_is_still_asked_for() -> None:
-    """S4: only who says `by_key` says that the request may be empty; a renamed field stays a fault."""
+def test_barrier_does_not_excuse_unfilled_undo_fields() -> None:
+    """Covers S4."""
     with pytest.raises(InvalidDefinitionError, match="nothing fills reason"):
         registered(definition(f'{HEAD} steps {{ name: "a" action {{ method: "{SERVICE}/Hold" }} }}'))
 
 
 def test_under_a_barrier_the_undo_is_built_without_the_response() -> None:
-    """S4: the barrier knows the key even when the response never arrived."""
+    """Covers S4."""
     of = compile_definition(stored(registered(definition(held()))))
     request = of.bind(saga(of, lodging_pb2.Trip(guest="Ada").SerializeToString(), intent("a", b"", None)), A, UNDO)
     assert lodging_pb2.FreeRequest.FromString(request) == lodging_pb2.FreeRequest(reason="Ada")
 
 
-def test_doubt_is_decided_as_the_step_says() -> None:
-    """S4: parking, waiting for the lookup, and calling at most once are the author's choice."""
+def test_unknown_outcome_options_reach_the_plan() -> None:
+    """Covers S4."""
     step = first(held(said="on_unknown: ON_UNKNOWN_PARK settle_delay { seconds: 90 } at_most_once: true"))
     assert (step.on_unknown, step.settle_delay_us, step.at_most_once) == (OnUnknown.PARK, 90_000_000, True)
     assert first(
@@ -183,8 +180,8 @@ def test_doubt_is_decided_as_the_step_says() -> None:
     ).at_most_once
 
 
-def test_whose_response_is_read() -> None:
-    """S3: a person who says that a call happened gives its response exactly where something reads it."""
+def test_plan_marks_responses_that_are_read() -> None:
+    """Covers S3."""
     later = 'bindings { target: "key" step_response { step: "a" path: "booking_id" } }'
     told = f'on_compensated {{ name: "t" action {{ method: "{SERVICE}/Everything" request {{ {later} }} }} }}'
     book = f'steps {{ name: "a" action {{ method: "{SERVICE}/Book" }} '
@@ -204,7 +201,7 @@ def test_whose_response_is_read() -> None:
 
 
 def telling(undo: str, told: str) -> CompiledDefinition:
-    """A saga whose undo and whose last word say something."""
+    """A saga with bindings in its compensation and its on_compensated step."""
     text = (
         f'{HEAD} steps {{ name: "a" action {{ method: "{SERVICE}/Book" }}'
         f' compensation {{ method: "{SERVICE}/Cancel" request {{ {undo} }} }} }}'
@@ -229,8 +226,7 @@ def failed(of: CompiledDefinition, failure: Failure | None, *steps: str) -> Saga
     )
 
 
-def test_the_failure_is_told() -> None:
-    """Promise: a compensation, and what follows the last of them, can say why; what isn't known is empty."""
+def test_failure_fields_are_bound() -> None:
     fields = (("key", "REASON"), ("saga_id", "MESSAGE"), ("action_key", "STEP"), ("action_key_uuid", "STATUS_CODE"))
     told = "".join(f'bindings {{ target: "{target}" failure: FAILURE_FIELD_{name} }}' for target, name in fields)
     of = telling('bindings { target: "reason" failure: FAILURE_FIELD_MESSAGE }', told)
@@ -252,8 +248,8 @@ def test_the_failure_is_told() -> None:
         assert lodging_pb2.EverythingRequest.FromString(empty) == lodging_pb2.EverythingRequest()
 
 
-def test_what_never_happened_is_not_told() -> None:
-    """L1: what follows the last compensation is built whatever the saga came to."""
+def test_fields_of_steps_that_never_ran_stay_empty() -> None:
+    """Covers L1."""
     told = (
         'bindings { target: "key" step_request { step: "a" path: "guest" } }'
         'bindings { target: "saga_id" step_response { step: "a" path: "guest" } }'
@@ -264,8 +260,8 @@ def test_what_never_happened_is_not_told() -> None:
         assert lodging_pb2.EverythingRequest.FromString(request) == lodging_pb2.EverythingRequest(key=key)
 
 
-def test_a_definition_of_the_release_before_still_runs() -> None:
-    """S4, L1: what is stored is never registered again; fields that it doesn't have count as what was known then."""
+def test_definition_stored_by_an_earlier_release_compiles() -> None:
+    """Covers S4, L1."""
     text = (Path(__file__).parent / "earlier" / "trip.txtpb").read_text("utf-8")
     before = text_format.Parse(text, pb.SagaDefinition())
     before.descriptors.CopyFrom(ANNOUNCED)
@@ -280,8 +276,7 @@ CODE_SETS = st.builds(CodeSets, CODES, CODES, CODES)
 
 
 @given(CODE_SETS, CODE_SETS)
-def test_saying_it_twice_changes_nothing(said: CodeSets, annotated: CodeSets) -> None:
-    """Promise: whatever a definition and an annotation say of a code, what is stored means the same again."""
+def test_merging_codes_is_idempotent(said: CodeSets, annotated: CodeSets) -> None:
     once = said.before(annotated)
     assert once.before(annotated) == once
     assert (once.added >= said.added, once.removed >= said.removed, once.done >= said.done) == (True, True, True)

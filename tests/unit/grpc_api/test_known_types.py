@@ -1,4 +1,4 @@
-"""What reflection knows of definitions, whatever becomes of those that ask."""
+"""Reflection's cache of definition types."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TYPE = "scenario.v1.DoRequest"
 
 
 class CountingLedger(MemoryLedger):
-    """The ledger in memory, which counts what is read, and in which whoever asks may hang up after the reading."""
+    """Counts reads, and can cancel the caller after one."""
 
     read = 0
     hangs_up = False
@@ -59,13 +59,12 @@ async def refreshed(types):
 
 
 def types_of(ledger: MemoryLedger) -> KnownTypes:
-    """What is known without any participant."""
     registry = Registry(ledger=ledger, clock=ManualClock(), telemetry=Telemetry(), lease_us=1)
     return KnownTypes((), registry=registry, ledger=ledger)
 
 
-async def test_one_that_hangs_up_takes_no_types_along(ledger: CountingLedger) -> None:
-    """L2: a client that went away while definitions were being read left their types unknown for ever."""
+async def test_cancelled_read_loses_no_types(ledger: CountingLedger) -> None:
+    """Covers L2."""
     types = types_of(ledger)
     ledger.hangs_up = True
     with pytest.raises(asyncio.CancelledError):
@@ -75,8 +74,7 @@ async def test_one_that_hangs_up_takes_no_types_along(ledger: CountingLedger) ->
     assert (await refreshed(types)).file_of_symbol(TYPE) is not None
 
 
-async def test_what_nobody_knows_costs_one_definition(ledger: CountingLedger) -> None:
-    """Each question for an unknown type looks for new definitions, and reads no more than one of those it knows."""
+async def test_refresh_reads_one_known_definition(ledger: CountingLedger) -> None:
     for number in range(40):
         await ledger.put_definition(stored_errand(name=f"errand_{number}", created_time=Instant(NOW + number)))
     types = types_of(ledger)
@@ -91,8 +89,8 @@ async def test_what_nobody_knows_costs_one_definition(ledger: CountingLedger) ->
     assert ledger.read <= 1 + 16
 
 
-async def test_a_damaged_definition_hides_no_other(ledger: CountingLedger) -> None:
-    """L2: its own types are unknown, and that is all."""
+async def test_corrupt_definition_hides_no_others(ledger: CountingLedger) -> None:
+    """Covers L2."""
     damaged = replace(stored_errand(name="damaged", created_time=Instant(NOW + 1)), content=b"\xff")
     await ledger.put_definition(damaged)
     assert (await refreshed(types_of(ledger))).file_of_symbol(TYPE) is not None

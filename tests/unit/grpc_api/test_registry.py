@@ -1,4 +1,4 @@
-"""Participants by lease: who serves what just now, what a renewal costs, what is refused."""
+"""Leases, renewals and conflicts in the participant registry."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LEASE_US = 30_000_000
 
 
 class CountingLedger(MemoryLedger):
-    """The ledger in memory, which counts what the registry writes, and can be out of reach."""
+    """Counts writes, and can be made unavailable."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,8 +48,6 @@ class CountingLedger(MemoryLedger):
 
 @dataclass
 class Bench:
-    """A registry with what it stands on."""
-
     ledger: CountingLedger
     clock: ManualClock
     telemetry: Telemetry
@@ -108,7 +106,6 @@ def renewal(participant: str = "shop", instance: str = "i-1") -> Announcement:
 
 
 async def test_an_instance_is_found_while_its_lease_holds(bench: Bench) -> None:
-    """An instance is called until its lease ends, not a moment longer."""
     await bench.registry.announce(announcement())
     bench.clock.advance(LEASE_US - 1)
     assert bench.addresses() == ["127.0.0.1:1"]
@@ -118,7 +115,6 @@ async def test_an_instance_is_found_while_its_lease_holds(bench: Bench) -> None:
 
 
 def large_files(name: str) -> FileDescriptorSet:
-    """Files of a participant's own, which take some milliseconds to look at."""
     file = FileDescriptorProto(name=f"{name}.proto", package=name, syntax="proto3")
     for number in range(200):
         message = file.message_type.add(name=f"Message{number}")
@@ -128,8 +124,8 @@ def large_files(name: str) -> FileDescriptorSet:
     return FileDescriptorSet(file=[file])
 
 
-async def test_the_fortieth_announcement_costs_what_the_first_one_does(bench: Bench) -> None:
-    """L2: after a stop all participants come back together, and each is compared with all that are there already."""
+async def test_announcement_cost_does_not_grow_with_participants(bench: Bench) -> None:
+    """L2: all participants register at once after a restart."""
     times_s: list[float] = []
     for number in range(40):
         name = f"p{number}"
@@ -140,8 +136,8 @@ async def test_the_fortieth_announcement_costs_what_the_first_one_does(bench: Be
     assert last_s < 3 * first_s
 
 
-async def test_what_a_participant_serves_is_known_while_it_is_away(bench: Bench) -> None:
-    """S4: what it has done is not handed to others to undo because it restarts; a coordinator that does still knows."""
+async def test_services_are_remembered_after_the_lease_expires(bench: Bench) -> None:
+    """S4: a restart must not send its compensations to another participant."""
     await bench.registry.announce(announcement())
     bench.clock.advance(LEASE_US)
     await bench.registry.withdraw("shop", "i-1")
@@ -153,7 +149,6 @@ async def test_what_a_participant_serves_is_known_while_it_is_away(bench: Bench)
 
 
 async def test_a_renewal_keeps_the_descriptors_and_moves_the_lease(bench: Bench) -> None:
-    """A renewal without descriptors keeps the old ones."""
     await bench.registry.announce(announcement())
     bench.clock.advance(LEASE_US // 2)
     announced = await bench.registry.announce(renewal())
@@ -163,8 +158,7 @@ async def test_a_renewal_keeps_the_descriptors_and_moves_the_lease(bench: Bench)
     assert list(bench.registry.schemas()) == ["shop"]
 
 
-async def test_a_renewal_is_cheap_and_a_restart_still_knows(bench: Bench) -> None:
-    """Renewed after each third of its lease: every second renewal is written, and what is stored never runs out."""
+async def test_every_second_renewal_is_stored(bench: Bench) -> None:
     await bench.registry.announce(announcement())
     for _ in range(8):
         bench.clock.advance(LEASE_US // 3)
@@ -174,16 +168,14 @@ async def test_a_renewal_is_cheap_and_a_restart_still_knows(bench: Bench) -> Non
     assert bench.ledger.written == 5
 
 
-async def test_what_changes_is_written_at_once(bench: Bench) -> None:
-    """A moved instance is found at its new address, also after a crash."""
+async def test_changed_address_is_stored_immediately(bench: Bench) -> None:
     await bench.registry.announce(announcement())
     await bench.registry.announce(announcement(address="127.0.0.1:2"))
     again = await bench.restarted()
     assert [row.address for row in again.instances(service=SERVICE, participant="")] == ["127.0.0.1:2"]
 
 
-async def test_withdrawn_at_once(bench: Bench) -> None:
-    """A withdrawn instance is called no more, also after a crash; withdrawing twice does no harm."""
+async def test_withdrawal_is_immediate_and_durable(bench: Bench) -> None:
     await bench.registry.announce(announcement())
     await bench.registry.withdraw("shop", "i-1")
     await bench.registry.withdraw("shop", "i-1")
@@ -192,8 +184,7 @@ async def test_withdrawn_at_once(bench: Bench) -> None:
     assert (await bench.restarted()).instances(service=SERVICE, participant="") == []
 
 
-async def test_who_comes_and_goes_is_told(bench: Bench) -> None:
-    """Telemetry hears of announcements, of those that a restart finds, and of those that take themselves out, once."""
+async def test_telemetry_reports_joins_and_leaves(bench: Bench) -> None:
     await bench.registry.announce(announcement())
     await bench.restarted()
     await bench.registry.withdraw("shop", "i-1")
@@ -202,7 +193,6 @@ async def test_who_comes_and_goes_is_told(bench: Bench) -> None:
 
 
 async def test_instances_in_a_stable_order_and_by_participant(bench: Bench) -> None:
-    """Two participants may serve one service with the same descriptors; a step may name which."""
     await bench.registry.announce(announcement("zoo", "i-9", address="127.0.0.1:9"))
     await bench.registry.announce(announcement("shop", "i-2", address="127.0.0.1:2"))
     await bench.registry.announce(announcement("shop", "i-1"))
@@ -211,10 +201,8 @@ async def test_instances_in_a_stable_order_and_by_participant(bench: Bench) -> N
     assert bench.addresses("other") == []
 
 
-async def test_during_a_deployment_each_process_is_called_for_what_it_serves_itself(bench: Bench) -> None:
-    """L2: the old process and the new one renew in turns; calls of the new service never go to the old one, and it
-    counts as served all the time.
-    """
+async def test_rolling_deploy_routes_by_each_instances_services(bench: Bench) -> None:
+    """Covers L2."""
     files = scenario_files()
     files.file[-1].service.add(name="NewService")
     new = f"{files.file[-1].package}.NewService"
@@ -229,16 +217,14 @@ async def test_during_a_deployment_each_process_is_called_for_what_it_serves_its
     assert not bench.registry.may_serve("shop", new)
 
 
-async def test_contradicting_descriptors_are_refused(bench: Bench) -> None:
-    """Two participants may not announce one service with different descriptors; nothing changes."""
+async def test_incompatible_descriptors_are_rejected(bench: Bench) -> None:
     await bench.registry.announce(announcement())
     with pytest.raises(DescriptorConflictError, match="incompatible with participant 'shop'"):
         await bench.registry.announce(announcement("zoo", files=other_file()))
     assert [each.participant.name for each in bench.registry.participants()] == ["shop"]
 
 
-async def test_one_that_is_gone_stands_in_nobodys_way(bench: Bench) -> None:
-    """A participant without a living instance announces nothing; coming back, it meets the contradiction itself."""
+async def test_expired_participant_causes_no_conflict(bench: Bench) -> None:
     await bench.registry.announce(announcement())
     bench.clock.advance(LEASE_US)
     await bench.registry.announce(announcement("zoo", files=other_file()))
@@ -248,14 +234,12 @@ async def test_one_that_is_gone_stands_in_nobodys_way(bench: Bench) -> None:
 
 
 async def test_a_deploy_replaces_its_own_descriptors(bench: Bench) -> None:
-    """Within one participant new descriptors supersede the old ones."""
     await bench.registry.announce(announcement())
     await bench.registry.announce(announcement(files=other_file()))
     assert bench.registry.schemas()["shop"] == other_file()
 
 
-async def test_what_can_not_be_described_is_refused(bench: Bench) -> None:
-    """Every announced service is described, with everything it depends on."""
+async def test_incomplete_descriptors_are_rejected(bench: Bench) -> None:
     with pytest.raises(UnknownParticipantError):
         await bench.registry.announce(renewal())
     with pytest.raises(UndescribedServicesError, match=r"a\.B"):
@@ -267,8 +251,8 @@ async def test_what_can_not_be_described_is_refused(bench: Bench) -> None:
     assert bench.registry.participants() == []
 
 
-async def test_a_ledger_out_of_reach_changes_nothing(bench: Bench) -> None:
-    """What a participant was told is durable (S11): refused is refused in memory too."""
+async def test_unavailable_ledger_changes_nothing(bench: Bench) -> None:
+    """Covers S11."""
     bench.ledger.out_of_reach = True
     with pytest.raises(LedgerUnavailableError):
         await bench.registry.announce(announcement())
@@ -278,8 +262,7 @@ async def test_a_ledger_out_of_reach_changes_nothing(bench: Bench) -> None:
     assert bench.addresses() == ["127.0.0.1:1"]
 
 
-async def test_instances_long_gone_leave_the_ledger(bench: Bench) -> None:
-    """Each start of a process is a new instance: those that are over must not pile up."""
+async def test_expired_instances_are_deleted(bench: Bench) -> None:
     await bench.registry.announce(announcement(instance="i-1"))
     bench.clock.advance(2 * LEASE_US)
     await bench.registry.announce(announcement(instance="i-2"))

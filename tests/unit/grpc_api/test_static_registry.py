@@ -1,4 +1,4 @@
-"""Static participants in the registry: they outlive restarts, move, share a service, and share no name."""
+"""Static participants in the registry."""
 
 from __future__ import annotations
 
@@ -38,7 +38,6 @@ def static(name: str = "bank", *, connection: StaticConnection = CONNECTION) -> 
 
 
 async def test_static_participants_outlive_restarts(bench: Bench) -> None:
-    """Known as it was, for ever, with everything that says how it is reached; repeating changes nothing else."""
     await bench.registry.put_static(static())
     bench.clock.advance(1_000 * LEASE_US)
     await bench.registry.put_static(static())
@@ -50,8 +49,7 @@ async def test_static_participants_outlive_restarts(bench: Bench) -> None:
     assert listed.participant.created_time < listed.participant.updated_time
 
 
-async def test_a_static_participant_moves(bench: Bench) -> None:
-    """Added again with another target, it is found there and nowhere else."""
+async def test_adding_again_changes_the_target(bench: Bench) -> None:
     await bench.registry.put_static(static())
     await bench.registry.put_static(static(connection=replace(CONNECTION, target="127.0.0.1:9")))
     assert bench.addresses("bank") == ["127.0.0.1:9"]
@@ -60,16 +58,14 @@ async def test_a_static_participant_moves(bench: Bench) -> None:
     ]
 
 
-async def test_a_static_and_an_announcing_one_serve_one_service(bench: Bench) -> None:
-    """Two participants may serve one service, whatever kind they are of; a step may name which."""
+async def test_static_and_announced_participants_share_a_service(bench: Bench) -> None:
     await bench.registry.announce(announcement("shop"))
     await bench.registry.put_static(static())
     assert bench.addresses() == ["dns:///bank.example:443", "127.0.0.1:1"]
     assert bench.addresses("shop") == ["127.0.0.1:1"]
 
 
-async def test_one_name_for_both_kinds_is_refused(bench: Bench) -> None:
-    """A process can't slip under a static participant's name, nor the other way round while a process lives."""
+async def test_static_and_announced_participants_cannot_share_a_name(bench: Bench) -> None:
     await bench.registry.put_static(static("bank"))
     with pytest.raises(NameTakenError, match=r"participant bank is static"):
         await bench.registry.announce(announcement("bank"))
@@ -84,8 +80,7 @@ async def test_one_name_for_both_kinds_is_refused(bench: Bench) -> None:
     assert instances == []
 
 
-async def test_removed_as_a_whole(bench: Bench) -> None:
-    """What is removed is called no more, also after a restart; its name is free, and removing again is harmless."""
+async def test_removal_is_durable_and_frees_the_name(bench: Bench) -> None:
     await bench.registry.put_static(static())
     await bench.registry.withdraw("bank", "static")
     assert bench.addresses() != []
@@ -96,8 +91,7 @@ async def test_removed_as_a_whole(bench: Bench) -> None:
     await bench.registry.announce(announcement("bank"))
 
 
-async def test_what_contradicts_is_refused(bench: Bench) -> None:
-    """A static participant counts as living: nobody may announce its types with other content, nor it theirs."""
+async def test_incompatible_descriptors_are_rejected(bench: Bench) -> None:
     await bench.registry.put_static(static())
     with pytest.raises(DescriptorConflictError, match=r"participant 'bank'"):
         await bench.registry.announce(announcement("zoo", files=other_file()))
@@ -106,8 +100,8 @@ async def test_what_contradicts_is_refused(bench: Bench) -> None:
     assert [each.participant.name for each in bench.registry.participants()] == ["bank"]
 
 
-async def test_a_name_that_protobuf_would_not_have_is_refused(bench: Bench) -> None:
-    """What a target calls its services is listed and logged; also one that has no methods."""
+async def test_invalid_service_name_is_rejected(bench: Bench) -> None:
+    """Service names are listed and logged, even if the service has no methods."""
     service = ServiceDescriptorProto(name="Desk\x1b[2J" + "x" * 10_000)
     file = FileDescriptorProto(name="desk.proto", package="desk", service=[service])
     with pytest.raises(DescriptorError) as caught:
@@ -117,8 +111,7 @@ async def test_a_name_that_protobuf_would_not_have_is_refused(bench: Bench) -> N
     assert bench.registry.participants() == []
 
 
-async def test_what_is_not_described_is_refused(bench: Bench) -> None:
-    """Named services have to be described, and something has to be."""
+async def test_undescribed_services_are_rejected(bench: Bench) -> None:
     with pytest.raises(UndescribedServicesError, match=r"a\.B"):
         await bench.registry.put_static(replace(static(), services=("a.B",)))
     messages_only = files_of(typed_pb2.DESCRIPTOR)

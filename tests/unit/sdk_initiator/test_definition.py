@@ -1,4 +1,4 @@
-"""A described saga becomes a definition that needs nothing else: data, descriptors and annotations."""
+"""Converting a saga builder to a self-contained definition."""
 
 from __future__ import annotations
 
@@ -30,8 +30,7 @@ from tests.unit.sdk_initiator.travel import (
 from typed.v1.typed_pb2 import PlanTrip, TripPlanned
 
 
-def test_every_part_of_the_description_is_in_the_definition() -> None:
-    """Typed SDK: what was said is what is sent."""
+def test_definition_contains_every_step_and_binding() -> None:
     definition = whole_saga().definition()
     assert (definition.name, definition.input_type, definition.output_type) == (
         "trip",
@@ -53,7 +52,6 @@ def test_every_part_of_the_description_is_in_the_definition() -> None:
 
 
 def test_options_of_steps_and_sagas_are_in_the_definition() -> None:
-    """Typed SDK: durations, budgets, policies and participants are sent as they were given."""
     saga = Saga(
         "trip",
         input=PlanTrip,
@@ -86,8 +84,7 @@ def test_options_of_steps_and_sagas_are_in_the_definition() -> None:
     assert definition.output_type == ""
 
 
-def test_options_of_doubt_are_in_the_definition() -> None:
-    """Typed SDK: codes, windows, guarantees of single calls and what is done in doubt are sent as they were given."""
+def test_unknown_outcome_options_are_in_the_definition() -> None:
     saga = Saga("trip", input=PlanTrip)
     book = saga.step(
         "book",
@@ -140,7 +137,6 @@ def test_options_of_doubt_are_in_the_definition() -> None:
 
 
 def test_the_descriptors_are_complete_and_in_order() -> None:
-    """Registering needs no running participant: the files suffice, in the order in which they come."""
     files = whole_saga().definition().descriptors.file
     pool = descriptor_pool.DescriptorPool()
     for file in files:
@@ -152,8 +148,7 @@ def test_the_descriptors_are_complete_and_in_order() -> None:
     assert (options.compensation, options.timeout.seconds) == ("CancelBooking", 2)
 
 
-def test_the_same_description_gives_the_same_bytes_in_every_process() -> None:
-    """A definition is versioned by its content, so a restarted or second client makes no second version."""
+def test_definition_is_identical_across_processes() -> None:
     code = "from tests.unit.sdk_initiator.travel import whole_saga; print(whole_saga().fingerprint())"
     path = [entry for entry in sys.path if entry]
     answers = {
@@ -169,8 +164,7 @@ def test_the_same_description_gives_the_same_bytes_in_every_process() -> None:
     assert answers == {whole_saga().fingerprint()}
 
 
-def test_the_coordinator_accepts_what_the_builder_makes() -> None:
-    """The builder's rules and the registration's are the same rules."""
+def test_registration_accepts_built_definitions() -> None:
     saga = whole_saga()
     saga.steps[1].looked_up_by(FindBooking(action_key=saga.action_key))
     resolved = resolve(saga.definition())
@@ -179,7 +173,6 @@ def test_the_coordinator_accepts_what_the_builder_makes() -> None:
 
 
 def test_an_explicit_empty_field_of_a_compensation_is_not_resolved_by_name() -> None:
-    """A compensation's request is resolved at registration, but never against what its author said."""
     named, emptied = new_saga(), new_saga()
     for saga, call in ((named, CancelBooking(reason="x")), (emptied, CancelBooking(reason="x", booking_id=""))):
         book = saga.step("book", Book(destination="Oslo")).compensated_by(call)

@@ -19,16 +19,14 @@ class Travel(TravelServiceServicer):
         raise NotImplementedError
 
 
-def test_a_method_knows_its_full_name_and_types() -> None:
-    """Typed SDK: the stub is the only place that knows a method's name."""
+def test_method_has_its_full_name_and_types() -> None:
     book = method(TravelServiceServicer.Book, BookRequest, BookResponse)
     assert book.full_name == "typed.v1.TravelService/Book"
     assert (book.request, book.response) == (BookRequest, BookResponse)
     assert repr(book) == "<method typed.v1.TravelService/Book>"
 
 
-def test_what_is_no_method_of_the_stub_is_refused_with_a_sentence() -> None:
-    """Typed SDK: a wrong pairing ends on its own line, when the module is imported, not in a running saga."""
+def test_invalid_method_arguments_are_rejected() -> None:
     anything = cast("Any", method)  # the checkers would refuse most of these
     servicer = TravelServiceServicer
     mistakes = [
@@ -38,7 +36,7 @@ def test_what_is_no_method_of_the_stub_is_refused_with_a_sentence() -> None:
         ),
         (
             (servicer.Book, BookRequest, QuoteResponse),
-            r"answers typed.v1.BookResponse, not typed.v1.QuoteR",
+            r"returns typed.v1.BookResponse, not typed.v1.QuoteR",
         ),
         (
             (servicer.Book, "BookRequest", BookResponse),
@@ -46,11 +44,11 @@ def test_what_is_no_method_of_the_stub_is_refused_with_a_sentence() -> None:
         ),
         (
             (servicer.Book, BookRequest, BookResponse()),
-            r"answers typed.v1.BookResponse: pass that gener",
+            r"returns typed.v1.BookResponse: pass that gener",
         ),
         (
             (servicer.Watch, WatchRequest, WatchResponse),
-            r"/Watch streams: only a method with one request",
+            r"/Watch is a streaming method",
         ),
         (
             (Travel.Book, BookRequest, BookResponse),
@@ -58,7 +56,7 @@ def test_what_is_no_method_of_the_stub_is_refused_with_a_sentence() -> None:
         ),
         (
             (len, BookRequest, BookResponse),
-            r"'len' of builtins isn't .*: pass that of the class",
+            r"'len' of builtins isn't .*: use the class",
         ),
         ((None, BookRequest, BookResponse), r"isn't a generated servicer's method"),
     ]
@@ -67,8 +65,7 @@ def test_what_is_no_method_of_the_stub_is_refused_with_a_sentence() -> None:
             anything(*arguments)
 
 
-def test_modules_that_do_not_belong_together_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Typed SDK: a stub that is newer than its messages is named, not guessed around."""
+def test_mismatched_generated_modules_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TravelServiceServicer.Book, "__qualname__", "TravelServiceServicer.Sell")
-    with pytest.raises(DefinitionError, match=r"has no method TravelServiceServicer.Sell: .* generate both"):
+    with pytest.raises(DefinitionError, match=r"has no method TravelServiceServicer.Sell: regenerate"):
         method(TravelServiceServicer.Book, BookRequest, BookResponse)

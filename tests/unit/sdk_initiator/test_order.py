@@ -1,4 +1,4 @@
-"""The builder and the registration agree on what may follow what, step by step."""
+"""The builder and registration apply the same step order rules to the same generated cases."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ def with_one_more(saga: Saga[PlanTrip, None], name: str, kind: StepKind, after: 
 
 
 @given(st.data())
-def test_what_the_builder_refuses_registration_refuses_too_and_nothing_else(data: st.DataObject) -> None:
-    """S6, V15: one rule in two places: no line is refused that could stand, and none accepted that could not."""
+def test_both_checkers_accept_the_same_orders(data: st.DataObject) -> None:
+    """Covers S6, V15."""
     saga = Saga("trip", input=PlanTrip)
     for index in range(data.draw(st.integers(1, 6), "steps")):
         kind = data.draw(KINDS, "kind")

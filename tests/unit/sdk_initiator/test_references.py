@@ -1,4 +1,4 @@
-"""References record which field was named, and refuse to be taken for values."""
+"""Field references record a path and cannot be used as values."""
 
 from __future__ import annotations
 
@@ -41,7 +41,6 @@ USES: dict[str, Callable[[Any], object]] = {
 
 @pytest.mark.parametrize("use", USES.values(), ids=USES.keys())
 def test_a_reference_is_not_a_value(use: Callable[[Any], object]) -> None:
-    """Typed SDK: a definition can't silently be built from something that has no value yet."""
     reference = new_saga().input.passenger
     with pytest.raises(NotAValueError, match=r"saga.input.passenger: this is a reference, not a value") as caught:
         use(reference)
@@ -49,7 +48,6 @@ def test_a_reference_is_not_a_value(use: Callable[[Any], object]) -> None:
 
 
 def test_a_reference_names_nested_fields() -> None:
-    """Typed SDK: the path that was written is the path that is bound."""
     saga = new_saga()
     source = source_of(saga.input.passenger.email)
     assert source is not None
@@ -57,8 +55,7 @@ def test_a_reference_names_nested_fields() -> None:
     assert repr(saga.input.passenger.email) == "<reference saga.input.passenger.email>"
 
 
-def test_a_field_that_is_not_there_is_named_with_the_one_that_is_meant() -> None:
-    """Typed SDK: without a checker the mistake is found on the same line."""
+def test_unknown_field_gets_a_suggestion() -> None:
     wanted = cast("Any", new_saga().input)  # the checkers would refuse these lines
     with pytest.raises(UnknownFieldError, match=r"typed.v1.PlanTrip has no field 'destinatoin': did you mean 'destin"):
         _ = wanted.destinatoin
@@ -68,8 +65,8 @@ def test_a_field_that_is_not_there_is_named_with_the_one_that_is_meant() -> None
         _ = wanted.tags.first
 
 
-def test_python_may_ask_a_reference_what_it_can_do() -> None:
-    """A debugger or a test runner that looks at a reference must not fail on it."""
+def test_reference_supports_introspection() -> None:
+    """Debuggers and test runners probe dunder attributes."""
     reference = new_saga().input.destination
     assert not hasattr(reference, "__fspath__")
     assert copy.copy(reference) is reference
@@ -78,7 +75,6 @@ def test_python_may_ask_a_reference_what_it_can_do() -> None:
 
 
 def test_a_reference_inside_a_literal_is_refused() -> None:
-    """Typed SDK: lists and maps are not assembled in a definition."""
     saga = new_saga()
     with pytest.raises(AmendsError, match=r"Book: tags is built from the reference saga.input.destination"):
         Book(tags=["x", saga.input.destination])

@@ -1,4 +1,4 @@
-"""The builder refuses at once what can't be a saga, each with a sentence that says what would be right."""
+"""The saga builder reports each mistake on the line that makes it."""
 
 from __future__ import annotations
 
@@ -35,21 +35,20 @@ def refused(message: str, mistake: Callable[[], object]) -> None:
 
 
 def test_names_are_checked() -> None:
-    """Keys are joined from names, so a name that could collide is none."""
+    """Keys are joined from names, so an unchecked name could collide."""
     anything = cast("Any", Saga)  # the checkers would refuse the last lines
     for name in ("", "Order", "1st", "a b", "ä", "a" * 65):
-        refused(r"a saga can't be called", partial(Saga, name, input=PlanTrip))
+        refused(r"invalid saga name", partial(Saga, name, input=PlanTrip))
     trip = new_saga()
     trip.step("book", Book(destination="Oslo"))
-    refused(r"saga 'trip' has a step 'book' already", lambda: trip.step("book", Book(destination="Oslo")))
+    refused(r"saga 'trip' already has a step 'book'", lambda: trip.step("book", Book(destination="Oslo")))
     for name in ("", "Book", "a-b", "a/b", "a" * 65):
-        refused(r"a step can't be called", partial(trip.step, name, Book(destination="Oslo")))
+        refused(r"invalid step name", partial(trip.step, name, Book(destination="Oslo")))
     refused(r"saga 'x': input is 'PlanTrip': pass a generated message class", lambda: anything("x", input="PlanTrip"))
     refused(r"saga 'x': output is <class 'int'>", lambda: anything("x", input=PlanTrip, output=int))
 
 
-def test_what_a_step_is_given_is_a_call() -> None:
-    """Not the method alone, not the generated function, not a message: what is easily given instead."""
+def test_step_requires_a_call() -> None:
     trip = new_saga()
     step = cast("Any", trip.step)  # the checkers would refuse them
     refused(r"step 'a' is given the method typed\.v1\.TravelService/Book without its request", lambda: step("a", Book))
@@ -65,37 +64,36 @@ def test_durations_are_checked() -> None:
     """A number is not silently taken for seconds."""
     anything = cast("Any", Saga)  # the checkers would refuse a number
     refused(r"saga 'x': timeout is 5: pass a timedelta", lambda: anything("x", input=PlanTrip, timeout=5))
-    refused(r"saga 'x': timeout is 0:00:00: it has", lambda: Saga("x", input=PlanTrip, timeout=timedelta()))
+    refused(r"saga 'x': timeout must be positive, got 0:00:00", lambda: Saga("x", input=PlanTrip, timeout=timedelta()))
     late, soon = timedelta(seconds=2), timedelta(seconds=1)
     refused(r"initial_delay 0:00:02 is longer than", lambda: Retry(initial_delay=late, maximum_delay=soon))
-    refused(r"total_timeout is -1 day", lambda: Retry(total_timeout=-soon))
-    refused(r"maximum_refusal_count is 0: it counts from 1", lambda: Retry(maximum_refusal_count=0))
+    refused(r"total_timeout must be positive, got -1 day", lambda: Retry(total_timeout=-soon))
+    refused(r"maximum_refusal_count must be from 1 to 10000, got 0", lambda: Retry(maximum_refusal_count=0))
     trip = new_saga()
-    refused(r"step 'b': settle_delay is 0", lambda: trip.step("b", Book(), settle_delay=timedelta()))
-    refused(r"step 'b': idempotency_window is -1", lambda: trip.step("b", Book(), idempotency_window=-soon))
-    refused(r"step 'b': timeout is 0", lambda: trip.step("b", Book(destination="x"), timeout=timedelta()))
+    refused(r"step 'b': settle_delay must be positive", lambda: trip.step("b", Book(), settle_delay=timedelta()))
+    refused(r"step 'b': idempotency_window must be positive", lambda: trip.step("b", Book(), idempotency_window=-soon))
+    refused(r"step 'b': timeout must be positive", lambda: trip.step("b", Book(destination="x"), timeout=timedelta()))
     book = trip.step("book", Book(destination="Oslo"))
     cancel = CancelBooking(booking_id="b")
     refused(r"the compensation of step 'book': timeout", lambda: book.compensated_by(cancel, timeout=-soon))
 
 
 def test_the_order_of_kinds_is_checked() -> None:
-    """S6: nothing that would have to be undone stands behind the point of no return."""
+    """Covers S6."""
     trip = new_saga()
     trip.step("book", Book(destination="Oslo"))
     trip.pivot("issue", Issue(booking_id="b"))
-    refused(r"step 'more' can't stand behind 'issue': .* nothing is undone", lambda: trip.step("more", Charge()))
-    refused(r"step 'again' can't be a pivot too: 'issue' is the point", lambda: trip.pivot("again", Issue()))
+    refused(r"step 'more' can't follow 'issue': nothing is compensated", lambda: trip.step("more", Charge()))
+    refused(r"step 'again' can't be a pivot: 'issue' is already", lambda: trip.pivot("again", Issue()))
     trip.retriable("mail", Mail(email="x"))
     trip.read_only("quote", Quote(destination="Oslo"))
     other = new_saga()
     other.retriable("mail", Mail(email="x"))
     refused(r"the pivot 'issue' has to come before the retriable step 'mail'", lambda: other.pivot("issue", Issue()))
-    refused(r"step 'book' can't stand behind 'mail'", lambda: other.step("book", Book()))
+    refused(r"step 'book' can't follow 'mail'", lambda: other.step("book", Book()))
 
 
-def test_steps_wait_for_what_they_are_told_to() -> None:
-    """Every step begins after all that nothing follows yet, or after what `after=` names, in the order of the saga."""
+def test_default_and_explicit_dependencies() -> None:
     trip = new_saga()
     quote = trip.read_only("quote", Quote(destination="Oslo"))
     book = trip.step("book", Book(destination="Oslo"), after=[quote])
@@ -110,42 +108,42 @@ def test_steps_wait_for_what_they_are_told_to() -> None:
     assert trip.steps == (quote, book, charge, alone, issue, mail, again, last)
 
 
-def test_only_steps_of_the_saga_can_be_waited_for() -> None:
-    """A mistake in `after=` is found on its line."""
+def test_invalid_after_is_rejected() -> None:
     trip = new_saga()
     book = trip.step("book", Book(destination="Oslo"))
     stranger = new_saga().step("book", Book())
     told = trip.on_compensated("told", Mail())
     add = cast("Any", trip.step)  # the checkers would refuse some of these
     refused(
-        r"after names <compensatable step 'book' of .*, which isn't one of this",
+        r"after contains <compensatable step 'book' of .*, which belongs to another saga",
         lambda: add("m", Charge(), after=[stranger]),
     )
     for after in (book, "book", ["book"], [None]):
         refused(
-            r"step 'm': after=.* isn't possible: pass the steps themselves, for example after=\(book,\)",
+            r"step 'm': invalid after=.*: pass a sequence of steps, for example after=\(book,\)",
             partial(add, "m", Charge(), after=after),
         )
     refused(
-        r"step 'm' can't wait for <retriable step 'told' .* wait only for each other",
+        r"step 'm' can't wait for <retriable step 'told' .* only one is an on_compensated",
         lambda: add("m", Charge(), after=[told]),
     )
     refused(r"step 'n' can't wait for <comp", lambda: trip.on_compensated("n", Mail(), after=[book]))
 
 
-def test_nothing_that_can_be_refused_runs_beside_the_point_of_no_return() -> None:
-    """S6, V15: all that could still say no is over when the pivot, or without one a retriable step, begins."""
+def test_rejectable_steps_precede_the_point_of_no_return() -> None:
+    """Covers S6, V15."""
     trip = new_saga()
     book = trip.step("book", Book(destination="Oslo"))
     trip.read_only("quote", Quote(destination="Oslo"), after=())
     refused(
-        r"step 'issue' is the point of no return, but nothing makes it wait for what can be refused: quote; name all",
+        r"step 'issue' is the point of no return and must wait for every step that can be rejected: add quote",
         lambda: trip.pivot("issue", Issue(), after=[book]),
     )
-    refused(r"'mail' is the point .*: book, quote; name all", lambda: trip.retriable("mail", Mail(), after=()))
+    refused(r"'mail' is the point .*: add book, quote to", lambda: trip.retriable("mail", Mail(), after=()))
     mail = trip.retriable("mail", Mail())
     refused(
-        r"read-only step 'late' can be refused, .* beside 'mail'", lambda: trip.read_only("late", Quote(), after=[book])
+        r"read-only step 'late' can be rejected, .* in parallel with 'mail'",
+        lambda: trip.read_only("late", Quote(), after=[book]),
     )
     late = trip.read_only("late", Quote(), after=[mail])
     beside = trip.retriable("beside", Mail(), after=[book, trip.steps[1]])
@@ -157,27 +155,26 @@ def test_nothing_that_can_be_refused_runs_beside_the_point_of_no_return() -> Non
         r"retriable step 'mail' has to wait for the pivot 'issue'", lambda: other.retriable("mail", Mail(), after=())
     )
     refused(
-        r"read-only step 'late' can be refused, .* beside 'issue'", lambda: other.read_only("late", Quote(), after=())
+        r"read-only step 'late' can be rejected, .* in parallel with 'issue'",
+        lambda: other.read_only("late", Quote(), after=()),
     )
     assert other.retriable("mail", Mail(), after=[other.read_only("check", Quote(), after=[issue])]).after != (issue,)
 
 
-def test_what_side_by_side_steps_do_is_not_read_by_each_other() -> None:
-    """A binding's source has certainly happened when it is read."""
+def test_parallel_steps_cannot_read_each_other() -> None:
     trip = new_saga()
     quote = trip.read_only("quote", Quote(destination="Oslo"))
     trip.step("book", Book(limit=quote.response.price), after=[quote])
     book = trip.steps[1]
     refused(
-        r"step 'charge': reference is filled from book.response.booking_id, but step 'book' need not have happened by "
-        r"then: steps that have are: quote",
+        r"step 'charge': reference is filled from book.response.booking_id, but step 'book' may not have run yet; "
+        r"available steps: quote",
         lambda: trip.step("charge", Charge(reference=book.response.booking_id), after=[quote]),
     )
     trip.step("charge", Charge(amount=quote.response.price), after=[book])
 
 
-def test_steps_once_compensated_wait_for_each_other() -> None:
-    """What is told when the saga has been rolled back stands apart, under names of the same saga."""
+def test_on_compensated_steps_depend_only_on_each_other() -> None:
     trip = new_saga()
     book = trip.step("book", Book(destination="Oslo"))
     first = trip.on_compensated("first", Mail(email=book.request.email, template=trip.failure.message))
@@ -185,27 +182,26 @@ def test_steps_once_compensated_wait_for_each_other() -> None:
     beside = trip.on_compensated("beside", Mail(), after=())
     assert [each.after for each in trip.steps_once_compensated] == [(), (first,), ()]
     assert trip.steps == (book,)
-    refused(r"has a step 'first' already", lambda: trip.step("first", Book()))
-    refused(r"'second' need not have happened", lambda: trip.step("x", Charge(reference=second.request.template)))
+    refused(r"already has a step 'first'", lambda: trip.step("first", Book()))
+    refused(r"'second' may not have run", lambda: trip.step("x", Charge(reference=second.request.template)))
     refused(
-        r"'second' need not", lambda: trip.on_compensated("x", Mail(template=second.request.template), after=[beside])
+        r"'second' may not", lambda: trip.on_compensated("x", Mail(template=second.request.template), after=[beside])
     )
-    refused(r"step 'first' begins once the saga is compensated: nothing", lambda: first.compensated_by(CancelBooking()))
+    refused(r"step 'first' .* cannot have a compensation", lambda: first.compensated_by(CancelBooking()))
     look_up = cast("Any", first.looked_up_by)  # the checkers would refuse another response
-    refused(r"step 'first' begins once the saga is compensated and is repeated", lambda: look_up(FindBooking()))
+    refused(r"step 'first' .* cannot have a lookup", lambda: look_up(FindBooking()))
     refused(
         r"output of saga 'trip': ticket_id is filled from first",
         lambda: trip.output(TripPlanned)(ticket_id=first.request.template),
     )
 
 
-def test_why_a_saga_rolls_back_is_said_only_when_it_does() -> None:
-    """A reference to the failure stands where there is one."""
+def test_failure_is_readable_only_during_rollback() -> None:
     trip = new_saga()
     book = trip.step("book", Book(destination="Oslo"))
     for reason, mistake in (
         (
-            r"step 'x': template is filled from saga.failure.reason, but nothing has",
+            r"step 'x': template is filled from saga.failure.reason, which only compensations",
             lambda: trip.retriable("x", Mail(template=trip.failure.reason)),
         ),
         (
@@ -226,13 +222,13 @@ def test_why_a_saga_rolls_back_is_said_only_when_it_does() -> None:
     book.compensated_by(CancelBooking(booking_id=book.response.booking_id, reason=trip.failure.message))
 
 
-def test_codes_are_a_participants_own() -> None:
-    """S4: a code that gRPC makes by itself proves nothing, whoever says so."""
-    listed = (
-        r"which gRPC also makes by itself, .* can be named: INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PREC"
+def test_library_status_codes_are_rejected() -> None:
+    """Covers S4."""
+    listed = r"which gRPC can generate itself; choose from INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PREC"
+    refused(
+        rf"Codes: added_rejected contains UNAVAILABLE, {listed}", lambda: Codes(added_rejected=[StatusCode.UNAVAILABLE])
     )
-    refused(rf"Codes: added_rejected has UNAVAILABLE, {listed}", lambda: Codes(added_rejected=[StatusCode.UNAVAILABLE]))
-    refused(r"already_done has 'ABORTED': pass codes of grpc.S", lambda: Codes(already_done=cast("Any", ["ABORTED"])))
+    refused(r"already_done must contain grpc.StatusCode members", lambda: Codes(already_done=cast("Any", ["ABORTED"])))
     lost = [StatusCode.DATA_LOSS]
     refused(
         r"DATA_LOSS can't be both added_rejected and already_done",
@@ -242,21 +238,20 @@ def test_codes_are_a_participants_own() -> None:
     book = new_saga().step("book", Book(destination="Oslo"))
     ok = [StatusCode.OK]
     refused(
-        r"compensation of step 'book': nothing_to_undo_codes has OK",
+        r"compensation of step 'book': nothing_to_undo_codes contains OK",
         lambda: book.compensated_by(CancelBooking(), nothing_to_undo_codes=ok),
     )
 
 
 def test_the_number_of_steps_is_limited() -> None:
-    """Everything has a limit."""
     trip = new_saga()
     for number in range(64):
         trip.read_only(f"quote_{number}", Quote(destination="Oslo"))
-    refused(r"saga 'trip' has 64 steps already", lambda: trip.read_only("one_more", Quote(destination="Oslo")))
+    refused(r"saga 'trip' already has the maximum of 64", lambda: trip.read_only("one_more", Quote(destination="Oslo")))
 
 
-def test_only_what_can_be_undone_has_a_compensation() -> None:
-    """S6: a step behind the point of no return is never undone, and what changes nothing needs no undo."""
+def test_only_compensatable_steps_have_a_compensation() -> None:
+    """Covers S6."""
     trip = new_saga()
     quote = trip.read_only("quote", Quote(destination="Oslo"))
     book = trip.step("book", Book(destination="Oslo"))
@@ -265,26 +260,24 @@ def test_only_what_can_be_undone_has_a_compensation() -> None:
     cancel = CancelBooking(booking_id="b")
     refused(r"step 'quote' is read-only: it changes nothing", lambda: quote.compensated_by(cancel))
     refused(r"step 'issue' is the pivot: once it succeeded", lambda: issue.compensated_by(cancel))
-    refused(r"step 'mail' is retriable: it lies behind", lambda: mail.compensated_by(cancel))
+    refused(r"step 'mail' is retriable: it follows", lambda: mail.compensated_by(cancel))
     assert book.compensated_by(cancel) is book
-    refused(r"compensated by typed.v1.TravelService/CancelBooking already", lambda: book.compensated_by(Refund()))
+    refused(r"already compensated by typed.v1.TravelService/CancelBooking", lambda: book.compensated_by(Refund()))
 
 
-def test_a_lookup_answers_what_its_action_answers() -> None:
-    """A lookup's OK stands for the action's, so it has to have the same response."""
+def test_lookup_returns_the_actions_response_type() -> None:
     trip = new_saga()
     quote = trip.read_only("quote", Quote(destination="Oslo"))
     book = trip.step("book", Book(destination="Oslo"))
     look_up = cast("Any", book.looked_up_by)  # the checkers would refuse the next line
-    refused(r"step 'book' answers typed.v1.BookResponse, but its lookup .*/Quote answers", lambda: look_up(Quote()))
+    refused(r"/Quote must return typed.v1.BookResponse like step 'book'", lambda: look_up(Quote()))
     refused(r"step 'quote' is read-only: there is nothing to look up", lambda: quote.looked_up_by(Quote()))
     refused(r"step 'book' is looked up by its own action", lambda: book.looked_up_by(Book()))
     assert book.looked_up_by(FindBooking(action_key=trip.action_key)) is book
-    refused(r"is looked up by .*/FindBooking already", lambda: book.looked_up_by(FindBooking()))
+    refused(r"is already looked up by .*/FindBooking", lambda: book.looked_up_by(FindBooking()))
 
 
-def test_a_reference_stays_in_its_saga_and_in_time() -> None:
-    """A binding's source has certainly happened when it is read."""
+def test_foreign_and_later_references_are_rejected() -> None:
     trip, other = new_saga(), new_saga()
     foreign = other.step("book", Book(destination="Oslo"))
     refused(
@@ -297,15 +290,14 @@ def test_a_reference_stays_in_its_saga_and_in_time() -> None:
     book = trip.step("book", Book(destination=trip.input.destination))
     charge = trip.step("charge", Charge(amount=book.response.price))
     refused(
-        r"the compensation of step 'book': booking_id is filled from charge.response.charge_id, but step 'charge' need "
-        r"not have happened by then: steps that have are: book",
+        r"the compensation of step 'book': booking_id is filled from charge.response.charge_id, but step 'charge' may "
+        r"not have run yet; available steps: book",
         lambda: book.compensated_by(CancelBooking(booking_id=charge.response.charge_id)),
     )
     charge.compensated_by(Refund(charge_id=book.request.destination))
 
 
-def test_the_output_is_said_once_and_right() -> None:
-    """Typed SDK: an output has the saga's output type and comes from its own steps."""
+def test_output_is_bound_once_with_its_type() -> None:
     trip = new_saga()
     quote = trip.read_only("quote", Quote(destination="Oslo"))
     other = cast("Any", trip.output)  # the checkers would refuse another class
@@ -317,16 +309,13 @@ def test_the_output_is_said_once_and_right() -> None:
         lambda: trip.output(TripPlanned)(ticket_id=trip.key),
     )
     trip.output(TripPlanned)(ticket_id=trip.id, charge_id=quote.request.destination)
-    refused(r"the output of saga 'trip' was said already", lambda: trip.output(TripPlanned)(ticket_id="x"))
+    refused(r"the output of saga 'trip' is already bound", lambda: trip.output(TripPlanned)(ticket_id="x"))
     silent = Saga("silent", input=BookRequest)
     refused(r"saga 'silent' has no output: give it one", lambda: cast("Any", silent.output)(TripPlanned))
 
 
-def test_an_incomplete_saga_says_all_that_is_missing() -> None:
-    """All faults at once, before anything is sent."""
-    refused(
-        r"saga 'trip' isn't complete: it has no step; .*; it doesn't say how its output is built", new_saga().definition
-    )
+def test_incomplete_saga_lists_everything_missing() -> None:
+    refused(r"saga 'trip' isn't complete: it has no step; .*; its output is not bound", new_saga().definition)
     trip = new_saga()
     trip.step("book", Book(destination="Oslo"))  # its annotation names a compensation
     trip.step("charge", Charge())
@@ -346,7 +335,6 @@ def test_an_incomplete_saga_says_all_that_is_missing() -> None:
 
 
 def test_the_input_may_choose_a_steps_participant() -> None:
-    """Several participants of one service: the step names one, or the field of the input that does."""
     trip = new_saga()
     trip.read_only("near", Quote(), participant="north")
     trip.read_only("far", Quote(), participant=trip.input.passenger.name)
@@ -355,17 +343,16 @@ def test_the_input_may_choose_a_steps_participant() -> None:
     assert said == [("north", ""), ("", "passenger.name")]
 
 
-def test_what_names_no_participant_is_refused() -> None:
-    """Typed SDK: on the line that makes the mistake."""
+def test_invalid_participant_is_rejected() -> None:
     trip, other = new_saga(), new_saga()
     quote = trip.read_only("quote", Quote())
     given = [
-        ("The North", r"step 'a': a participant can't be called 'The North'"),
-        (7, r"a participant can't be called 7"),
-        (trip.input.seats, r"participant is saga.input.seats, of type integer, but only a name or a string of the"),
+        ("The North", r"invalid participant name 'The North'"),
+        (7, r"invalid participant name 7"),
+        (trip.input.seats, r"participant is saga.input.seats, of type integer; use a name or a string field"),
         (trip.input, r"participant is saga.input, of type message typed.v1.PlanTrip"),
-        (trip.id, r"participant is saga.saga_id, of type string, but only a name or a string of the saga's input"),
-        (quote.request.destination, r"participant is quote.request.destination, of type string, but only"),
+        (trip.id, r"participant is saga.saga_id, of type string; use a name"),
+        (quote.request.destination, r"participant is quote.request.destination, of type string; use a name"),
         (other.input.destination, r"participant is saga.input.destination of saga 'trip', but this is saga 'trip'"),
     ]
     for participant, why in given:
@@ -373,8 +360,7 @@ def test_what_names_no_participant_is_refused() -> None:
     assert [step.name for step in trip.steps] == ["quote"]
 
 
-def test_a_change_makes_another_content() -> None:
-    """A definition is versioned by its content: nothing is remembered that was changed since."""
+def test_change_invalidates_the_cached_definition() -> None:
     trip = whole_saga()
     before = trip.fingerprint()
     assert trip.fingerprint() == before == whole_saga().fingerprint()

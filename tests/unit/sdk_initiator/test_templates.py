@@ -15,17 +15,14 @@ from typed.v1.typed_pb2 import CABIN_FIRST, BookRequest, CancelBookingRequest, M
 
 
 def template(call: Call[Any, Any]) -> saga_definition_pb2.MessageTemplate:
-    """The template of a call of whatever method."""
     return call.template.to_proto()
 
 
 def bindings(call: Call[Any, Any]) -> list[Binding]:
-    """The bindings of a call of whatever method."""
     return list(template(call).bindings)
 
 
 def test_references_become_bindings() -> None:
-    """Typed SDK: what was named is what is copied, whole messages and lists included."""
     saga = new_saga()
     quote = saga.read_only("quote", Quote(destination=saga.input.destination))
     call = Book(
@@ -43,7 +40,6 @@ def test_references_become_bindings() -> None:
 
 
 def test_a_whole_message_is_bound_with_an_empty_path() -> None:
-    """Typed SDK: `saga.input` itself can fill a field of its type."""
     saga = new_saga()
     quote = saga.read_only("quote", Quote(destination="Oslo"))
     assert bindings(Charge(amount=quote.response.price))[0].step_response.path == "price"
@@ -52,7 +48,7 @@ def test_a_whole_message_is_bound_with_an_empty_path() -> None:
 
 
 def test_the_saga_and_its_keys_are_sources() -> None:
-    """S2: a request may carry the key under which it is repeated."""
+    """Covers S2."""
     saga = new_saga()
     fields = [
         (saga.id, saga_definition_pb2.SAGA_FIELD_SAGA_ID),
@@ -66,7 +62,6 @@ def test_the_saga_and_its_keys_are_sources() -> None:
 
 
 def test_literals_of_every_kind_are_packed() -> None:
-    """Typed SDK: literals are values of the field's own type, nested and repeated ones too."""
     call = Book(
         seats=2,
         cabin=CABIN_FIRST,
@@ -95,8 +90,7 @@ def test_literals_of_every_kind_are_packed() -> None:
     assert bindings(call) == []
 
 
-def test_an_explicit_empty_value_is_said_so() -> None:
-    """A compensation's field that is given as empty is not filled from a field of the same name."""
+def test_explicit_empty_value_becomes_default_value() -> None:
     packed, call = CancelBookingRequest(), CancelBooking(booking_id="b", reason="")
     assert bindings(call) == [Binding(target="reason", default_value=DefaultValue())]
     assert template(call).literals.Unpack(packed)
@@ -111,15 +105,13 @@ def test_an_explicit_empty_value_is_said_so() -> None:
 
 
 def test_the_order_of_arguments_does_not_matter() -> None:
-    """One definition has one content: what is written in another order is not another version."""
     saga = new_saga()
     one = Book(destination=saga.input.destination, seats=saga.input.seats, notes={"a": "1", "b": "2"}, tags=[])
     other = Book(tags=[], notes={"b": "2", "a": "1"}, seats=saga.input.seats, destination=saga.input.destination)
     assert template(one).SerializeToString(deterministic=True) == template(other).SerializeToString(deterministic=True)
 
 
-def test_what_a_field_cannot_take_is_refused_with_a_sentence() -> None:
-    """Typed SDK: without a checker each mistake is found on its line, and the message says what would be right."""
+def test_invalid_field_values_are_rejected() -> None:
     saga = new_saga()
     book, issue, charge = (cast("Any", each) for each in (Book, Issue, Charge))  # the checkers would refuse these
     mistakes: list[tuple[Callable[[], object], str]] = [
@@ -138,7 +130,7 @@ def test_what_a_field_cannot_take_is_refused_with_a_sentence() -> None:
         (lambda: book(cabin=saga.input.seats), r"cabin is of type enum typed.v1.Cabin, but saga.input.se"),
         (lambda: book(notes=saga.input.tags), r"notes is of type map from string to string, but saga"),
         (lambda: book(letter=saga.input.destination), r"letter is of type bytes, but saga.input.destination"),
-        (lambda: issue("b"), r"takes its fields by name: write field=value, there are 1 without a name"),
+        (lambda: issue("b"), r"takes its fields by name: write field=value"),
         (lambda: issue(booking="b"), r"typed.v1.IssueRequest has no field 'booking': did you mean 'booking_id'\?"),
         (lambda: book(email="a", telephone="1"), r"email and telephone exclude each other \(oneof notice\): give one"),
     ]

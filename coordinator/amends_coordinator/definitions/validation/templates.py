@@ -208,6 +208,7 @@ def _unfilled_message(name: str, choice: set[str], call: pb.Call, *, is_undo: bo
     builder_method = "compensated_by" if is_undo else "looked_up_by"
     often, or_else = ("", ", or make it by_key") if is_undo else (", often to saga.action_key", "")
     return (
-        f"nothing fills {what}: {origin} a field of that name and type; bind it ({builder_method}({method}({field}=...)))"
+        f"nothing fills {what}: {origin} a field of that name and type;"
+        f" bind it ({builder_method}({method}({field}=...)))"
         f"{often}, rename it, or leave it empty on purpose (`default_value`; in Python {method}({field}=None)){or_else}"
     )

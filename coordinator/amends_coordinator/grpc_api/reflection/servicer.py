@@ -56,8 +56,8 @@ class Reflection:
     def handlers(self) -> list[grpc.GenericRpcHandler]:
         """Return one handler per protocol version."""
         # Any: grpcio's stubs describe the handlers of the synchronous server only.
-        response: Any = self._serve
-        handler: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(response)
+        serve: Any = self._serve
+        handler: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(serve)
         return [
             grpc.method_handlers_generic_handler(service, {"ServerReflectionInfo": handler}) for service in SERVICES
         ]

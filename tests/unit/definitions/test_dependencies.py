@@ -1,4 +1,4 @@
-"""What follows what: defaults, any earlier steps, and how both are stored."""
+"""Step dependencies and parallel steps."""
 
 from __future__ import annotations
 
@@ -23,13 +23,11 @@ def step(name: str, *said: str) -> str:
 
 
 def followed(*steps: str) -> dict[str, tuple[str, ...]]:
-    """What each step of a registered definition waits for."""
     plan = compile_definition(stored(registered(definition(HEAD + "".join(steps))))).plan
     return {each.name: each.after for each in (*plan.steps, *plan.on_compensated)}
 
 
-def test_by_default_a_step_waits_for_all_that_nothing_follows_yet() -> None:
-    """Promise: steps side by side come together again by themselves; without `after` there is a chain."""
+def test_default_dependencies_join_parallel_steps() -> None:
     assert followed(step("a"), step("b"), step("c", PIVOT), step("d", RETRIABLE)) == {
         "a": (),
         "b": ("a",),
@@ -42,8 +40,7 @@ def test_by_default_a_step_waits_for_all_that_nothing_follows_yet() -> None:
     assert diamond == {"a": (), "b": ("a",), "c": ("a",), "d": ("b", "c"), "e": (), "f": ("d", "e")}
 
 
-def test_after_is_stored_in_one_form() -> None:
-    """Promise: the same order has the same version, however it was written."""
+def test_after_is_canonicalized() -> None:
     sent = step("a") + step("b", "after_none: true") + step("c", 'after: ["b", "a", "b"]') + step("d")
     resolved = registered(definition(HEAD + sent))
     assert [(list(each.after), each.after_none) for each in resolved.steps] == [
@@ -58,7 +55,6 @@ def test_after_is_stored_in_one_form() -> None:
 
 
 def test_both_ends_of_the_saga_may_fan_out() -> None:
-    """Promise: whatever waits for the pivot, through others too, may run side by side; so may what it waits for."""
     steps = followed(
         step("a"),
         step("b", "after_none: true"),
@@ -71,8 +67,8 @@ def test_both_ends_of_the_saga_may_fan_out() -> None:
     assert steps["two"] == ("pay",)
 
 
-def test_budgets_follow_the_order_and_not_the_list() -> None:
-    """L1: a read-only step is patient only if it waits for the point of no return."""
+def test_budgets_follow_dependencies_not_list_order() -> None:
+    """Covers L1."""
     text = HEAD + step("a") + step("r", RETRIABLE) + step("q", READ_ONLY, 'after: "r"')
     totals = {each.name: each.action.retry.total_timeout.seconds for each in registered(definition(text)).steps}
     assert totals == {"a": 30, "r": 3_600, "q": 3_600}
@@ -80,8 +76,7 @@ def test_budgets_follow_the_order_and_not_the_list() -> None:
     assert plan.forward_only == {"r", "q"}
 
 
-def test_what_comes_afterwards_waits_only_for_its_like() -> None:
-    """Promise: steps that begin once the saga is compensated follow each other, and are repeated until they succeed."""
+def test_on_compensated_steps_depend_only_on_each_other() -> None:
     told = "".join(
         f'on_compensated {{ name: "{name}" {said} action {{ method: "{SERVICE}/Hold" }} }}'
         for name, said in (("x", ""), ("y", ""), ("z", 'after: "x"'))
@@ -99,8 +94,7 @@ def test_what_comes_afterwards_waits_only_for_its_like() -> None:
     assert plan.forward_only == {"x", "y", "z"}
 
 
-def test_both_lists_together_have_a_limit() -> None:
-    """Promise: the number of steps has a limit (64), wherever they stand."""
+def test_step_limit_covers_both_lists() -> None:
     steps = "".join(step(f"s{index}") for index in range(60))
     told = "".join(
         f'on_compensated {{ name: "t{index}" action {{ method: "{SERVICE}/Everything" }} }}' for index in range(5)
@@ -108,7 +102,7 @@ def test_both_lists_together_have_a_limit() -> None:
     with pytest.raises(InvalidDefinitionError) as caught:
         registered(definition(HEAD + steps + told))
     assert [(fault.path, fault.description) for fault in caught.value.faults] == [
-        ("steps", "65 are too many; a saga has 1 to 64 steps, those of on_compensated included")
+        ("steps", "a saga must have 1 to 64 steps, including on_compensated, got 65")
     ]
 
 
@@ -118,8 +112,8 @@ KINDS = st.sampled_from(
 
 
 @given(st.data())
-def test_what_is_registered_has_no_way_back_past_the_point_of_no_return(data: st.DataObject) -> None:
-    """S6, V15: in every definition that is accepted all that can be refused is over before the point of no return."""
+def test_rejectable_steps_precede_the_point_of_no_return(data: st.DataObject) -> None:
+    """Covers S6, V15."""
     written = pb.SagaDefinition(name="trip", input_type=f"{PACKAGE}.Trip")
     for index in range(data.draw(st.integers(1, 6), "steps")):
         one = written.steps.add(name=f"s{index}", kind=data.draw(KINDS, "kind"))

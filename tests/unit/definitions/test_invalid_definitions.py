@@ -1,8 +1,7 @@
-"""Malformed definitions: every fault at once, each with its path, what is wrong and what to do.
+"""Invalid definitions report every violation with its path.
 
-Each file in `malformed/` is a definition with a mistake that people make, or a family of them; its lines that begin
-with `#!` are the faults that are to be found in it. Whoever changes a sentence on purpose has them written anew, and
-reads what has changed: `AMENDS_REWRITE_SNAPSHOTS=1 make test ARGS=tests/unit/definitions`.
+In `malformed/`, lines that start with `#!` are the expected violations. After changing a message, run
+`AMENDS_REWRITE_SNAPSHOTS=1 make test ARGS=tests/unit/definitions` and review the diff.
 """
 
 from __future__ import annotations
@@ -43,8 +42,7 @@ def read_only(name: str, request: str) -> str:
 
 
 @pytest.mark.parametrize("file", MALFORMED, ids=lambda file: file.stem)
-def test_every_fault_is_reported_at_once(file: Path) -> None:
-    """Promise: a malformed definition reports all its faults with their paths, and is not registered."""
+def test_every_violation_is_reported_at_once(file: Path) -> None:
     text = file.read_text("utf-8")
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(definition(text), announced=[ANNOUNCED])
@@ -52,36 +50,34 @@ def test_every_fault_is_reported_at_once(file: Path) -> None:
     if "AMENDS_REWRITE_SNAPSHOTS" in os.environ:
         written = [line for line in text.rstrip().splitlines() if not line.startswith("#! ")]
         file.write_text("\n".join([*written, *found, ""]), "utf-8")
-        pytest.skip(f"{file.name} was written anew")
+        pytest.skip(f"{file.name} was rewritten")
     assert found == [line for line in text.splitlines() if line.startswith("#! ")]
 
 
 def test_sixty_five_steps_are_too_many() -> None:
-    """Promise: the number of steps has a limit (64), and the fault says so."""
     steps = "".join(read_only(f"s{index}", "") for index in range(65))
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(definition(HEAD + steps), announced=[ANNOUNCED])
     assert [(fault.path, fault.description) for fault in caught.value.faults] == [
-        ("steps", "65 are too many; a saga has 1 to 64 steps")
+        ("steps", "a saga must have 1 to 64 steps, got 65")
     ]
 
 
-def test_fields_of_a_newer_release_are_refused() -> None:
-    """Promise: nothing that a client asks for is dropped unseen."""
+def test_unknown_fields_are_rejected() -> None:
     written = definition(TRIP)
     written.steps[0].MergeFromString(b"\xfa\x3e\x03abc")
     written.steps[1].action.request.bindings[0].MergeFromString(b"\xfa\x3e\x03abc")
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(written, announced=[ANNOUNCED])
-    reason = "this release doesn't know its field number 1007; leave it out, or use a newer coordinator"
+    reason = "unknown field number 1007; leave it out, or use a newer coordinator"
     assert [(fault.path, fault.description) for fault in caught.value.faults] == [
         ("steps[0]", reason),
         ("steps[1].action.request.bindings[0]", reason),
     ]
 
 
-def test_a_hostile_path_is_cut_short() -> None:
-    """L2: one bad definition costs no more than its size."""
+def test_very_long_path_is_truncated() -> None:
+    """Covers L2."""
     path = "trip" + ".trip" * 10_000
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(
@@ -91,19 +87,19 @@ def test_a_hostile_path_is_cut_short() -> None:
     assert len(caught.value.faults[0].description) < 300
 
 
-def test_a_definition_full_of_faults_is_given_up() -> None:
-    """L2: each fault costs time and nobody reads thousands: after 200 that is said, and no more is looked at."""
+def test_validation_stops_after_200_violations() -> None:
+    """Covers L2."""
     misspelt = " ".join(f'bindings {{ target: "gest{index}" input: "guset" }}' for index in range(10_000))
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(definition(HEAD + read_only("a", misspelt)), announced=[ANNOUNCED])
     first, *rest = caught.value.faults
-    assert (first.path, first.description) == ("", "it has more than 200 faults; correct these first")
+    assert (first.path, first.description) == ("", "the definition has more than 200 errors; correct these first")
     assert len(rest) == 200
 
 
 @given(st.data())
-def test_a_damaged_definition_is_faulty_or_sound(data: st.DataObject) -> None:
-    """L2: whatever bytes a client sends as a definition, they end in faults or in a version, never in a traceback."""
+def test_corrupted_definition_never_crashes_validation(data: st.DataObject) -> None:
+    """Covers L2."""
     written = definition(data.draw(st.sampled_from([TRIP, RICH, HEAD + HELD]), "definition"))
     if data.draw(st.booleans(), "carries its descriptors"):
         written.descriptors.CopyFrom(ANNOUNCED)
