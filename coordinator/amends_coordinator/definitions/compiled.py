@@ -1,4 +1,4 @@
-"""A stored definition made ready to run: its plan for the core, and its bindings as closures over its own types."""
+"""Compiles a stored definition into its plan and its request builders."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError, EncodeError
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import Direction
-from amends_coordinator.definitions.bindings.builders import Builder, Place, StepMessages, Surroundings
+from amends_coordinator.definitions.bindings.builders import BindingScope, BindingTarget, Builder, StepMessages
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, quote
 from amends_coordinator.definitions.plans import plan_of
@@ -33,9 +33,10 @@ DEFAULT_LEDGER_NAME = "default"
 
 
 class CompiledDefinition:
-    """One version of a definition, ready to run. Immutable; may be used by many sagas and threads at once.
+    """One version of a definition, ready to run. Immutable and thread-safe.
 
-    It keeps its `schema`, so that definitions with the same descriptors can share one.
+    It references its `schema`, so that the catalog can share the pool. Type lookups raise `KeyError` for a call that
+    the definition does not have.
     """
 
     def __init__(self, definition: pb.SagaDefinition, schema: Schema, *, ledger_name: str) -> None:
@@ -50,22 +51,18 @@ class CompiledDefinition:
             key: partial(_parses, message_class(messages.response).FromString) for key, messages in self._types.items()
         }
         self._parse_input = message_class(schema.message(definition.input_type)).FromString
-        surroundings = Surroundings(
+        scope = BindingScope(
             ledger_name=ledger_name,
             input=schema.message(definition.input_type),
             steps={step: types for (step, direction), types in self._types.items() if direction is Direction.ACTION},
         )
-        self._builders = dict(_builders(definition, self.plan, self._types, surroundings))
-        self._output = _output_builder(definition, schema, surroundings)
-        self._chosen = ChosenParticipants(list(_all_steps(definition)), surroundings.input)
+        self._builders = dict(_builders(definition, self.plan, self._types, scope))
+        self._output = _output_builder(definition, schema, scope)
+        self._chosen = ChosenParticipants(list(_all_steps(definition)), scope.input)
         self._named = {name: step.participant for name, step in self.plan.by_name.items() if name not in self._chosen}
 
     def bind(self, saga: Saga, step: StepName, direction: Direction) -> bytes:
-        """The request of one call: the same bytes whenever it is built from the same saga.
-
-        Raises:
-            BindingError: what it copies isn't there, or the step has no such call.
-        """
+        """Build a call's request deterministically. Raises `BindingError` if the call or a source is missing."""
         builder = self._builders.get((step, direction))
         if builder is None:
             raise BindingError(f"step {step} of definition {self.name} has no {direction.value.lower()}")
@@ -82,23 +79,11 @@ class CompiledDefinition:
         return max(64 << 20, 4 * payload_limit_bytes)
 
     def output(self, saga: Saga) -> bytes | None:
-        """The saga's output; None if the definition has none.
-
-        Raises:
-            BindingError: what it copies isn't there.
-        """
+        """Build the saga's output, or return None if the definition has none."""
         return None if self._output is None else self._output.build(saga)
 
     def canonical_input(self, type_name: str, value: bytes) -> bytes:
-        """An input in the one form in which equal inputs have equal bytes.
-
-        Args:
-            type_name: full name of the message type that was sent.
-            value: its bytes.
-
-        Raises:
-            PayloadError: it is of another type, or doesn't parse.
-        """
+        """Reserialize an input so that equal inputs have equal bytes. Raises `PayloadError` if it is invalid."""
         if type_name != self.input_type:
             raise PayloadError(
                 f"definition {self.name} takes a {self.input_type}, not a {quote(type_name)}; send that type"
@@ -111,24 +96,12 @@ class CompiledDefinition:
             raise PayloadError(f"{error}; fill them") from error
 
     def participant(self, saga: Saga, step: StepName) -> str:
-        """Name of the participant that serves all calls of a step, for the saga's whole life; "": whichever serves the
-        method's service. `KeyError`: there is no such step.
-
-        Raises:
-            PayloadError: the stored input, which chooses it, was damaged.
-        """
+        """Return a step's participant, or "" if any may serve it. Raises `PayloadError` for a corrupt input."""
         named = self._named.get(step)
         return self._chosen.of(step, saga.input) if named is None else named
 
     def chosen_participants(self, value: bytes) -> frozenset[str]:
-        """Names of the participants that an input chooses for steps.
-
-        Args:
-            value: the input's bytes.
-
-        Raises:
-            PayloadError: where it has to choose one it names none; no saga may be started with it.
-        """
+        """Return the participants that a serialized input selects. Raises `PayloadError` for an invalid name."""
         return self._chosen.all(value)
 
     def request_type(self, step: StepName, direction: Direction) -> str:
@@ -140,24 +113,17 @@ class CompiledDefinition:
         return self._types[step, direction].response.full_name
 
     def parser(self, step: StepName, direction: Direction) -> Callable[[bytes], bool]:
-        """What tells whether a participant's bytes are a response of the method that a call is of. `KeyError`: the step
-        has no such call.
-        """
+        """Return a predicate that tests whether bytes parse as a call's response type."""
         return self._parsers[step, direction]
 
 
 def compile_definition(
     stored: StoredDefinition, *, ledger_name: str = DEFAULT_LEDGER_NAME, schema: Schema | None = None
 ) -> CompiledDefinition:
-    """Compile a definition as registration has resolved it.
-
-    Args:
-        stored: the definition as it stands in the ledger.
-        ledger_name: the ledger's name; keys in UUID form depend on it.
-        schema: the definition's types, where they are already loaded.
+    """Compile a stored definition, reusing `schema` if given. Key UUIDs depend on `ledger_name`.
 
     Raises:
-        DescriptorError: the stored bytes are not a resolved definition of this release.
+        DescriptorError: The stored bytes are not a resolved definition.
     """
     definition = parse_definition(stored)
     try:
@@ -167,11 +133,7 @@ def compile_definition(
 
 
 def parse_definition(stored: StoredDefinition) -> pb.SagaDefinition:
-    """The stored definition as a message.
-
-    Raises:
-        DescriptorError: the stored bytes are something else.
-    """
+    """Parse a stored definition, or raise `DescriptorError`."""
     try:
         return pb.SagaDefinition.FromString(stored.content)
     except DecodeError as error:
@@ -213,31 +175,31 @@ def _builders(
     definition: pb.SagaDefinition,
     plan: Plan,
     types: dict[tuple[StepName, Direction], StepMessages],
-    surroundings: Surroundings,
+    scope: BindingScope,
 ) -> Iterator[tuple[tuple[StepName, Direction], Builder]]:
-    told_afterwards = frozenset(step.name for step in plan.steps)
+    main_steps = frozenset(step.name for step in plan.steps)
     for step in _all_steps(definition):
         name = StepName(step.name)
-        is_told = name not in told_afterwards
+        is_on_compensated = name not in main_steps
         for direction, call in _calls(step):
             call_plan = plan.by_name[name].call(direction)
             own = frozenset({name} if call_plan.by_key or direction is Direction.LOOKUP else ())
-            place = Place(
+            place = BindingTarget(
                 target=types[name, direction].request,
                 step=name,
                 direction=direction,
-                may_lack_response=told_afterwards if is_told else own,
-                may_lack_request=told_afterwards if is_told else frozenset(),
+                may_lack_response=main_steps if is_on_compensated else own,
+                may_lack_request=main_steps if is_on_compensated else frozenset(),
             )
-            yield (name, direction), Builder(call.request, place, surroundings)
+            yield (name, direction), Builder(call.request, place, scope)
 
 
-def _output_builder(definition: pb.SagaDefinition, schema: Schema, surroundings: Surroundings) -> Builder | None:
-    """What a person waived has no response, which leaves its fields of the output empty and holds up no commit."""
+def _output_builder(definition: pb.SagaDefinition, schema: Schema, scope: BindingScope) -> Builder | None:
+    """A waived step has no response. Its output fields stay empty, so that it cannot block the commit."""
     if not definition.output_type:
         return None
     target: Descriptor = schema.message(definition.output_type)
     steps = frozenset(StepName(step.name) for step in definition.steps)
     return Builder(
-        definition.output, Place(target=target, may_lack_response=steps, may_lack_request=steps), surroundings
+        definition.output, BindingTarget(target=target, may_lack_response=steps, may_lack_request=steps), scope
     )

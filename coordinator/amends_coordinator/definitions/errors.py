@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-ALIKE = 0.75
+MIN_SIMILARITY = 0.75
 """Minimum `difflib` ratio for a spelling suggestion."""
 
 LONGEST_QUOTE = 100
 
-MOST_LISTED = 12
+MAX_LISTED = 12
 
-MOST_COMPARED = 100
+MAX_COMPARED = 100
 """Candidates per spelling suggestion. Bounds the cost of a definition with many unknown names."""
 
 
@@ -35,13 +35,13 @@ def clip(text: str) -> str:
 def listing(names: Iterable[str]) -> str:
     """Join the first few names and count the rest."""
     known = list(names)
-    more = f" and {len(known) - MOST_LISTED} more" if len(known) > MOST_LISTED else ""
-    return (", ".join(known[:MOST_LISTED]) or "none") + more
+    more = f" and {len(known) - MAX_LISTED} more" if len(known) > MAX_LISTED else ""
+    return (", ".join(known[:MAX_LISTED]) or "none") + more
 
 
 def nearest(name: str, known: Iterable[str]) -> list[str]:
     """Return the closest known name, or an empty list."""
-    return difflib.get_close_matches(clip(name), list(islice(known, MOST_COMPARED)), n=1, cutoff=ALIKE)
+    return difflib.get_close_matches(clip(name), list(islice(known, MAX_COMPARED)), n=1, cutoff=MIN_SIMILARITY)
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
@@ -54,7 +54,7 @@ def choices(prefix: str, numbers: Mapping[str, int]) -> str:
     return listing(name.removeprefix(prefix) for name, number in numbers.items() if number)
 
 
-MOST_FAULTS = 200
+MAX_VIOLATIONS = 200
 """Validation stops after this many violations, to bound its cost."""
 
 
@@ -98,30 +98,32 @@ class InvalidDefinitionError(DefinitionError):
         self.faults = faults
 
 
-class FaultList:
+class ViolationList:
     """Collects a definition's violations without duplicates."""
 
     def __init__(self) -> None:
-        self._faults: dict[Fault, None] = {}
+        self._violations: dict[Fault, None] = {}
 
     def __len__(self) -> int:
-        return len(self._faults)
+        return len(self._violations)
 
     def add(self, path: str, description: str) -> None:
         """Record a violation, or raise `InvalidDefinitionError` if there are too many to continue."""
-        if len(self._faults) == MOST_FAULTS:
-            self._faults[Fault("", f"the definition has more than {MOST_FAULTS} errors; correct these first")] = None
+        if len(self._violations) == MAX_VIOLATIONS:
+            self._violations[
+                Fault("", f"the definition has more than {MAX_VIOLATIONS} errors; correct these first")
+            ] = None
             self.raise_if_any()
-        self._faults[Fault(path, description)] = None
+        self._violations[Fault(path, description)] = None
 
     def at(self, *paths: str) -> bool:
         """Return whether any of the paths has a violation."""
-        return any(fault.path in paths for fault in self._faults)
+        return any(fault.path in paths for fault in self._violations)
 
     def raise_if_any(self) -> None:
         """Raise `InvalidDefinitionError` with the recorded violations in definition order, if there are any."""
-        if self._faults:
-            raise InvalidDefinitionError(tuple(sorted(self._faults, key=_place)))
+        if self._violations:
+            raise InvalidDefinitionError(tuple(sorted(self._violations, key=_place)))
 
 
 PARTS = ("", "name", "input_type", "output_type", "timeout", "compensation_failure_policy", "steps", "on_compensated")

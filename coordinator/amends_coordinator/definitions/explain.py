@@ -24,7 +24,6 @@ from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.durations import readable
-from amends_coordinator.definitions.validation.step_calls import annotation_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -46,7 +45,7 @@ _KEY_FIELDS = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CallOutlook:
+class CallExplanation:
     """A call's method and its request fields, each as "target = source"."""
 
     method: str
@@ -54,16 +53,16 @@ class CallOutlook:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StepOutlook:
+class StepExplanation:
     """The explanation of one step. `key`, `participant` and `when_unknown` are display text."""
 
     path: str
     name: str
     kind: StepKind
     after: tuple[str, ...]
-    action: CallOutlook
-    compensation: CallOutlook | None
-    lookup: CallOutlook | None
+    action: CallExplanation
+    compensation: CallExplanation | None
+    lookup: CallExplanation | None
     guarantee: Guarantee
     key: str
     participant: str
@@ -71,7 +70,7 @@ class StepOutlook:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outlook:
+class Explanation:
     """The explanation of a valid definition."""
 
     name: str
@@ -81,15 +80,16 @@ class Outlook:
     output: tuple[str, ...]
     timeout: str
     failure_policy: FailurePolicy
-    steps: tuple[StepOutlook, ...]
-    on_compensated: tuple[StepOutlook, ...]
+    steps: tuple[StepExplanation, ...]
+    on_compensated: tuple[StepExplanation, ...]
     warnings: tuple[Fault, ...]
 
 
-def outlook_of(resolved: pb.SagaDefinition) -> Outlook:
+def explain(resolved: pb.SagaDefinition) -> Explanation:
     """Explain a resolved definition, or raise `DescriptorError` if it is not resolved."""
-    plan, schema = plan_of(resolved), Schema(resolved.descriptors)
-    return Outlook(
+    schema = Schema(resolved.descriptors)
+    plan = plan_of(resolved, schema)
+    return Explanation(
         name=resolved.name,
         version=resolved.version,
         input_type=resolved.input_type,
@@ -105,10 +105,10 @@ def outlook_of(resolved: pb.SagaDefinition) -> Outlook:
     )
 
 
-def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> Iterator[StepOutlook]:
+def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> Iterator[StepExplanation]:
     for index, step in enumerate(steps):
         planned = plan.by_name[StepName(step.name)]
-        yield StepOutlook(
+        yield StepExplanation(
             path=f"{path}[{index}]",
             name=step.name,
             kind=planned.kind,
@@ -117,18 +117,18 @@ def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> I
             compensation=_call(step.compensation, schema) if step.HasField("compensation") else None,
             lookup=_call(step.lookup, schema) if step.HasField("lookup") else None,
             guarantee=planned.guarantee,
-            key=_key(step, planned, schema),
+            key=_key(step, planned),
             participant=_participant(step),
             when_unknown=tuple(when_unknown(planned, plan)),
         )
 
 
-def _call(call: pb.Call, schema: Schema) -> CallOutlook:
+def _call(call: pb.Call, schema: Schema) -> CallExplanation:
     target = schema.method(call.method).input_type
-    return CallOutlook(method=call.method, fields=tuple(origins(call.request, target, schema.pool)))
+    return CallExplanation(method=call.method, fields=tuple(origins(call.request, target, schema.pool)))
 
 
-def _key(step: pb.Step, planned: StepPlan, schema: Schema) -> str:
+def _key(step: pb.Step, planned: StepPlan) -> str:
     """Describe what the participant does with a repeated idempotency key."""
     window_us, guarantee = planned.action.idempotency_window_us, planned.guarantee
     text = "a retry may apply the effect twice" if guarantee is Guarantee.NONE else "once per key"
@@ -137,20 +137,15 @@ def _key(step: pb.Step, planned: StepPlan, schema: Schema) -> str:
     if planned.compensation is not None:
         late = "is rejected" if guarantee is Guarantee.BARRIER else "still takes effect"
         text += f"; an action that arrives after its compensation {late}"
-    return f"{guarantee}: {text}{_why_weaker(step, guarantee)}{_assumption(step, schema)}"
+    return f"{guarantee}: {text}{_why_weaker(step, guarantee)}{_assumption(planned)}"
 
 
-def _assumption(step: pb.Step, schema: Schema) -> str:
+def _assumption(step: StepPlan) -> str:
     calls = [step.compensation] if step.at_most_once else [step.action, step.compensation]
-    assumed = [
-        method_name(call)
-        for call in calls
-        if call.guarantee == annotations_pb2.GUARANTEE_KEY
-        and not getattr(annotation_of(schema.method(call.method)), "guarantee", None)
-    ]
-    if not assumed or step.guarantee or step.kind == pb.STEP_KIND_READ_ONLY:
+    assumed = [method_name(call) for call in calls if call is not None and not call.guarantee_declared]
+    if not assumed or step.kind is StepKind.READ_ONLY:
         return ""
-    can_avoid = not step.at_most_once and step.kind != pb.STEP_KIND_RETRIABLE
+    can_avoid = not step.at_most_once and step.kind is not StepKind.RETRIABLE
     return (
         f". Deduplication is assumed for {' and '.join(assumed)}: at a static participant, a retry after an unknown"
         " outcome marks the saga unproven. Declare it with guarantee=Guarantee.KEY on the step or option"
@@ -337,5 +332,5 @@ def _parks_unknown(step: StepPlan) -> bool:
     """Return whether an unknown outcome parks the step although `on_unknown` does not ask for it."""
     if step.kind is not StepKind.COMPENSATABLE or step.on_unknown is OnUnknown.PARK or step.compensation is None:
         return False
-    is_believed = step.lookup is not None and step.settle_delay_us is not None
-    return not step.compensation.finds_unanswered_work and not is_believed
+    trusts_lookup = step.lookup is not None and step.settle_delay_us is not None
+    return not step.compensation.finds_unanswered_work and not trusts_lookup

@@ -1,7 +1,6 @@
-"""What the core sees of a definition: the plan of a resolved one, without its protobuf types.
+"""Converts a resolved definition to the core's `Plan`, which has no protobuf types.
 
-Registration fills every field that is read here. A definition that an earlier release has stored lacks the newer ones;
-what it lacks counts as what that release knew.
+A definition stored by an earlier release lacks newer fields, and keeps the behaviour of that release.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ WEAKEST_FIRST = (Guarantee.NONE, Guarantee.KEY, Guarantee.BARRIER)
 
 
 def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan:
-    """What the core sees of a resolved definition."""
+    """Return a resolved definition's plan. `schema` tells whether methods declare their guarantees."""
     schema = schema or Schema(definition.descriptors)
     policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy)
     read = frozenset(_steps_whose_response_is_read(definition))
@@ -46,7 +45,6 @@ def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan
 
 
 def _steps_whose_response_is_read(definition: pb.SagaDefinition) -> Iterator[str]:
-    """Steps whose response a call of a later step, their own compensation or the output copies from."""
     templates = [definition.output]
     for step in (*definition.steps, *definition.on_compensated):
         templates += step.action.request, step.compensation.request, step.lookup.request
@@ -77,10 +75,10 @@ def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
 
 
 def _guarantee(step: pb.Step) -> Guarantee:
-    """The weakest of a step's calls. One barrier can serve them all only if they are methods of one service."""
+    """Return the weakest guarantee of a step's calls. A barrier covers only the methods of one service."""
     others = [getattr(step, name) for name in ("compensation", "lookup") if step.HasField(name)]
     found = [_of_call(step.action, earlier=_named(step.guarantee or annotations_pb2.GUARANTEE_KEY))]
-    # A release that knew no guarantee of single calls looked at the action's method alone.
+    # Releases without per-call guarantees considered only the action's method.
     found += (_of_call(call, earlier=min(found[0], Guarantee.KEY, key=WEAKEST_FIRST.index)) for call in others)
     if len({call.method.partition("/")[0] for call in (step.action, *others)}) > 1:
         found.append(Guarantee.KEY)
@@ -98,7 +96,7 @@ def _named(guarantee: annotations_pb2.Guarantee.ValueType) -> Guarantee:
 def _compensation_plan(step: pb.Step, guarantee: Guarantee, schema: Schema) -> CallPlan:
     bindings = step.compensation.request.bindings
     reads_own = any(each.HasField("step_response") and each.step_response.step == step.name for each in bindings)
-    # Under the action's own barrier it is called by the action's key, whatever its request holds.
+    # The action's barrier finds the work by the action's key, whatever the request holds.
     by_key = step.compensation.by_key or guarantee is Guarantee.BARRIER
     return _call_plan(step.compensation, step, schema, needs_response=reads_own, by_key=by_key)
 

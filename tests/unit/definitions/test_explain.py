@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from amends_coordinator.definitions.explain import Outlook, StepOutlook, outlook_of
+from amends_coordinator.definitions.explain import Explanation, StepExplanation, explain
 from tests.support.definitions.samples import PACKAGE, SERVICE, definition, registered
 
 HEAD = f'name: "trip" input_type: "{PACKAGE}.Trip"'
@@ -17,8 +17,8 @@ def call(method: str, *said: str) -> str:
     return f'{{ method: "{SERVICE}/{method}" {" ".join(said)} }}'
 
 
-def shown(step: str, *, beside: str = "") -> tuple[Outlook, StepOutlook]:
-    found = outlook_of(registered(definition(f"{HEAD} {beside} steps {{ {step} }}")))
+def shown(step: str, *, beside: str = "") -> tuple[Explanation, StepExplanation]:
+    found = explain(registered(definition(f"{HEAD} {beside} steps {{ {step} }}")))
     return found, found.steps[-1]
 
 

@@ -6,7 +6,7 @@ from google.protobuf.message_factory import GetMessageClass
 from amends import DefinitionError, Guarantee, Method, Saga
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.compiled import compile_definition
-from amends_coordinator.definitions.explain import outlook_of
+from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from tests.support.definitions import samples
 from tests.support.definitions.protos import compile_protos, load_strictly
@@ -93,7 +93,7 @@ def test_default_inside_an_unset_message_fills_a_required_field_beside_a_literal
 
 
 def explained(saga):
-    return outlook_of(resolve(saga.definition()))
+    return explain(resolve(saga.definition()))
 
 
 @pytest.mark.parametrize("returns", ["A", "Req"])

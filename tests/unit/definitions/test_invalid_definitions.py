@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.compiled import compile_definition
-from amends_coordinator.definitions.explain import outlook_of
+from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, TRIP, definition, stored
 
@@ -119,6 +119,6 @@ def test_corrupted_definition_never_crashes_validation(data: st.DataObject) -> N
     else:
         faults = ()
         assert resolve(resolved) == resolved
-        assert outlook_of(resolved).version == resolved.version
+        assert explain(resolved).version == resolved.version
         assert compile_definition(stored(resolved)).version == resolved.version
     event("faulty" if faults else "sound")

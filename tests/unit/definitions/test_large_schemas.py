@@ -7,7 +7,7 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.compiled import compile_definition
-from amends_coordinator.definitions.explain import outlook_of
+from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
 from tests.support.definitions.samples import ANNOUNCED, SERVICE, definition, saga, stored
 
@@ -38,6 +38,6 @@ def test_long_type_chain_compiles() -> None:
     written.descriptors.CopyFrom(FileDescriptorSet(file=[*ANNOUNCED.file, CHAIN]))
     resolved = resolve(written)
     of = compile_definition(stored(resolved))
-    assert outlook_of(resolved).version == of.version
+    assert explain(resolved).version == of.version
     request = of.bind(saga(of, b"\n\x06\n\x04\x12\x02hi"), StepName("all"), Direction.ACTION)
     assert request.endswith(b"hi")

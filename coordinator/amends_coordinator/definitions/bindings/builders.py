@@ -47,7 +47,7 @@ class StepMessages:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class BindingTarget:
     """The message to build: a call's request or, without a step, the saga's output.
 
     `may_lack_response` and `may_lack_request` name the steps whose payload may be missing, because the step did not
@@ -67,7 +67,7 @@ class Place:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
+class BindingScope:
     """The data that a definition's templates may read."""
 
     ledger_name: str
@@ -78,12 +78,12 @@ class Surroundings:
 class Builder:
     """Builds one message from a saga, deterministically."""
 
-    def __init__(self, template: pb.MessageTemplate, place: Place, surroundings: Surroundings) -> None:
+    def __init__(self, template: pb.MessageTemplate, place: BindingTarget, scope: BindingScope) -> None:
         self._place = place
         self._new = _prototype(template, place.target)
-        self._copies: tuple[tuple[Root, tuple[Move, ...]], ...] = _copies(template, place, surroundings)
+        self._copies: tuple[tuple[Root, tuple[Move, ...]], ...] = _copies(template, place, scope)
         self._puts: tuple[Put, ...] = tuple(
-            _put(binding, place, surroundings.ledger_name)
+            _put(binding, place, scope.ledger_name)
             for binding in template.bindings
             if binding.WhichOneof("source") in ("saga", "failure")
         )
@@ -139,7 +139,7 @@ def _best_effort(copy: Move) -> Move:
 
 
 def _copies(
-    template: pb.MessageTemplate, place: Place, surroundings: Surroundings
+    template: pb.MessageTemplate, place: BindingTarget, scope: BindingScope
 ) -> tuple[tuple[Root, tuple[Move, ...]], ...]:
     """Group the copies by source message, so that each message is parsed once."""
     moves: dict[tuple[str, str], list[Move]] = {}
@@ -147,12 +147,10 @@ def _copies(
         found = source_of(binding)
         if found is not None:
             kind, step, path = found
-            source = find_path(_source_type(kind, StepName(step), surroundings), path)
+            source = find_path(_source_type(kind, StepName(step), scope), path)
             copy = move(source, find_path(place.target, binding.target))
             moves.setdefault((kind, step), []).append(copy if place.step is not None else _best_effort(copy))
-    return tuple(
-        (_root(kind, StepName(step), place, surroundings), tuple(copies)) for (kind, step), copies in moves.items()
-    )
+    return tuple((_root(kind, StepName(step), place, scope), tuple(copies)) for (kind, step), copies in moves.items())
 
 
 def source_of(binding: pb.Binding) -> tuple[str, str, str] | None:
@@ -167,15 +165,15 @@ def source_of(binding: pb.Binding) -> tuple[str, str, str] | None:
     return None
 
 
-def _source_type(kind: str, step: StepName, surroundings: Surroundings) -> Descriptor:
+def _source_type(kind: str, step: StepName, scope: BindingScope) -> Descriptor:
     if kind == "input":
-        return surroundings.input
-    messages = surroundings.steps[step]
+        return scope.input
+    messages = scope.steps[step]
     return messages.request if kind == "step_request" else messages.response
 
 
-def _root(kind: str, step: StepName, place: Place, surroundings: Surroundings) -> Root:
-    parse = message_class(_source_type(kind, step, surroundings)).FromString
+def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) -> Root:
+    parse = message_class(_source_type(kind, step, scope)).FromString
     if kind == "input":
         return lambda saga: parse(saga.input)
     part = kind.removeprefix("step_")
@@ -190,7 +188,7 @@ def _root(kind: str, step: StepName, place: Place, surroundings: Surroundings) -
     return read
 
 
-def _put(binding: pb.Binding, place: Place, ledger_name: str) -> Put:
+def _put(binding: pb.Binding, place: BindingTarget, ledger_name: str) -> Put:
     write = writer(find_path(place.target, binding.target))
     if binding.HasField("failure"):
         value = _failure_value(binding.failure)
@@ -204,7 +202,7 @@ def _failure_value(field: pb.FailureField.ValueType) -> SagaValue:
     return lambda saga: (saga.failure and read(saga.failure)) or ""
 
 
-def _saga_value(field: pb.SagaField.ValueType, place: Place, ledger_name: str) -> SagaValue:
+def _saga_value(field: pb.SagaField.ValueType, place: BindingTarget, ledger_name: str) -> SagaValue:
     step = place.step
     if field == pb.SAGA_FIELD_SAGA_ID or step is None:
         return lambda saga: saga.id

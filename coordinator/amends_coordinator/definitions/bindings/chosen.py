@@ -22,25 +22,25 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from amends.v1 import saga_definition_pb2 as pb
-    from amends_coordinator.definitions.errors import FaultList
+    from amends_coordinator.definitions.errors import ViolationList
 
 
-def check_chosen(step: pb.Step, input_type: Descriptor | None, path: str, faults: FaultList) -> None:
+def check_chosen(step: pb.Step, input_type: Descriptor | None, path: str, violations: ViolationList) -> None:
     """Validate `participant_input`. `input_type` is None if it was already reported as invalid."""
     place = f"{path}.participant_input"
     if not step.participant_input:
         return
     if step.participant:
-        faults.add(place, f"`participant` is already {quote(step.participant)}; set only one of the two")
+        violations.add(place, f"`participant` is already {quote(step.participant)}; set only one of the two")
     if input_type is None:
         return
     try:
         shape = field_shape(find_path(input_type, step.participant_input)[-1])
     except PathError as error:
-        faults.add(place, str(error))
+        violations.add(place, str(error))
         return
     if shape != STRING:
-        faults.add(
+        violations.add(
             place,
             f"{quote(step.participant_input)} is of type {shape}; use a string field of {input_type.full_name}",
         )

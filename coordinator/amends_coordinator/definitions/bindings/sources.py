@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-    from amends_coordinator.definitions.errors import FaultList
+    from amends_coordinator.definitions.errors import ViolationList
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,40 +71,40 @@ class SourceField(NamedTuple):
 
 
 def source_shape(
-    binding: pb.Binding, scope: Scope, path: str, faults: FaultList
+    binding: pb.Binding, scope: Scope, path: str, violations: ViolationList
 ) -> tuple[Shape | None, SourceField | None]:
     """Return the type and field that a binding copies. The type is None if the binding is empty or invalid."""
     copied = source_of(binding)
     if copied is not None:
-        return _copied(SourceField(*copied, oneof=""), scope, path, faults)
+        return _copied(SourceField(*copied, oneof=""), scope, path, violations)
     kind = binding.WhichOneof("source")
     if kind is None:
-        faults.add(
+        violations.add(
             path,
             "a source is required: input, step_request, step_response, saga, failure or default_value",
         )
     if kind == "failure":
-        return _failure(binding, scope, f"{path}.failure", faults), None
+        return _failure(binding, scope, f"{path}.failure", violations), None
     if kind != "saga":
         return None, None
     if binding.saga == pb.SAGA_FIELD_UNSPECIFIED or binding.saga not in pb.SagaField.values():
         known = choices("SAGA_FIELD_", dict(pb.SagaField.items()))
-        faults.add(f"{path}.saga", f"unknown SagaField {int(binding.saga)}; choose one of {known}")
+        violations.add(f"{path}.saga", f"unknown SagaField {int(binding.saga)}; choose one of {known}")
         return None, None
     if not scope.is_call and binding.saga != pb.SAGA_FIELD_SAGA_ID:
-        faults.add(f"{path}.saga", "the output has no idempotency key; only SAGA_FIELD_SAGA_ID is allowed")
+        violations.add(f"{path}.saga", "the output has no idempotency key; only SAGA_FIELD_SAGA_ID is allowed")
         return None, None
     return STRING, None
 
 
-def _failure(binding: pb.Binding, scope: Scope, path: str, faults: FaultList) -> Shape | None:
+def _failure(binding: pb.Binding, scope: Scope, path: str, violations: ViolationList) -> Shape | None:
     if binding.failure == pb.FAILURE_FIELD_UNSPECIFIED or binding.failure not in pb.FailureField.values():
         number = int(binding.failure)
         known = choices("FAILURE_FIELD_", dict(pb.FailureField.items()))
-        faults.add(path, f"unknown FailureField {number}; choose one of {known}")
+        violations.add(path, f"unknown FailureField {number}; choose one of {known}")
         return None
     if not scope.knows_failure:
-        faults.add(
+        violations.add(
             path,
             "only compensations and on_compensated steps can read the failure",
         )
@@ -112,12 +112,14 @@ def _failure(binding: pb.Binding, scope: Scope, path: str, faults: FaultList) ->
     return STRING
 
 
-def _copied(source: SourceField, scope: Scope, path: str, faults: FaultList) -> tuple[Shape | None, SourceField | None]:
+def _copied(
+    source: SourceField, scope: Scope, path: str, violations: ViolationList
+) -> tuple[Shape | None, SourceField | None]:
     if source.kind == "input":
         message, place = scope.input, f"{path}.input"
     else:
         message, place = (
-            _step_message(source, scope, f"{path}.{source.kind}.step", faults),
+            _step_message(source, scope, f"{path}.{source.kind}.step", violations),
             f"{path}.{source.kind}.path",
         )
     if message is None:
@@ -125,7 +127,7 @@ def _copied(source: SourceField, scope: Scope, path: str, faults: FaultList) -> 
     try:
         fields = find_path(message, source.path)
     except PathError as error:
-        faults.add(place, str(error))
+        violations.add(place, str(error))
         return None, None
     if not fields:
         return message_shape(message), source
@@ -133,26 +135,26 @@ def _copied(source: SourceField, scope: Scope, path: str, faults: FaultList) -> 
     return field_shape(fields[-1]), source._replace(oneof=oneof.name if oneof is not None else "")
 
 
-def _step_message(source: SourceField, scope: Scope, path: str, faults: FaultList) -> Descriptor | None:
+def _step_message(source: SourceField, scope: Scope, path: str, violations: ViolationList) -> Descriptor | None:
     types = scope.steps.get(source.step)
     if types is None:
         instead = did_you_mean(source.step, scope.steps) or "; name an earlier step"
-        faults.add(path, f"there is no step {quote(source.step)}{instead}")
+        violations.add(path, f"there is no step {quote(source.step)}{instead}")
         return None
     if source.step == scope.own and source.step not in scope.readable:
-        faults.add(path, f"the action of {source.step} cannot read its own step; name an earlier step")
+        violations.add(path, f"the action of {source.step} cannot read its own step; name an earlier step")
         return None
     if source.step in scope.afterwards and scope.own not in scope.afterwards:
-        faults.add(path, f"{source.step} is an on_compensated step; name one of `steps`")
+        violations.add(path, f"{source.step} is an on_compensated step; name one of `steps`")
         return None
     if source.step not in scope.readable:
-        faults.add(
+        violations.add(
             path,
             f"{source.step} may not have run yet; add it to `after`",
         )
         return None
     if source.step == scope.own and source.kind == "step_response" and scope.awaits_response:
-        faults.add(
+        violations.add(
             path,
             f"the lookup of {source.step} runs when the response is missing; bind a request field or saga.action_key",
         )
@@ -165,7 +167,7 @@ def resolve_by_name(
     target: Descriptor,
     sources: Sequence[tuple[str, str, Descriptor | None]],
     path: str,
-    faults: FaultList,
+    violations: ViolationList,
 ) -> None:
     """Bind each unfilled field to the first source (kind, step, type) that has a field of the same name and type."""
     taken, taken_oneofs = _taken(template, target)
@@ -182,7 +184,7 @@ def resolve_by_name(
             others = members.setdefault(oneof.name, [])
             for name, other in others:
                 if not found.excludes(other):
-                    faults.add(
+                    violations.add(
                         path,
                         f"{name} and {each.name} both match by name, but belong to oneof {oneof.name}; bind one, or"
                         " give one `default_value`",

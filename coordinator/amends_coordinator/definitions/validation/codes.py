@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.internal.containers import RepeatedScalarFieldContainer
 
-    from amends_coordinator.definitions.errors import FaultList
+    from amends_coordinator.definitions.errors import ViolationList
 
     Codes: TypeAlias = RepeatedScalarFieldContainer[annotations_pb2.StatusCode.ValueType]
 
@@ -68,7 +68,12 @@ NO_OVERRIDES = CodeSets(frozenset(), frozenset(), frozenset())
 
 
 def fill_action_codes(
-    step: pb.Step, options: annotations_pb2.StepOptions | None, path: str, faults: FaultList, *, may_look_up: bool
+    step: pb.Step,
+    options: annotations_pb2.StepOptions | None,
+    path: str,
+    violations: ViolationList,
+    *,
+    may_look_up: bool,
 ) -> None:
     """Validate and fill an action's codes, after its guarantee and lookup are resolved.
 
@@ -79,28 +84,28 @@ def fill_action_codes(
     if not may_look_up:
         annotated = CodeSets(annotated.added, annotated.removed, frozenset())
     sets = CodeSets.of(call).before(annotated)
-    _refuse_compensation_codes(call, path, faults)
+    _refuse_compensation_codes(call, path, violations)
     for name, declared, found in zip(
         ACTION_CODE_FIELDS, _lists(call), (sets.added, sets.removed, sets.done), strict=True
     ):
         del declared[:]
         declared.extend(sorted(found))
-        _check_known(found, f"{path}.{name}", faults)
-    _check_overlaps(sets, path, faults)
+        _check_known(found, f"{path}.{name}", violations)
+    _check_overlaps(sets, path, violations)
     for name, codes in ((ACTION_CODE_FIELDS[0], sets.added), (ACTION_CODE_FIELDS[2], sets.done)):
-        _check_barrier(codes, call, f"{path}.{name}", faults)
+        _check_barrier(codes, call, f"{path}.{name}", violations)
     if sets.done and not step.HasField("lookup"):
-        faults.add(
+        violations.add(
             f"{path}.already_done_codes",
             f"{_names(sets.done)} requires a lookup; add one, or remove the codes",
         )
 
 
 def fill_compensation_codes(
-    call: pb.Call, options: annotations_pb2.StepOptions | None, path: str, faults: FaultList
+    call: pb.Call, options: annotations_pb2.StepOptions | None, path: str, violations: ViolationList
 ) -> None:
     """Validate and fill a compensation's `nothing_to_undo_codes`."""
-    _refuse_action_codes(call, path, faults)
+    _refuse_action_codes(call, path, violations)
     if not call.HasField("nothing_to_undo_codes"):
         if options is not None and options.HasField("nothing_to_undo_codes"):
             call.nothing_to_undo_codes.CopyFrom(options.nothing_to_undo_codes)
@@ -110,58 +115,58 @@ def fill_compensation_codes(
     found = sorted(set(codes))
     del codes[:]
     codes.extend(found)
-    _check_known(codes, f"{path}.nothing_to_undo_codes", faults)
-    _check_barrier(codes, call, f"{path}.nothing_to_undo_codes", faults)
+    _check_known(codes, f"{path}.nothing_to_undo_codes", violations)
+    _check_barrier(codes, call, f"{path}.nothing_to_undo_codes", violations)
     if annotations_pb2.STATUS_CODE_ABORTED in codes and call.guarantee == annotations_pb2.GUARANTEE_KEY:
-        faults.add(
+        violations.add(
             f"{path}.nothing_to_undo_codes",
             "under GUARANTEE_KEY, ABORTED means that a duplicate or the action is still running; remove it",
         )
 
 
-def refuse_codes_of_lookup(call: pb.Call, path: str, faults: FaultList) -> None:
+def check_lookup_codes(call: pb.Call, path: str, violations: ViolationList) -> None:
     """Report code overrides on a lookup, whose codes have fixed meanings."""
-    _refuse_action_codes(call, path, faults)
-    _refuse_compensation_codes(call, path, faults)
+    _refuse_action_codes(call, path, violations)
+    _refuse_compensation_codes(call, path, violations)
 
 
 def _lists(call: pb.Call) -> tuple[Codes, Codes, Codes]:
     return call.added_rejected_codes, call.removed_rejected_codes, call.already_done_codes
 
 
-def _refuse_action_codes(call: pb.Call, path: str, faults: FaultList) -> None:
+def _refuse_action_codes(call: pb.Call, path: str, violations: ViolationList) -> None:
     for name, codes in zip(ACTION_CODE_FIELDS, _lists(call), strict=True):
         if codes:
-            faults.add(f"{path}.{name}", "only allowed on an action")
+            violations.add(f"{path}.{name}", "only allowed on an action")
 
 
-def _refuse_compensation_codes(call: pb.Call, path: str, faults: FaultList) -> None:
+def _refuse_compensation_codes(call: pb.Call, path: str, violations: ViolationList) -> None:
     if call.HasField("nothing_to_undo_codes"):
-        faults.add(f"{path}.nothing_to_undo_codes", "only allowed on a compensation")
+        violations.add(f"{path}.nothing_to_undo_codes", "only allowed on a compensation")
 
 
-def _check_known(codes: Iterable[int], path: str, faults: FaultList) -> None:
+def _check_known(codes: Iterable[int], path: str, violations: ViolationList) -> None:
     known = annotations_pb2.StatusCode.values()
     for code in sorted(codes):
         if code == annotations_pb2.STATUS_CODE_UNSPECIFIED or code not in known:
             known_names = choices("STATUS_CODE_", dict(annotations_pb2.StatusCode.items()))
             made = LIBRARY_CODES.get(int(code))
             what = f"{made} can come from gRPC itself, so it proves nothing" if made else f"unknown code {int(code)}"
-            faults.add(path, f"{what}; choose one of {known_names}")
+            violations.add(path, f"{what}; choose one of {known_names}")
 
 
-def _check_overlaps(sets: CodeSets, path: str, faults: FaultList) -> None:
+def _check_overlaps(sets: CodeSets, path: str, violations: ViolationList) -> None:
     for name, codes in (("removed_rejected_codes", sets.removed), ("already_done_codes", sets.done)):
         both = sets.added & codes
         if both:
-            faults.add(f"{path}.{name}", f"{_names(both)} is also in added_rejected_codes; list it once")
+            violations.add(f"{path}.{name}", f"{_names(both)} is also in added_rejected_codes; list it once")
 
 
 def _check_barrier(
-    codes: Iterable[annotations_pb2.StatusCode.ValueType], call: pb.Call, path: str, faults: FaultList
+    codes: Iterable[annotations_pb2.StatusCode.ValueType], call: pb.Call, path: str, violations: ViolationList
 ) -> None:
     if annotations_pb2.STATUS_CODE_ABORTED in codes and call.guarantee == annotations_pb2.GUARANTEE_BARRIER:
-        faults.add(
+        violations.add(
             path,
             "under GUARANTEE_BARRIER, ABORTED means that a duplicate is still running; remove it",
         )

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
 
     from amends.v1 import saga_definition_pb2 as pb
-    from amends_coordinator.definitions.errors import FaultList
+    from amends_coordinator.definitions.errors import ViolationList
 
 MILLISECOND_US = 1_000
 SECOND_US = 1_000_000
@@ -19,7 +19,7 @@ DAY_US = 24 * HOUR_US
 SAGA_TIMEOUT_US = HOUR_US
 CALL_TIMEOUT_US = 5 * SECOND_US
 REFUSAL_COUNT = 10
-MOST_REFUSALS = 10_000
+MAX_REFUSALS = 10_000
 LONGEST_WINDOW_US = 3_650 * DAY_US
 
 
@@ -32,84 +32,86 @@ class Budget:
     total_timeout_us: int
 
 
-QUICK = Budget(initial_delay_us=100 * MILLISECOND_US, maximum_delay_us=5 * SECOND_US, total_timeout_us=30 * SECOND_US)
+SHORT_BUDGET = Budget(
+    initial_delay_us=100 * MILLISECOND_US, maximum_delay_us=5 * SECOND_US, total_timeout_us=30 * SECOND_US
+)
 """For actions up to and including the pivot: a client is waiting, and the saga can still roll back."""
 
-PATIENT = Budget(initial_delay_us=SECOND_US, maximum_delay_us=60 * SECOND_US, total_timeout_us=HOUR_US)
+LONG_BUDGET = Budget(initial_delay_us=SECOND_US, maximum_delay_us=60 * SECOND_US, total_timeout_us=HOUR_US)
 """For calls that must succeed: actions after the point of no return, compensations and lookups."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Span:
+class DurationRule:
     """The default and maximum of a duration field. A field without a default may stay unset."""
 
     path: str
     default_us: int | None
     longest_us: int
 
-    def fill(self, duration: Duration, faults: FaultList, *, given: bool) -> int | None:
+    def fill(self, duration: Duration, violations: ViolationList, *, given: bool) -> int | None:
         """Apply the default or validate the given value. Return microseconds, or None if unset or invalid."""
         if not given:
             if self.default_us is not None:
                 duration.FromMicroseconds(self.default_us)
             return self.default_us
         if abs(duration.nanos) > 999_999_999 or duration.seconds * duration.nanos < 0:
-            faults.add(self.path, "invalid duration: nanos must be under 1 s and have the same sign as seconds")
+            violations.add(self.path, "invalid duration: nanos must be under 1 s and have the same sign as seconds")
             return None
-        span_us = duration.seconds * SECOND_US + int(duration.nanos / 1_000)
-        if not MILLISECOND_US <= span_us <= self.longest_us:
+        duration_us = duration.seconds * SECOND_US + int(duration.nanos / 1_000)
+        if not MILLISECOND_US <= duration_us <= self.longest_us:
             default = "" if self.default_us is None else f" for {readable(self.default_us)}"
-            faults.add(
+            violations.add(
                 self.path,
-                f"{readable(span_us)} is out of range; choose from 1 ms to {readable(self.longest_us)},"
+                f"{readable(duration_us)} is out of range; choose from 1 ms to {readable(self.longest_us)},"
                 f" or leave it out{default}",
             )
             return None
-        return span_us
+        return duration_us
 
 
-def readable(span_us: int) -> str:
+def readable(duration_us: int) -> str:
     """Format a duration in the largest unit that divides it."""
     for unit_us, unit in ((DAY_US, "days"), (HOUR_US, "h"), (SECOND_US, "s"), (MILLISECOND_US, "ms")):
-        if span_us and span_us % unit_us == 0:
-            return f"{span_us // unit_us} {unit}"
-    return f"{span_us} us" if span_us else "0 s"
+        if duration_us and duration_us % unit_us == 0:
+            return f"{duration_us // unit_us} {unit}"
+    return f"{duration_us} us" if duration_us else "0 s"
 
 
-def fill_call_timeout(call: pb.Call, annotated: Duration | None, path: str, faults: FaultList) -> None:
+def fill_call_timeout(call: pb.Call, annotated: Duration | None, path: str, violations: ViolationList) -> None:
     """Resolve a call's timeout from the call, the annotation or the default, in that order."""
     if not call.HasField("timeout") and annotated is not None:
         call.timeout.CopyFrom(annotated)
-    span = Span(path=f"{path}.timeout", default_us=CALL_TIMEOUT_US, longest_us=HOUR_US)
-    span.fill(call.timeout, faults, given=call.HasField("timeout"))
+    rule = DurationRule(path=f"{path}.timeout", default_us=CALL_TIMEOUT_US, longest_us=HOUR_US)
+    rule.fill(call.timeout, violations, given=call.HasField("timeout"))
 
 
-def fill_idempotency_window(call: pb.Call, annotated: Duration | None, path: str, faults: FaultList) -> None:
+def fill_idempotency_window(call: pb.Call, annotated: Duration | None, path: str, violations: ViolationList) -> None:
     """Resolve a call's idempotency window from the call or the annotation. Unset means forever."""
     if not call.HasField("idempotency_window") and annotated is not None:
         call.idempotency_window.CopyFrom(annotated)
-    span = Span(path=f"{path}.idempotency_window", default_us=None, longest_us=LONGEST_WINDOW_US)
-    span.fill(call.idempotency_window, faults, given=call.HasField("idempotency_window"))
+    rule = DurationRule(path=f"{path}.idempotency_window", default_us=None, longest_us=LONGEST_WINDOW_US)
+    rule.fill(call.idempotency_window, violations, given=call.HasField("idempotency_window"))
 
 
-def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, faults: FaultList) -> None:
+def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, violations: ViolationList) -> None:
     """Validate a retry policy and fill its unset fields from `budget`."""
-    initial = Span(path=f"{path}.initial_delay", default_us=budget.initial_delay_us, longest_us=HOUR_US)
-    initial_us = initial.fill(policy.initial_delay, faults, given=policy.HasField("initial_delay"))
-    maximum = Span(path=f"{path}.maximum_delay", default_us=budget.maximum_delay_us, longest_us=HOUR_US)
-    maximum_us = maximum.fill(policy.maximum_delay, faults, given=policy.HasField("maximum_delay"))
+    initial = DurationRule(path=f"{path}.initial_delay", default_us=budget.initial_delay_us, longest_us=HOUR_US)
+    initial_us = initial.fill(policy.initial_delay, violations, given=policy.HasField("initial_delay"))
+    maximum = DurationRule(path=f"{path}.maximum_delay", default_us=budget.maximum_delay_us, longest_us=HOUR_US)
+    maximum_us = maximum.fill(policy.maximum_delay, violations, given=policy.HasField("maximum_delay"))
     if initial_us is not None and maximum_us is not None and initial_us > maximum_us:
-        faults.add(
+        violations.add(
             f"{path}.maximum_delay",
             f"must be at least initial_delay ({readable(initial_us)}), got {readable(maximum_us)}",
         )
-    total = Span(path=f"{path}.total_timeout", default_us=budget.total_timeout_us, longest_us=30 * DAY_US)
-    total.fill(policy.total_timeout, faults, given=policy.HasField("total_timeout"))
+    total = DurationRule(path=f"{path}.total_timeout", default_us=budget.total_timeout_us, longest_us=30 * DAY_US)
+    total.fill(policy.total_timeout, violations, given=policy.HasField("total_timeout"))
     if policy.maximum_refusal_count == 0:
         policy.maximum_refusal_count = REFUSAL_COUNT
-    elif not 1 <= policy.maximum_refusal_count <= MOST_REFUSALS:
-        faults.add(
+    elif not 1 <= policy.maximum_refusal_count <= MAX_REFUSALS:
+        violations.add(
             f"{path}.maximum_refusal_count",
-            f"{policy.maximum_refusal_count} is out of range; choose from 1 to {MOST_REFUSALS},"
+            f"{policy.maximum_refusal_count} is out of range; choose from 1 to {MAX_REFUSALS},"
             f" or leave it out for {REFUSAL_COUNT}",
         )

@@ -18,7 +18,7 @@ from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import check_chosen
 from amends_coordinator.definitions.bindings.sources import Scope, StepTypes, resolve_by_name
-from amends_coordinator.definitions.errors import DescriptorError, Fault, FaultList, InvalidDefinitionError, quote
+from amends_coordinator.definitions.errors import DescriptorError, Fault, InvalidDefinitionError, ViolationList, quote
 from amends_coordinator.definitions.protobuf.descriptors import (
     closure,
     file_digest,
@@ -32,20 +32,20 @@ from amends_coordinator.definitions.protobuf.schema import KNOWN_EVERYWHERE, Sch
 from amends_coordinator.definitions.protobuf.type_index import TypeIndex, member_names
 from amends_coordinator.definitions.validation.durations import (
     DAY_US,
-    PATIENT,
-    QUICK,
+    LONG_BUDGET,
     SAGA_TIMEOUT_US,
-    Span,
+    SHORT_BUDGET,
+    DurationRule,
     fill_retry,
 )
 from amends_coordinator.definitions.validation.step_calls import CallResolver, fill_options
 from amends_coordinator.definitions.validation.step_order import fill_order
 from amends_coordinator.definitions.validation.templates import (
+    canonicalize_request,
     check_filled,
     check_required,
     check_template,
     sort_bindings,
-    tidy,
 )
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
 
-    from amends_coordinator.definitions.errors import FaultList
+    from amends_coordinator.definitions.errors import ViolationList
     from amends_coordinator.definitions.validation.durations import Budget
     from amends_coordinator.definitions.validation.step_order import StepOrder
 
@@ -77,12 +77,12 @@ def resolve(definition: pb.SagaDefinition, *, announced: Sequence[FileDescriptor
     resolved.CopyFrom(definition)
     resolved.ClearField("version")
     resolved.ClearField("create_time")
-    faults = FaultList()
+    violations = ViolationList()
     schema = _schema_for(resolved, [readable_files(files) for files in (resolved.descriptors, *announced)])
-    check_files(resolved.descriptors, faults)
-    check_unknown_fields(resolved, "", faults)
-    _Resolution(resolved, schema, faults).run()
-    faults.raise_if_any()
+    check_files(resolved.descriptors, violations)
+    check_unknown_fields(resolved, "", violations)
+    _Resolution(resolved, schema, violations).run()
+    violations.raise_if_any()
     resolved.descriptors.CopyFrom(schema.used_files())
     resolved.version = version_of(resolved)
     return resolved
@@ -135,11 +135,11 @@ def _schema_for(definition: pb.SagaDefinition, sets: Sequence[FileDescriptorSet]
 class _Resolution:
     """Runs the checks of one definition in dependency order."""
 
-    def __init__(self, definition: pb.SagaDefinition, schema: Schema, faults: FaultList) -> None:
+    def __init__(self, definition: pb.SagaDefinition, schema: Schema, violations: ViolationList) -> None:
         self._definition = definition
         self._schema = schema
-        self._faults = faults
-        self._calls = CallResolver(schema, faults)
+        self._violations = violations
+        self._calls = CallResolver(schema, violations)
         self._types: dict[str, StepTypes] = {}
         self._input: Descriptor | None = None
 
@@ -147,26 +147,26 @@ class _Resolution:
         """Check and fill in everything but the descriptors and the version."""
         definition = self._definition
         self._check_header()
-        order = fill_order(definition, self._faults)
+        order = fill_order(definition, self._violations)
         for index, step in enumerate(definition.steps):
             path = f"steps[{index}]"
             self._types.setdefault(step.name, self._calls.fill(step, path))
-            fill_options(step, path, self._faults)
-            check_chosen(step, self._input, path, self._faults)
-            self._fill_budgets(step, PATIENT if order.is_forward_only(index) else QUICK, path)
+            fill_options(step, path, self._violations)
+            check_chosen(step, self._input, path, self._violations)
+            self._fill_budgets(step, LONG_BUDGET if order.is_forward_only(index) else SHORT_BUDGET, path)
         for index, step in enumerate(definition.on_compensated):
             path = f"on_compensated[{index}]"
-            self._types.setdefault(step.name, self._calls.fill_alone(step, path))
-            fill_options(step, path, self._faults)
-            check_chosen(step, self._input, path, self._faults)
-            self._fill_budgets(step, PATIENT, path)
+            self._types.setdefault(step.name, self._calls.fill_on_compensated(step, path))
+            fill_options(step, path, self._violations)
+            check_chosen(step, self._input, path, self._violations)
+            self._fill_budgets(step, LONG_BUDGET, path)
         self._resolve_templates(order)
         self._check_output()
 
     def _check_header(self) -> None:
-        definition, faults = self._definition, self._faults
+        definition, violations = self._definition, self._violations
         if not DEFINITION_NAME.fullmatch(definition.name):
-            faults.add(
+            violations.add(
                 "name",
                 f"invalid definition name {quote(definition.name)}: expected {DEFINITION_NAME.pattern}",
             )
@@ -176,16 +176,16 @@ class _Resolution:
         elif definition.compensation_failure_policy not in pb.CompensationFailurePolicy.values():
             number = int(definition.compensation_failure_policy)
             reason = f"unknown policy {number}; choose CONTINUE or HALT"
-            faults.add("compensation_failure_policy", reason)
-        span = Span(path="timeout", default_us=SAGA_TIMEOUT_US, longest_us=30 * DAY_US)
-        span.fill(definition.timeout, faults, given=definition.HasField("timeout"))
+            violations.add("compensation_failure_policy", reason)
+        rule = DurationRule(path="timeout", default_us=SAGA_TIMEOUT_US, longest_us=30 * DAY_US)
+        rule.fill(definition.timeout, violations, given=definition.HasField("timeout"))
 
     def _fill_budgets(self, step: pb.Step, budget: Budget, path: str) -> None:
-        fill_retry(step.action.retry, budget, f"{path}.action.retry", self._faults)
+        fill_retry(step.action.retry, budget, f"{path}.action.retry", self._violations)
         if step.HasField("compensation"):
-            fill_retry(step.compensation.retry, PATIENT, f"{path}.compensation.retry", self._faults)
+            fill_retry(step.compensation.retry, LONG_BUDGET, f"{path}.compensation.retry", self._violations)
         if step.HasField("lookup"):
-            fill_retry(step.lookup.retry, PATIENT, f"{path}.lookup.retry", self._faults)
+            fill_retry(step.lookup.retry, LONG_BUDGET, f"{path}.lookup.retry", self._violations)
 
     def _resolve_templates(self, order: StepOrder) -> None:
         for index, step in enumerate(self._definition.steps):
@@ -212,11 +212,11 @@ class _Resolution:
             self._resolve(step.lookup, scope, (request,), f"{path}.lookup")
 
     def _resolve_action(self, call: pb.Call, scope: Scope, path: str) -> None:
-        target, known = self._calls.request_type(call.method), len(self._faults)
+        target, known = self._calls.request_type(call.method), len(self._violations)
         self._check(call, scope, path)
-        if target is not None and len(self._faults) == known:
-            check_required(call.request, target, path, self._faults)
-        tidy(call)
+        if target is not None and len(self._violations) == known:
+            check_required(call.request, target, path, self._violations)
+        canonicalize_request(call)
 
     def _resolve(
         self,
@@ -225,23 +225,25 @@ class _Resolution:
         sources: Sequence[tuple[str, str, Descriptor | None]],
         path: str,
     ) -> None:
-        target, known = self._calls.request_type(call.method), len(self._faults)
+        target, known = self._calls.request_type(call.method), len(self._violations)
         place = f"{path}.request"
         self._check(call, scope, place)
-        if target is not None and len(self._faults) == known:
+        if target is not None and len(self._violations) == known:
             has_template = call.request.ByteSize() > 0
-            resolve_by_name(call.request, target, sources, place, self._faults)
+            resolve_by_name(call.request, target, sources, place, self._violations)
             # Avoid follow-up errors if the action or the call is already invalid.
-            if all(message is not None for _, _, message in sources) and not self._faults.at(path, f"{path}.method"):
-                check_filled(call, target, has_template=has_template, path=place, faults=self._faults)
-            if len(self._faults) == known:
-                check_required(call.request, target, place, self._faults)
-        tidy(call)
+            if all(message is not None for _, _, message in sources) and not self._violations.at(
+                path, f"{path}.method"
+            ):
+                check_filled(call, target, has_template=has_template, path=place, violations=self._violations)
+            if len(self._violations) == known:
+                check_required(call.request, target, place, self._violations)
+        canonicalize_request(call)
 
     def _check(self, call: pb.Call, scope: Scope, path: str) -> None:
         target = self._calls.request_type(call.method)
         if target is not None:
-            check_template(call.request, target, scope, path, self._faults)
+            check_template(call.request, target, scope, path, self._violations)
 
     def _scope(
         self, readable: frozenset[str], *, own: str = "", knows_failure: bool = False, awaits_response: bool = False
@@ -261,53 +263,53 @@ class _Resolution:
         definition = self._definition
         if not definition.output_type:
             if definition.HasField("output"):
-                self._faults.add("output", "output requires output_type; set both or neither")
+                self._violations.add("output", "output requires output_type; set both or neither")
             return
         target = self._message(definition.output_type, "output_type")
         if not definition.HasField("output"):
-            self._faults.add("output", f"required with output_type; bind the fields of {definition.output_type}")
+            self._violations.add("output", f"required with output_type; bind the fields of {definition.output_type}")
         elif target is not None:
-            scope, known = self._scope(frozenset(step.name for step in definition.steps)), len(self._faults)
-            check_template(definition.output, target, scope, "output", self._faults)
-            if len(self._faults) == known:
-                check_required(definition.output, target, "output", self._faults)
+            scope, known = self._scope(frozenset(step.name for step in definition.steps)), len(self._violations)
+            check_template(definition.output, target, scope, "output", self._violations)
+            if len(self._violations) == known:
+                check_required(definition.output, target, "output", self._violations)
             sort_bindings(definition.output)
 
     def _message(self, full_name: str, path: str) -> Descriptor | None:
         if not full_name:
-            self._faults.add(path, "required; give the full name of a message type")
+            self._violations.add(path, "required; give the full name of a message type")
             return None
         try:
             return self._schema.message(full_name)
         except DescriptorError as error:
-            self._faults.add(path, str(error))
+            self._violations.add(path, str(error))
             return None
 
 
-def check_files(files: FileDescriptorSet, faults: FaultList) -> None:
+def check_files(files: FileDescriptorSet, violations: ViolationList) -> None:
     """Report unreadable files, and differing files of the same name: protobuf would silently ignore the second."""
     digests: dict[str, str] = {}
     for index, file in enumerate(files.file):
         if not is_readable(file):
-            faults.add(f"descriptors.file[{index}]", "the file contains invalid UTF-8; regenerate it with protoc")
+            violations.add(f"descriptors.file[{index}]", "the file contains invalid UTF-8; regenerate it with protoc")
             continue
         digest = file_digest(file)
         if digests.setdefault(file.name, digest) != digest:
-            faults.add(f"descriptors.file[{index}]", f"{quote(file.name)} appears twice with different content")
+            violations.add(f"descriptors.file[{index}]", f"{quote(file.name)} appears twice with different content")
 
 
-def check_unknown_fields(message: Message, path: str, faults: FaultList) -> None:
+def check_unknown_fields(message: Message, path: str, violations: ViolationList) -> None:
     """Report unknown fields outside the descriptors, which would otherwise be dropped silently."""
     unknown = UnknownFieldSet(message)
     for index in range(len(unknown)):
         reason = f"unknown field number {unknown[index].field_number}"
-        faults.add(path, f"{reason}; leave it out, or use a newer coordinator")
+        violations.add(path, f"{reason}; leave it out, or use a newer coordinator")
     for field, value in message.ListFields():
         if field.message_type is None or field.message_type.full_name == FileDescriptorSet.DESCRIPTOR.full_name:
             continue
         place = f"{path}.{field.name}" if path else field.name
         if is_repeated(field):
             for index, each in enumerate(value):
-                check_unknown_fields(each, f"{place}[{index}]", faults)
+                check_unknown_fields(each, f"{place}[{index}]", violations)
         else:
-            check_unknown_fields(value, place, faults)
+            check_unknown_fields(value, place, violations)

@@ -11,13 +11,13 @@ from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.sources import StepTypes
 from amends_coordinator.definitions.errors import DescriptorError, quote
 from amends_coordinator.definitions.validation.codes import (
+    check_lookup_codes,
     fill_action_codes,
     fill_compensation_codes,
-    refuse_codes_of_lookup,
 )
 from amends_coordinator.definitions.validation.durations import (
     DAY_US,
-    Span,
+    DurationRule,
     fill_call_timeout,
     fill_idempotency_window,
     readable,
@@ -26,7 +26,7 @@ from amends_coordinator.definitions.validation.durations import (
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor, MethodDescriptor
 
-    from amends_coordinator.definitions.errors import FaultList
+    from amends_coordinator.definitions.errors import ViolationList
     from amends_coordinator.definitions.protobuf.schema import Schema
 
 LONGEST_METHOD = 256
@@ -42,9 +42,9 @@ def annotation_of(method: MethodDescriptor) -> annotations_pb2.StepOptions | Non
 class CallResolver:
     """Resolves the calls of one definition and caches its methods."""
 
-    def __init__(self, schema: Schema, faults: FaultList) -> None:
+    def __init__(self, schema: Schema, violations: ViolationList) -> None:
         self._schema = schema
-        self._faults = faults
+        self._violations = violations
         self._methods: dict[str, MethodDescriptor | DescriptorError] = {}
 
     def request_type(self, method: str) -> Descriptor | None:
@@ -66,19 +66,21 @@ class CallResolver:
         self._fill_compensation(step, action, f"{path}.compensation", undo_origin)
         self._fill_lookup(step, action, f"{path}.lookup", lookup_origin)
         may_look_up = step.kind != pb.STEP_KIND_READ_ONLY
-        fill_action_codes(step, options, f"{path}.action", self._faults, may_look_up=may_look_up)
+        fill_action_codes(step, options, f"{path}.action", self._violations, may_look_up=may_look_up)
         return _types_of(action)
 
-    def fill_alone(self, step: pb.Step, path: str) -> StepTypes:
+    def fill_on_compensated(self, step: pb.Step, path: str) -> StepTypes:
         """Validate and fill an `on_compensated` step, which has only an action."""
         for name in ("compensation", "lookup"):
             if step.HasField(name):
-                self._faults.add(f"{path}.{name}", "not allowed: an on_compensated step is retried until it succeeds")
+                self._violations.add(
+                    f"{path}.{name}", "not allowed: an on_compensated step is retried until it succeeds"
+                )
         action = self._method(step.action.method, f"{path}.action.method", "")
         options = annotation_of(action) if action is not None else None
         self._check_guarantee(step.guarantee, f"{path}.guarantee")
         self._fill_call(step.action, step, options, f"{path}.action")
-        fill_action_codes(step, options, f"{path}.action", self._faults, may_look_up=False)
+        fill_action_codes(step, options, f"{path}.action", self._violations, may_look_up=False)
         return _types_of(action)
 
     def _fill_compensation(self, step: pb.Step, action: MethodDescriptor | None, path: str, origin: str) -> None:
@@ -86,12 +88,12 @@ class CallResolver:
             method = self._method(step.compensation.method, f"{path}.method", origin)
             options = annotation_of(method) if method is not None else None
             self._fill_call(step.compensation, step, options, path)
-            fill_compensation_codes(step.compensation, options, path, self._faults)
+            fill_compensation_codes(step.compensation, options, path, self._violations)
             if step.kind != pb.STEP_KIND_COMPENSATABLE:
-                self._faults.add(path, "only a compensatable step has a compensation; remove it or change the kind")
+                self._violations.add(path, "only a compensatable step has a compensation; remove it or change the kind")
         # An invalid method has no annotation to read.
         elif step.kind == pb.STEP_KIND_COMPENSATABLE and action is not None:
-            self._faults.add(
+            self._violations.add(
                 path,
                 "a compensatable step needs a compensation; set it here or in the action's option (amends.v1.step),"
                 " or change the step's kind",
@@ -101,16 +103,16 @@ class CallResolver:
         if not step.HasField("lookup"):
             return
         if step.kind == pb.STEP_KIND_READ_ONLY:
-            self._faults.add(path, "a read-only step has nothing to look up; remove the lookup")
+            self._violations.add(path, "a read-only step has nothing to look up; remove the lookup")
         elif step.lookup.method and step.lookup.method == step.action.method:
             reason = "the lookup is the action itself, which would run again under another key"
-            self._faults.add(f"{path}.method", f"{reason}; use a method that only reports the outcome")
+            self._violations.add(f"{path}.method", f"{reason}; use a method that only reports the outcome")
         lookup = self._method(step.lookup.method, f"{path}.method", origin)
         self._fill_call(step.lookup, step, annotation_of(lookup) if lookup is not None else None, path)
-        refuse_codes_of_lookup(step.lookup, path, self._faults)
+        check_lookup_codes(step.lookup, path, self._violations)
         if lookup is None or action is None or lookup.output_type.full_name == action.output_type.full_name:
             return
-        self._faults.add(
+        self._violations.add(
             f"{path}.method",
             f"the lookup must return {action.output_type.full_name} like its action, not"
             f" {lookup.output_type.full_name}",
@@ -118,38 +120,38 @@ class CallResolver:
 
     def _fill_call(self, call: pb.Call, step: pb.Step, options: annotations_pb2.StepOptions | None, path: str) -> None:
         if call.by_key and not path.endswith(".compensation"):
-            self._faults.add(f"{path}.by_key", "only allowed on a compensation")
+            self._violations.add(f"{path}.by_key", "only allowed on a compensation")
         annotated = options if options is not None else annotations_pb2.StepOptions()
-        fill_call_timeout(call, annotated.timeout if annotated.HasField("timeout") else None, path, self._faults)
+        fill_call_timeout(call, annotated.timeout if annotated.HasField("timeout") else None, path, self._violations)
         call.guarantee = call.guarantee or step.guarantee or annotated.guarantee or annotations_pb2.GUARANTEE_KEY
         if call.guarantee != step.guarantee:  # The step's guarantee is already checked.
             self._check_guarantee(call.guarantee, f"{path}.guarantee")
         if not path.endswith(".lookup"):
             window = annotated.idempotency_window if annotated.HasField("idempotency_window") else None
-            fill_idempotency_window(call, window, path, self._faults)
+            fill_idempotency_window(call, window, path, self._violations)
         elif call.HasField("idempotency_window"):
-            self._faults.add(f"{path}.idempotency_window", "not allowed: a lookup can be retried at any time")
+            self._violations.add(f"{path}.idempotency_window", "not allowed: a lookup can be retried at any time")
 
     def _check_guarantee(self, guarantee: annotations_pb2.Guarantee.ValueType, path: str) -> None:
         if guarantee not in annotations_pb2.Guarantee.values():
             number = int(guarantee)
-            self._faults.add(path, f"unknown guarantee {number}; choose NONE, KEY or BARRIER")
+            self._violations.add(path, f"unknown guarantee {number}; choose NONE, KEY or BARRIER")
 
     def _method(self, full_name: str, path: str, origin: str) -> MethodDescriptor | None:
         if not full_name:
-            self._faults.add(path, 'required; write it as "package.Service/Method"')
+            self._violations.add(path, 'required; write it as "package.Service/Method"')
             return None
         method = self._find(full_name)
         if isinstance(method, DescriptorError):
-            self._faults.add(path, f"{method}{origin}")
+            self._violations.add(path, f"{method}{origin}")
             return None
         if len(full_name) > LONGEST_METHOD:
-            self._faults.add(
+            self._violations.add(
                 path,
                 f"{quote(full_name)} has {len(full_name)} characters; the limit is {LONGEST_METHOD}{origin}",
             )
         if method.client_streaming or method.server_streaming:
-            self._faults.add(path, f"{quote(full_name)} is a streaming method; a step must be unary{origin}")
+            self._violations.add(path, f"{quote(full_name)} is a streaming method; a step must be unary{origin}")
         return method
 
     def _find(self, full_name: str) -> MethodDescriptor | DescriptorError:
@@ -189,37 +191,37 @@ NOT_COMPENSATABLE_REASONS = {
 }
 
 
-def fill_options(step: pb.Step, path: str, faults: FaultList) -> None:
+def fill_options(step: pb.Step, path: str, violations: ViolationList) -> None:
     """Validate `on_unknown`, `settle_delay` and `at_most_once`, after the step's calls are resolved."""
-    _fill_on_unknown(step, f"{path}.on_unknown", faults)
+    _fill_on_unknown(step, f"{path}.on_unknown", violations)
     if step.HasField("settle_delay"):
-        _check_settle_delay(step, f"{path}.settle_delay", faults)
+        _check_settle_delay(step, f"{path}.settle_delay", violations)
     if step.at_most_once and step.kind in (pb.STEP_KIND_RETRIABLE, pb.STEP_KIND_READ_ONLY):
-        faults.add(f"{path}.at_most_once", "only allowed on a compensatable step or the pivot")
+        violations.add(f"{path}.at_most_once", "only allowed on a compensatable step or the pivot")
 
 
-def _fill_on_unknown(step: pb.Step, path: str, faults: FaultList) -> None:
+def _fill_on_unknown(step: pb.Step, path: str, violations: ViolationList) -> None:
     if step.on_unknown not in pb.OnUnknown.values():
-        faults.add(path, f"unknown value {int(step.on_unknown)}; choose COMPENSATE or PARK")
+        violations.add(path, f"unknown value {int(step.on_unknown)}; choose COMPENSATE or PARK")
     elif step.on_unknown and step.kind in NOT_COMPENSATABLE_REASONS:
-        faults.add(path, f"only allowed on a compensatable step: {NOT_COMPENSATABLE_REASONS[step.kind]}")
+        violations.add(path, f"only allowed on a compensatable step: {NOT_COMPENSATABLE_REASONS[step.kind]}")
     elif step.kind == pb.STEP_KIND_COMPENSATABLE:
         step.on_unknown = step.on_unknown or pb.ON_UNKNOWN_COMPENSATE
 
 
-def _check_settle_delay(step: pb.Step, path: str, faults: FaultList) -> None:
+def _check_settle_delay(step: pb.Step, path: str, violations: ViolationList) -> None:
     if step.kind in NOT_COMPENSATABLE_REASONS:
-        faults.add(path, f"only allowed on a compensatable step: {NOT_COMPENSATABLE_REASONS[step.kind]}")
+        violations.add(path, f"only allowed on a compensatable step: {NOT_COMPENSATABLE_REASONS[step.kind]}")
     elif not step.HasField("lookup"):
-        faults.add(path, "settle_delay requires a lookup; add one, or remove the delay")
-    span = Span(path=path, default_us=None, longest_us=LONGEST_SETTLE_DELAY_US)
-    delay_us = span.fill(step.settle_delay, faults, given=True)
+        violations.add(path, "settle_delay requires a lookup; add one, or remove the delay")
+    rule = DurationRule(path=path, default_us=None, longest_us=LONGEST_SETTLE_DELAY_US)
+    delay_us = rule.fill(step.settle_delay, violations, given=True)
     if delay_us is None or not step.action.HasField("idempotency_window"):
         return
     timeout_us = step.action.timeout.ToMicroseconds()
     window_us = step.action.idempotency_window.ToMicroseconds()
     if timeout_us + delay_us >= window_us:
-        faults.add(
+        violations.add(
             path,
             f"settle_delay plus the action's timeout ({readable(timeout_us)}) must be shorter than its"
             f" idempotency_window ({readable(window_us)}), or the lookup can never be trusted",

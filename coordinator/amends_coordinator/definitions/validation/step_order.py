@@ -16,7 +16,7 @@ from amends_coordinator.definitions.errors import choices, did_you_mean, quote
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from amends_coordinator.definitions.errors import FaultList
+    from amends_coordinator.definitions.errors import ViolationList
 
 STEP_NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
 PARTICIPANT_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
@@ -51,61 +51,61 @@ class StepOrder:
         return kind == pb.STEP_KIND_RETRIABLE or (kind == pb.STEP_KIND_READ_ONLY and follows)
 
 
-def fill_order(definition: pb.SagaDefinition, faults: FaultList) -> StepOrder:
+def fill_order(definition: pb.SagaDefinition, violations: ViolationList) -> StepOrder:
     """Check the steps' names and their order, and fill in `kind` and `after`."""
     count = len(definition.steps) + len(definition.on_compensated)
     if not definition.steps:
-        faults.add("steps", "a saga must have 1 to 64 steps, got none")
+        violations.add("steps", "a saga must have 1 to 64 steps, got none")
     if count > MAX_STEPS:
         also = ", including on_compensated" if definition.on_compensated else ""
-        faults.add("steps", f"a saga must have 1 to 64 steps{also}, got {count}")
+        violations.add("steps", f"a saga must have 1 to 64 steps{also}, got {count}")
     first_use: dict[str, str] = {}
     for path, steps in (("steps", definition.steps), ("on_compensated", definition.on_compensated)):
         for index, step in enumerate(steps):
-            _check_names(step, f"{path}[{index}]", first_use, faults)
+            _check_names(step, f"{path}[{index}]", first_use, violations)
     for index, step in enumerate(definition.steps):
-        _fill_kind(step, f"steps[{index}].kind", faults)
+        _fill_kind(step, f"steps[{index}].kind", violations)
     for index, step in enumerate(definition.on_compensated):
-        _fill_on_compensated_kind(step, f"on_compensated[{index}].kind", faults)
+        _fill_on_compensated_kind(step, f"on_compensated[{index}].kind", violations)
     order = StepOrder(
-        steps=_fill_list("steps", definition.steps, first_use, faults),
-        on_compensated=_fill_list("on_compensated", definition.on_compensated, first_use, faults),
+        steps=_fill_list("steps", definition.steps, first_use, violations),
+        on_compensated=_fill_list("on_compensated", definition.on_compensated, first_use, violations),
     )
-    _check_kinds(order.steps, faults)
+    _check_kinds(order.steps, violations)
     return order
 
 
-def _check_names(step: pb.Step, path: str, first_use: dict[str, str], faults: FaultList) -> None:
+def _check_names(step: pb.Step, path: str, first_use: dict[str, str], violations: ViolationList) -> None:
     first = first_use.setdefault(step.name, path)
     if not STEP_NAME.fullmatch(step.name):
-        faults.add(
+        violations.add(
             f"{path}.name",
             f"invalid step name {quote(step.name)}: expected {STEP_NAME.pattern}",
         )
     elif first != path:
-        faults.add(f"{path}.name", f"{first} is already named {step.name}; step names must be unique")
+        violations.add(f"{path}.name", f"{first} is already named {step.name}; step names must be unique")
     if step.participant and not PARTICIPANT_NAME.fullmatch(step.participant):
-        faults.add(
+        violations.add(
             f"{path}.participant",
             f"invalid participant name {quote(step.participant)}: expected {PARTICIPANT_NAME.pattern}",
         )
 
 
-def _fill_kind(step: pb.Step, path: str, faults: FaultList) -> None:
+def _fill_kind(step: pb.Step, path: str, violations: ViolationList) -> None:
     if step.kind == pb.STEP_KIND_UNSPECIFIED:
         step.kind = pb.STEP_KIND_COMPENSATABLE
     elif step.kind not in pb.StepKind.values():
         known = choices("STEP_KIND_", dict(pb.StepKind.items()))
-        faults.add(path, f"unknown kind {int(step.kind)}; choose one of {known}")
+        violations.add(path, f"unknown kind {int(step.kind)}; choose one of {known}")
 
 
-def _fill_on_compensated_kind(step: pb.Step, path: str, faults: FaultList) -> None:
+def _fill_on_compensated_kind(step: pb.Step, path: str, violations: ViolationList) -> None:
     if step.kind not in (pb.STEP_KIND_UNSPECIFIED, pb.STEP_KIND_RETRIABLE):
-        faults.add(path, "on_compensated steps are always retriable; leave the kind out")
+        violations.add(path, "on_compensated steps are always retriable; leave the kind out")
     step.kind = pb.STEP_KIND_RETRIABLE
 
 
-def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], faults: FaultList) -> StepGraph:
+def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], violations: ViolationList) -> StepGraph:
     """Normalize each step's `after` to unique names in list order."""
     places: dict[str, int] = {}
     ancestors: list[frozenset[int]] = []
@@ -113,7 +113,7 @@ def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], f
     for index, step in enumerate(steps):
         places.setdefault(step.name, index)
     for index, step in enumerate(steps):
-        direct = _direct(step, index, places, first_use, f"{path}[{index}]", faults)
+        direct = _direct(step, index, places, first_use, f"{path}[{index}]", violations)
         if direct is None:
             direct = set(range(index)) - followed
         followed |= direct
@@ -125,12 +125,12 @@ def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], f
 
 
 def _direct(
-    step: pb.Step, index: int, places: dict[str, int], first_use: dict[str, str], path: str, faults: FaultList
+    step: pb.Step, index: int, places: dict[str, int], first_use: dict[str, str], path: str, violations: ViolationList
 ) -> set[int] | None:
     """Return a step's explicit dependencies, or None if it uses the default."""
     if step.after_none:
         if step.after:
-            faults.add(f"{path}.after_none", "`after` and `after_none` are mutually exclusive")
+            violations.add(f"{path}.after_none", "`after` and `after_none` are mutually exclusive")
         return set()
     if not step.after:
         return None
@@ -145,13 +145,13 @@ def _direct(
                 if where == index
                 else f"{name} is a later step; name an earlier one, or move this step after it"
             )
-            faults.add(f"{path}.after[{position}]", reason)
+            violations.add(f"{path}.after[{position}]", reason)
         elif name in first_use:
             reason = f"{name} is {first_use[name]}, which is in the other step list"
-            faults.add(f"{path}.after[{position}]", f"{reason}; name an earlier step of this list")
+            violations.add(f"{path}.after[{position}]", f"{reason}; name an earlier step of this list")
         else:
             instead = did_you_mean(name, list(places)[:index]) or "; name an earlier step"
-            faults.add(f"{path}.after[{position}]", f"there is no step {quote(name)}{instead}")
+            violations.add(f"{path}.after[{position}]", f"there is no step {quote(name)}{instead}")
     return direct
 
 
@@ -159,41 +159,41 @@ def _of_kind(steps: Sequence[pb.Step], kind: pb.StepKind.ValueType) -> list[int]
     return [index for index, step in enumerate(steps) if step.kind == kind]
 
 
-def _check_kinds(graph: StepGraph, faults: FaultList) -> None:
+def _check_kinds(graph: StepGraph, violations: ViolationList) -> None:
     steps = graph.steps
     pivots, retriables = (_of_kind(steps, kind) for kind in (pb.STEP_KIND_PIVOT, pb.STEP_KIND_RETRIABLE))
     for index in pivots[1:]:
         first = quote(steps[pivots[0]].name)
-        faults.add(f"steps[{index}].kind", f"{first} is already the pivot; make this step retriable")
+        violations.add(f"steps[{index}].kind", f"{first} is already the pivot; make this step retriable")
     for pivot in pivots[:1]:
-        _check_retriables(graph, pivot, retriables, faults)
+        _check_retriables(graph, pivot, retriables, violations)
     points = pivots[:1] or retriables
     for index, step in enumerate(steps):
         if step.kind in (pb.STEP_KIND_COMPENSATABLE, pb.STEP_KIND_READ_ONLY):
-            _check_rejectable(graph, index, points, faults)
+            _check_rejectable(graph, index, points, violations)
 
 
-def _check_retriables(graph: StepGraph, pivot: int, retriables: Sequence[int], faults: FaultList) -> None:
+def _check_retriables(graph: StepGraph, pivot: int, retriables: Sequence[int], violations: ViolationList) -> None:
     name = quote(graph.steps[pivot].name)
     early = [index for index in retriables if index < pivot]
     if early:
-        faults.add(
+        violations.add(
             f"steps[{pivot}].kind",
             f"the pivot must precede every retriable step; move it before {quote(graph.steps[early[0]].name)}",
         )
     for index in retriables:
         if index > pivot and pivot not in graph.ancestors[index]:
-            faults.add(
+            violations.add(
                 f"steps[{index}].after",
                 f"a retriable step must depend on the pivot; add {name}",
             )
 
 
-def _check_rejectable(graph: StepGraph, index: int, points: Sequence[int], faults: FaultList) -> None:
+def _check_rejectable(graph: StepGraph, index: int, points: Sequence[int], violations: ViolationList) -> None:
     step = graph.steps[index]
     passed = [point for point in points if point in graph.ancestors[index]]
     if passed and step.kind == pb.STEP_KIND_COMPENSATABLE:
-        faults.add(
+        violations.add(
             f"steps[{index}].kind",
             f"nothing is compensated after the point of no return ({quote(graph.steps[passed[0]].name)}); move this"
             " step before it, or make it retriable or read-only",
@@ -204,13 +204,13 @@ def _check_rejectable(graph: StepGraph, index: int, points: Sequence[int], fault
     point, name = parallel[0], quote(step.name)
     of_point = quote(graph.steps[point].name)
     if index < point:
-        faults.add(
+        violations.add(
             f"steps[{point}].after",
             f"{name} can be rejected, so this step must depend on it; add it",
         )
     else:
         also = ", or add the dependency" if step.kind == pb.STEP_KIND_READ_ONLY else ""
-        faults.add(
+        violations.add(
             f"steps[{index}].after",
             f"this step can be rejected, so it cannot run in parallel with {of_point}, the point of no return; move it"
             f" earlier{also}",

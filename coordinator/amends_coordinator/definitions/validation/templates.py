@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from amends.v1 import saga_definition_pb2 as pb
     from amends_coordinator.definitions.bindings.sources import Scope, SourceField
-    from amends_coordinator.definitions.errors import FaultList
+    from amends_coordinator.definitions.errors import ViolationList
 
 
 TYPE_URL_PREFIX = "type.googleapis.com/"
@@ -66,30 +66,30 @@ class Targets:
 
 
 def check_template(
-    template: pb.MessageTemplate, target: Descriptor, scope: Scope, path: str, faults: FaultList
+    template: pb.MessageTemplate, target: Descriptor, scope: Scope, path: str, violations: ViolationList
 ) -> None:
     """Validate a template against its message type and canonicalize its literals."""
     if template.HasField("literals"):
-        _check_literals(template, target, f"{path}.literals", faults)
+        _check_literals(template, target, f"{path}.literals", violations)
     targets = Targets()
     for index, binding in enumerate(template.bindings):
         place = f"{path}.bindings[{index}]"
-        fields = _target_fields(binding, target, f"{place}.target", faults)
-        shape, source = source_shape(binding, scope, place, faults)
+        fields = _target_fields(binding, target, f"{place}.target", violations)
+        shape, source = source_shape(binding, scope, place, violations)
         if not fields:
             continue
         clash = targets.clash(fields, index)
         if clash is None and not binding.HasField("default_value"):
             clash = targets.oneof_clash(fields, source)
         if clash:
-            faults.add(f"{place}.target", f"{quote(binding.target)}: {clash}")
+            violations.add(f"{place}.target", f"{quote(binding.target)}: {clash}")
         misfit = mismatch(shape, field_shape(fields[-1])) if shape else None
         if misfit:
             where = f"{place}.{binding.WhichOneof('source')}"
-            faults.add(where, f"{quote(binding.target)}: {misfit}; bind a field of the target's type")
+            violations.add(where, f"{quote(binding.target)}: {misfit}; bind a field of the target's type")
 
 
-def tidy(call: pb.Call) -> None:
+def canonicalize_request(call: pb.Call) -> None:
     """Canonicalize a call's request, so that equivalent calls give the same version."""
     sort_bindings(call.request)
     if not call.request.ByteSize():
@@ -103,16 +103,16 @@ def sort_bindings(template: pb.MessageTemplate) -> None:
     template.bindings.extend(ordered)
 
 
-def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str, faults: FaultList) -> None:
+def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str, violations: ViolationList) -> None:
     literals = template.literals
     if literals.type_url.rpartition("/")[2] != target.full_name:
-        faults.add(path, f"expected a {target.full_name}, got {quote(literals.type_url)}")
+        violations.add(path, f"expected a {target.full_name}, got {quote(literals.type_url)}")
         return
     try:
         message = message_class(target).FromString(literals.value)
         value = message.SerializePartialToString(deterministic=True)
     except (DecodeError, EncodeError):
-        faults.add(path, f"the bytes don't parse as {target.full_name}; send a message of that type")
+        violations.add(path, f"the bytes don't parse as {target.full_name}; send a message of that type")
         return
     literals.type_url, literals.value = f"{TYPE_URL_PREFIX}{target.full_name}", value
     if not value:
@@ -120,19 +120,19 @@ def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str,
 
 
 def _target_fields(
-    binding: pb.Binding, target: Descriptor, path: str, faults: FaultList
+    binding: pb.Binding, target: Descriptor, path: str, violations: ViolationList
 ) -> tuple[FieldDescriptor, ...]:
     if not binding.target:
-        faults.add(path, f"required; name a field of {target.full_name}")
+        violations.add(path, f"required; name a field of {target.full_name}")
         return ()
     try:
         return find_path(target, binding.target)
     except PathError as error:
-        faults.add(path, str(error))
+        violations.add(path, str(error))
         return ()
 
 
-def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, faults: FaultList) -> None:
+def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, violations: ViolationList) -> None:
     """Report each `required` field that an otherwise valid, resolved template leaves unset."""
     # Any: the stubs lack FindInitializationErrors.
     built: Any = message_class(target).FromString(template.literals.value)
@@ -155,10 +155,14 @@ def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, 
             setattr(holder, last.name, last.default_value)
     for name in built.FindInitializationErrors():
         if not name.startswith(tuple(wholes)):
-            faults.add(path, f"{target.full_name} requires {name}, and nothing fills it; bind it, or give it a literal")
+            violations.add(
+                path, f"{target.full_name} requires {name}, and nothing fills it; bind it, or give it a literal"
+            )
 
 
-def check_filled(call: pb.Call, target: Descriptor, *, has_template: bool, path: str, faults: FaultList) -> None:
+def check_filled(
+    call: pb.Call, target: Descriptor, *, has_template: bool, path: str, violations: ViolationList
+) -> None:
     """Report the fields of a compensation or lookup that are still empty after binding by name.
 
     A field renamed on one side no longer matches, and many services answer an empty id with "nothing to undo". So every
@@ -171,7 +175,7 @@ def check_filled(call: pb.Call, target: Descriptor, *, has_template: bool, path:
         return
     for name, choice in _choices(target):
         if not choice & (filled | left_empty):
-            faults.add(path, _unfilled_message(name, choice, call, is_undo=path.endswith(".compensation.request")))
+            violations.add(path, _unfilled_message(name, choice, call, is_undo=path.endswith(".compensation.request")))
 
 
 def _mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple[set[str], set[str]]:
@@ -188,17 +192,13 @@ def _mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple
 def _choices(target: Descriptor) -> Iterator[tuple[str, set[str]]]:
     """Yield each plain field, and each oneof with its members, in field number order."""
     seen: set[str] = set()
-    for each in sorted(target.fields, key=_number):
+    for each in sorted(target.fields, key=lambda each: each.number):
         oneof = each.containing_oneof
         if oneof is None or len(oneof.fields) == 1:  # `optional` creates a oneof with one member.
             yield each.name, {each.name}
         elif oneof.name not in seen:
             seen.add(oneof.name)
             yield oneof.name, {member.name for member in oneof.fields}
-
-
-def _number(field: FieldDescriptor) -> int:
-    return field.number
 
 
 def _unfilled_message(name: str, choice: set[str], call: pb.Call, *, is_undo: bool) -> str:

@@ -53,7 +53,7 @@ class Announced:
     connection: StaticConnection | None = None
 
 
-def steps_services(files: FileDescriptorSet) -> tuple[str, ...]:
+def callable_services(files: FileDescriptorSet) -> tuple[str, ...]:
     """Return the services that sagas may call. Raises `UnclearServicesError` if there are none or too many."""
     found = tuple(sorted(name for name in services_of(files) if not is_of_every_server(name)))
     if not 0 < len(found) <= MAX_SERVICES:

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
-from amends_coordinator.engine.registry.announcements import load_services, steps_services
+from amends_coordinator.engine.registry.announcements import callable_services, load_services
 from amends_coordinator.engine.registry.connections import connection_to_bytes
 from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,
@@ -191,7 +191,7 @@ class Registry:
     def _validated_static_row(self, static: StaticParticipant, now: Instant) -> ParticipantRow:
         name = static.participant
         self.require_name_for_static(name)
-        services = tuple(sorted(set(static.services))) or steps_services(static.descriptors)
+        services = tuple(sorted(set(static.services))) or callable_services(static.descriptors)
         load_services(static.descriptors, services)
         self._refuse_conflicts(name, static.descriptors, now)
         known = self._known.get(name)

@@ -1,4 +1,4 @@
-"""Makes static participants known: checks how they are reached, and asks them what they serve."""
+"""Adds static participants: validates the connection and fetches missing descriptors."""
 
 from __future__ import annotations
 
@@ -19,9 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StaticRequest:
-    """A static participant as somebody asks for it. No `services`: all that are described; `descriptors` None: the
-    target is asked for them.
-    """
+    """A request to add a static participant. Empty `services` means all; None for `descriptors` uses reflection."""
 
     participant: str
     services: tuple[str, ...]
@@ -37,15 +35,13 @@ class StaticParticipants:
         self._describing = describing
 
     async def add(self, request: StaticRequest) -> Announced:
-        """Add a static participant, or change one. Safe to repeat.
+        """Add or update a static participant. Safe to retry; an error changes nothing.
 
         Raises:
-            UnusableConnectionError: a secret isn't there or is none; nothing was changed.
-            NotDescribedError: the target doesn't say what it serves; nothing was changed.
-            UndescribedServicesError, UnclearServicesError: nothing was changed.
-            DescriptorConflictError, DescriptorError: nothing was changed.
-            NameTakenError: a participant of this name announces itself.
-            LedgerUnavailableError: nothing was changed; repeat it.
+            NotDescribedError: Reflection failed.
+            RegistryError: The connection, name or services are invalid, or the types conflict.
+            DescriptorError: A file is invalid.
+            LedgerUnavailableError: Retry later.
         """
         self._registry.require_name_for_static(request.participant)
         if faults := await asyncio.to_thread(self._describing.faults, request.connection):

@@ -62,7 +62,7 @@ def checked(candidate: Candidate) -> Checked:
 
 def checked_definition(definition: SagaDefinition, source: str) -> Checked:
     """Validate and explain a definition."""
-    from amends_coordinator.definitions.explain import outlook_of
+    from amends_coordinator.definitions.explain import explain
     from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 
     name = definition.name
@@ -70,4 +70,4 @@ def checked_definition(definition: SagaDefinition, source: str) -> Checked:
         resolved = resolve(definition)
     except InvalidDefinitionError as error:
         return Checked(source=source, name=name, definition=definition, faults=error.faults)
-    return Checked(source=source, name=name, definition=definition, outlook=outlook_of(resolved))
+    return Checked(source=source, name=name, definition=definition, explanation=explain(resolved))

@@ -17,7 +17,7 @@ from amends.cli.render.show import BACKWARD, BAD, GOOD, QUIET
 if TYPE_CHECKING:
     from amends.v1.saga_definition_pb2 import SagaDefinition
     from amends_coordinator.definitions.errors import Fault
-    from amends_coordinator.definitions.explain import CallOutlook, Outlook, StepOutlook
+    from amends_coordinator.definitions.explain import CallExplanation, Explanation, StepExplanation
 
 LONGEST_SENTENCE = 1_000
 LABEL_WIDTH = 13
@@ -32,17 +32,17 @@ class Checked:
     name: str
     definition: SagaDefinition | None
     faults: tuple[Fault, ...] = ()
-    outlook: Outlook | None = None
+    explanation: Explanation | None = None
 
     @property
     def version(self) -> str:
         """The definition's version, or an empty string if it is invalid."""
-        return self.outlook.version if self.outlook is not None else ""
+        return self.explanation.version if self.explanation is not None else ""
 
     @property
     def warnings(self) -> tuple[Fault, ...]:
         """The warnings about a valid definition."""
-        return self.outlook.warnings if self.outlook is not None else ()
+        return self.explanation.warnings if self.explanation is not None else ()
 
     @property
     def lacks_types(self) -> bool:
@@ -68,8 +68,8 @@ def as_json(checked: Checked) -> dict[str, Json]:
         "name": checked.name,
         "faults": _listed(checked, checked.faults),
     }
-    if checked.outlook is not None:
-        found |= asdict(checked.outlook)
+    if checked.explanation is not None:
+        found |= asdict(checked.explanation)
         found["warnings"] = _listed(checked, checked.warnings)
     return found
 
@@ -86,10 +86,10 @@ def print_report(checked: Checked, output: Console) -> None:
 
 def _headline(checked: Checked) -> Iterator[Text]:
     line = Text(cut(checked.name) or "a saga", "bold").append(": ", "not bold")
-    if checked.outlook is None:
+    if checked.explanation is None:
         line.append(_counted(len(checked.faults), "fault"), BAD)
     else:
-        line.append("fine", GOOD).append(f", version {checked.outlook.version}")
+        line.append("fine", GOOD).append(f", version {checked.explanation.version}")
         if checked.warnings:
             line.append(f", {_counted(len(checked.warnings), 'warning')}", BACKWARD)
     yield line.append(f"  ({cut(checked.source)})", QUIET)
@@ -98,26 +98,26 @@ def _headline(checked: Checked) -> Iterator[Text]:
 def _lines(checked: Checked) -> Iterator[Text]:
     for fault in checked.faults:
         yield _sentence(checked, fault, "", "")
-    if checked.outlook is None:
+    if checked.explanation is None:
         return
     for warning in checked.warnings:
         yield _sentence(checked, warning, "warning: ", BACKWARD)
-    yield from _steps(checked.outlook)
+    yield from _steps(checked.explanation)
 
 
-def _steps(outlook: Outlook) -> Iterator[Text]:
-    takes = f"takes a {outlook.input_type}; rolls back by itself if its point of no return isn't passed in"
-    yield Text(f"  {takes} {outlook.timeout}", QUIET)
-    for step in outlook.steps:
+def _steps(explanation: Explanation) -> Iterator[Text]:
+    takes = f"takes a {explanation.input_type}; rolls back by itself if its point of no return isn't passed in"
+    yield Text(f"  {takes} {explanation.timeout}", QUIET)
+    for step in explanation.steps:
         yield from _step(step, step.kind.lower().replace("_", "-"))
-    for step in outlook.on_compensated:
+    for step in explanation.on_compensated:
         yield from _step(step, "once the saga is compensated")
-    if outlook.output_type:
-        yield Text.assemble("  ", ("output", "bold"), f", a {outlook.output_type}")
-        yield from (Text(f"      {field}") for field in outlook.output)
+    if explanation.output_type:
+        yield Text.assemble("  ", ("output", "bold"), f", a {explanation.output_type}")
+        yield from (Text(f"      {field}") for field in explanation.output)
 
 
-def _step(step: StepOutlook, kind: str) -> Iterator[Text]:
+def _step(step: StepExplanation, kind: str) -> Iterator[Text]:
     waits = f"after {', '.join(step.after)}" if step.after else "at once"
     yield Text.assemble("  ", (step.name, "bold"), f", {kind}, {waits}")
     for label, call in (("action", step.action), ("undo", step.compensation), ("lookup", step.lookup)):
@@ -128,7 +128,7 @@ def _step(step: StepOutlook, kind: str) -> Iterator[Text]:
         yield _labelled("" if index else "if unknown", sentence)
 
 
-def _call(label: str, call: CallOutlook | None) -> Iterator[Text]:
+def _call(label: str, call: CallExplanation | None) -> Iterator[Text]:
     if call is None:
         yield _labelled(label, "none")
         return
