@@ -7,7 +7,7 @@ import sys
 
 
 def start() -> int:
-    """Run one coordinator; the exit code. Ctrl-C ends the process while it is still loading, too, without a word."""
+    """Run a coordinator and return its exit code. Ctrl-C exits silently even while modules are loading."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     from amends_coordinator.bootstrap import main
 

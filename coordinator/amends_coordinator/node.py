@@ -1,8 +1,7 @@
-"""One incarnation of a coordinator: everything that it consists of, wired, started, and taken apart in order.
+"""Wires, starts and stops one incarnation of a coordinator.
 
-Start: take the port, open the ledger (older incarnations are fenced, their sagas released), load the registry, answer
-requests. Stop: health says NOT_SERVING, no new request is taken, those under way are answered, calls to participants
-end or are handed over within the grace, the ledger is given back.
+Start: bind the port, open the ledger (which fences older incarnations), load the registry, serve requests. Stop: report
+NOT_SERVING, refuse new requests, finish requests and participant calls within the grace period, close the ledger.
 """
 
 from __future__ import annotations
@@ -23,12 +22,11 @@ from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.grpc_api.server import Api, ApiSettings
+from amends_coordinator.grpc_api.server import Api, ApiServer, ApiSettings
 from amends_coordinator.participants_file import DeclaredParticipants, read_participants
 from amends_coordinator.ports.ledger import LedgerError
 from amends_coordinator.system import SystemClock, SystemIds
 from amends_coordinator.telemetry import names
-from amends_coordinator.telemetry.catching_up import emit_again
 from amends_coordinator.telemetry.event_feed import TellingTelemetry
 from amends_coordinator.telemetry.logs import LogTelemetry
 
@@ -41,30 +39,38 @@ if TYPE_CHECKING:
     from amends_coordinator.settings import Settings
     from amends_coordinator.telemetry.event_feed import Happening
     from amends_coordinator.telemetry.exports import Exports
-    from amends_coordinator.telemetry.tracing import SagaTraces
 
     Tell: TypeAlias = Callable[[Happening], None]
 
-_log: Any = structlog.get_logger("amends.node")  # structlog's loggers are proxies that it declares as Any itself
+_log: Any = structlog.get_logger("amends.node")  # structlog's loggers are untyped proxies
 _MICROS = 1_000_000
+SLOW_OPEN_S = 1.0
+"""Calls wait this long for the ledger to open. After that, health checks are answered and others get UNAVAILABLE."""
 
 
 class Coordinator:
-    """One incarnation, wired. To be made on the running event loop; `start`, then `run`, then `stop`."""
+    """One incarnation. Create it on the running event loop, then call `start`, `run` and `stop`."""
 
     def __init__(
-        self, settings: Settings, *, ledger: Ledger, tell: Tell | None = None, exports: Exports | None = None
+        self,
+        settings: Settings,
+        *,
+        ledger: Ledger,
+        server: ApiServer | None = None,
+        tell: Tell | None = None,
+        exports: Exports | None = None,
     ) -> None:
         ids, clock = SystemIds(), SystemClock()
-        # Cut, because the ledger keeps 64 characters of both parts together.
+        # The ledger stores node ids of at most 64 characters.
         self.node = NodeId(f"{(settings.node_name or socket.gethostname())[:51]}-{ids.token()[:12]}")
         self._settings = settings
+        self._server = server or ApiServer(api_settings(settings))
         self._clock = clock
         self._ledger = ledger
         self._ledger_is_open = False
         self._exports = exports
-        self._told = LogTelemetry() if tell is None else TellingTelemetry(tell, clock=clock)
-        telemetry: Telemetry = self._told if exports is None else exports.telemetry(self._told)
+        self._logs = LogTelemetry() if tell is None else TellingTelemetry(tell, clock=clock)
+        telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
         catalog = Catalog(ledger_name=settings.ledger_name)
         self._registry = Registry(
             ledger=ledger,
@@ -102,7 +108,7 @@ class Coordinator:
             node=self.node,
         )
         self._api = Api(
-            _api_settings(settings),
+            api_settings(settings),
             driving=self._engine,
             operating=self._engine.commands,
             ledger=ledger,
@@ -114,89 +120,106 @@ class Coordinator:
         )
 
     async def start(self) -> int:
-        """Take the port and the ledger, and answer requests; the port's number.
+        """Open the ledger, serve requests and return the port.
 
         Raises:
-            CannotListenError, LedgerError: it can't; `stop` ends what was begun.
+            CannotListenError, LedgerError: startup failed. Call `stop` to clean up.
         """
-        port = self._api.bind()
-        await self._engine.open()
-        self._ledger_is_open = True
+        port = self._server.bind()
+        opened = asyncio.Event()
+        liveness = asyncio.create_task(self._serve_liveness_unless(opened), name="serve liveness")
+        try:
+            await self._engine.open()
+            self._ledger_is_open = True
+        finally:
+            opened.set()
+            await liveness
         await self._registry.load()
-        await self._declared.put_known()
-        await self._api.start()
+        await self._declared.add_known()
+        await self._server.attach(self._api)
         _log.info(names.NODE_STARTED, **{names.NODE: self.node, names.PORT: port})
         return port
 
     async def run(self) -> None:
-        """Sweep, keep health true and add declared participants, until cancelled; raises what can't be gone on with."""
-        beside = (
+        """Run the engine and background tasks until cancelled. Raises `NodeFencedError` if fenced."""
+        background = (
             asyncio.create_task(self._watch_health(), name="watch health"),
             asyncio.create_task(self._declared.run(), name="add declared participants"),
-            *self._begin_exports(),
+            *self._start_export_tasks(),
         )
-        for task in beside:
-            task.add_done_callback(_tell_of_fault)
+        for task in background:
+            task.add_done_callback(_log_failure)
         try:
             await self._engine.run()
         finally:
-            for task in beside:
+            for task in background:
                 task.cancel()
-            await asyncio.gather(*beside, return_exceptions=True)
+            await asyncio.gather(*background, return_exceptions=True)
 
     async def stop(self, grace_s: float) -> None:
-        """Finish or hand over within `grace_s` seconds, and give the ledger back. Safe after a `start` that failed."""
+        """Shut down within `grace_s` seconds. Safe after a failed `start`."""
         if self._ledger_is_open:
             _log.info(names.NODE_STOPPING, **{names.NODE: self.node})
-        await asyncio.gather(self._api.stop(grace_s), self._engine.stop(grace_s))
+        await asyncio.gather(self._server.stop(grace_s), self._engine.stop(grace_s))
+        await self._close()
+
+    async def abandon(self) -> None:
+        """Drop all sagas at once after losing the ledger, and leave the server to the next incarnation."""
+        await self._server.attach(None)
+        await asyncio.gather(self._api.gate.close(grace_s=0), self._engine.stop(0))
+        await self._close()
+
+    async def _close(self) -> None:
         await self._participants.close()
         if self._ledger_is_open:
             self._ledger_is_open = False
             try:
                 await self._ledger.close()
-            except LedgerError as error:  # its sagas are found by the next incarnation all the same
+            except LedgerError as error:  # the next incarnation still finds the sagas
                 _log.warning(names.LEDGER_UNAVAILABLE, **{names.ERROR: str(error)})
             _log.info(names.NODE_STOPPED, **{names.NODE: self.node})
 
-    def _begin_exports(self) -> list[asyncio.Task[None]]:
+    def _start_export_tasks(self) -> list[asyncio.Task[None]]:
         if self._exports is None:
             return []
         tasks = [asyncio.create_task(self._measure(self._exports), name="measure")]
         if self._exports.traces is not None:
-            tasks.append(asyncio.create_task(self._emit_again(self._exports.traces), name="emit again"))
+            tasks.append(asyncio.create_task(self._exports.traces.replay(self._ledger, node=self.node), name="replay"))
         return tasks
 
-    async def _emit_again(self, traces: SagaTraces) -> None:
-        """Emit what a killed incarnation may have kept."""
-        with suppress(LedgerError):
-            await emit_again(self._ledger, traces, node=self.node)
+    async def _serve_liveness_unless(self, opened: asyncio.Event) -> None:
+        try:
+            await asyncio.wait_for(opened.wait(), SLOW_OPEN_S)
+        except TimeoutError:
+            await self._server.attach(None)
 
     async def _measure(self, exports: Exports) -> None:
-        """Ask the ledger now and then what stands in it."""
+        """Refresh the gauges that come from the ledger."""
         exports.gauges.watch(last_pass=lambda: self._engine.last_pass_time, loads=self._participants.loads)
         while True:
-            with suppress(LedgerError):  # told by the sweeper, which can't reach it either
+            with suppress(LedgerError):  # the sweeper reports outages
                 exports.gauges.measured(await self._ledger.measure(self._clock.now()))
-            await asyncio.sleep(self._settings.metrics_interval_s)
+            await asyncio.sleep(exports.config.interval_s)
 
     async def _watch_health(self) -> None:
-        """Say NOT_SERVING while the sweeper can't get through to the ledger, or made no pass for a whole lease."""
+        """Report NOT_SERVING while the sweeper cannot reach the ledger or has made no pass for a whole lease."""
         loop = asyncio.get_running_loop()
         seen_pass, seen_failures, passed_s = self._engine.last_pass_time, 0, loop.time()
         while True:
             await asyncio.sleep(self._settings.sweep_interval_s)
             if self._engine.last_pass_time != seen_pass:
                 seen_pass, passed_s = self._engine.last_pass_time, loop.time()
-                self._told.ledger_available()
-                await self._api.health.tell()
-            elif self._told.failed_passes != seen_failures:
-                seen_failures, passed_s = self._told.failed_passes, loop.time()
-                await self._api.health.tell(ledger=False)
+                self._logs.ledger_available()
+                await self._server.health.update()
+            elif self._logs.failed_passes != seen_failures:
+                seen_failures, passed_s = self._logs.failed_passes, loop.time()
+                await self._server.health.update(ledger=False)
             elif loop.time() - passed_s > self._settings.lease_ttl_s:
-                await self._api.health.tell(ledger=False, sweeper=False)
+                await self._server.health.update(ledger=False, sweeper=False)
 
 
 def _engine_settings(settings: Settings) -> EngineSettings:
+    config = settings.telemetry()
     return EngineSettings(
         sweep_interval_s=settings.sweep_interval_s,
         heartbeat_interval_s=settings.heartbeat_interval_s,
@@ -206,21 +229,23 @@ def _engine_settings(settings: Settings) -> EngineSettings:
         payload_limit_bytes=settings.payload_limit_bytes,
         abort_grace_s=settings.abort_grace_s,
         retention_s=settings.retention_s,
-        trace_ratio=settings.trace_ratio if settings.otlp_endpoint else None,
+        trace_ratio=config.ratio if config.traces_enabled and "tracecontext" in config.propagators else None,
+        trace_parent_based=config.parent_based,
     )
 
 
-def _api_settings(settings: Settings) -> ApiSettings:
+def api_settings(settings: Settings) -> ApiSettings:
     return ApiSettings(
         host=settings.host,
         port=settings.port,
         ledger_name=settings.ledger_name,
         payload_limit_bytes=settings.payload_limit_bytes,
+        propagators=frozenset(settings.telemetry().propagators),
     )
 
 
-def _tell_of_fault(task: asyncio.Task[None]) -> None:
-    """Sagas go on without what runs beside the engine, so a fault of it must not go unheard until the end."""
+def _log_failure(task: asyncio.Task[None]) -> None:
+    """Log a background task's failure now: sagas continue without it, so nothing else would report it."""
     error = None if task.cancelled() else task.exception()
     if error is not None:
         _log.error(names.TASK_FAILED, exc_info=error, **{names.TASK: task.get_name()})

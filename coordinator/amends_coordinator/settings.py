@@ -1,29 +1,30 @@
-"""Everything about a coordinator that can be set, from environment variables that begin with `AMENDS_`."""
+"""Coordinator settings, read from `AMENDS_*` environment variables."""
 
 from __future__ import annotations
 
 import difflib
-import ipaddress
+import os
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from pydantic import AliasChoices, Field, ValidationError
+from pydantic import Field, ValidationError, model_validator
 from pydantic_settings import BaseSettings, SettingsConfigDict
+
+from amends_coordinator.telemetry.config import TelemetryConfig, is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 PREFIX = "AMENDS_"
-ALIKE = 0.85
-"""So alike are a misspelt variable and the one that was meant, from 0 to 1."""
+MISSPELLING_CUTOFF = 0.85
+"""Similarity, from 0 to 1, above which an unknown variable counts as a misspelt setting."""
 
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 
-_SECRET_FIELDS = frozenset({"ledger_url"})
-"""Fields whose value may hold a password: never shown, not even when it is wrong."""
+_SECRET_FIELDS = frozenset({"ledger_url", "otlp_endpoint"})  # may contain a password, so errors never show them
 
 
 class SettingsError(Exception):
-    """The settings can't be used. `faults` has one sentence for each; correct them and start again."""
+    """The settings are invalid. `faults` has one message per problem."""
 
     def __init__(self, faults: list[str]) -> None:
         super().__init__("\n".join(faults))
@@ -31,176 +32,172 @@ class SettingsError(Exception):
 
 
 class Settings(BaseSettings):
-    """The settings of one coordinator process. Each is read from `AMENDS_` + its name in capitals."""
+    """The settings of one coordinator process. Each is read from `AMENDS_` plus its name in upper case."""
 
     model_config = SettingsConfigDict(env_prefix=PREFIX, frozen=True, extra="forbid")
 
     ledger_url: str = Field(default="sqlite:///amends.db", min_length=1, repr=False)
-    """Where the ledger is: `sqlite:///file`, `postgresql://user:password@host:port/database`, or `memory:`. It may hold
-    a password, so it is never printed. Default: the SQLite file `amends.db` in the working directory."""
+    """The ledger's database: `sqlite:///file`, `postgresql://user:password@host:port/database` or `memory:`. The
+    password is never printed. Default: `amends.db` in the working directory."""
+
+    ledger_schema: str = ""
+    """The PostgreSQL schema that holds the ledger's tables. Default: follow the connection's `search_path`."""
 
     host: str = Field(default="127.0.0.1", min_length=1, max_length=253, pattern=r"^[^\s/]+$")
-    """The address to listen on. Default 127.0.0.1; one that other machines reach needs `insecure`, since there is no
-    TLS yet."""
+    """The address to listen on. A non-loopback address requires `insecure`, because the API has no TLS."""
 
     port: int = Field(default=7070, ge=0, le=65_535)
-    """The port to listen on; 0 takes a free one, which the line `listening on …` names. Default 7070."""
+    """The port to listen on. 0 picks a free port, which the `listening on` line reports."""
 
     insecure: bool = False
-    """Whether to listen where other machines reach it although nobody has to prove who they are. Default false."""
+    """Allow a non-loopback `host` although clients are not authenticated."""
 
     ledger_name: str = Field(default="default", pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
-    """The name of the ledger, part of every key's UUID: staging and production may share a participant. Never change it
-    while sagas run. Default "default"."""
+    """Part of every idempotency key's UUID, so that staging and production can share a participant. Never change it
+    while sagas run.
+    """
 
     node_name: str = Field(default="", pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]{0,63})?$")
-    """What this process's incarnations are called in the ledger and in logs, in front of a random part. Default: the
-    machine's host name."""
+    """The prefix of this process's node ids in the ledger and in logs. Default: the host name."""
 
     lease_ttl_s: Seconds = 10.0
-    """How long, in seconds, this node may drive its sagas after its last sign of life. Default 10."""
+    """Seconds for which a node may drive sagas after its last heartbeat."""
 
     heartbeat_interval_s: Seconds = 2.0
-    """How often, in seconds, this node writes its sign of life; at most a third of `lease_ttl_s`. Default 2."""
+    """Seconds between heartbeats; at most a third of `lease_ttl_s`."""
 
     sweep_interval_s: Seconds = 1.0
-    """How often, in seconds, the ledger is searched for sagas that are due. Default 1."""
+    """Seconds between searches of the ledger for sagas that are due."""
 
     connect_gate_s: Seconds = 1.0
-    """How long, in seconds, a call waits for a ready channel before it counts as not sent. Default 1."""
+    """Seconds that a call waits for a ready channel before it counts as not sent."""
 
     abort_grace_s: Seconds = 5.0
-    """How long, in seconds, calls under way may go on when their saga begins to roll back; then they are cancelled.
-    Default 5."""
+    """Seconds that calls in flight may continue after their saga starts to roll back."""
 
     participant_lease_s: Seconds = 30.0
-    """How long, in seconds, a participant's announcement holds unless it is renewed. Default 30."""
+    """Seconds until a participant instance's registration expires unless it is renewed."""
 
     secrets_dir: str = Field(default="", max_length=4_096)
-    """The directory with the certificates, keys and tokens that static participants name by plain file names. Files are
-    read anew when they change. Default: none, so no participant can need one."""
+    """The directory with the certificates, keys and tokens of static participants. Changed files are reloaded."""
 
     participants_file: str = Field(default="", max_length=4_096)
-    """A TOML file with static participants, which are made known at every start (docs/participants.md). Default:
-    none."""
+    """A TOML file of static participants to register at every start."""
 
     max_running_sagas: int = Field(default=10_000, ge=1, le=1_000_000)
-    """How many sagas are in memory at once, at most half of them for one participant; more wait in the ledger. Default
-    10,000."""
+    """The maximum number of sagas in memory, at most half of them for one participant. Others wait in the ledger."""
 
     max_watchers: int = Field(default=1_000, ge=1, le=100_000)
-    """How many streams of `WatchSaga` are open at once; more are refused (`TOO_MANY_WATCHERS`). Default 1,000."""
+    """The maximum number of open `WatchSaga` streams. Further ones fail with `TOO_MANY_WATCHERS`."""
 
     payload_limit_bytes: int = Field(default=1 << 20, ge=1_024, le=64 << 20)
-    """The greatest size, in bytes, of one payload: an input, a request, a response, a participant's descriptors; an
-    output is made of those and isn't cut. Default 1,048,576."""
+    """The maximum size of one input, action request, response or descriptor set. Outputs and compensation requests
+    combine these and may be larger.
+    """
 
     retention_s: float = Field(default=30 * 86_400.0, ge=0, le=100 * 366 * 86_400.0, allow_inf_nan=False)
-    """How long, in seconds, an ended saga is kept whole. Then its payloads, labels and calls are removed, and its row
-    stays; 0 keeps everything for ever. Default 2,592,000, which is 30 days."""
+    """Seconds after which an ended saga's payloads, labels and calls are purged; its row stays. 0 disables purging."""
 
-    otlp_endpoint: str = Field(
-        default="",
-        max_length=2_048,
-        pattern=r"^(https?://[^\s]+)?$",
-        validation_alias=AliasChoices("AMENDS_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT", "otlp_endpoint"),
-    )
-    """Where metrics and traces are sent, by OTLP over gRPC: `http://host:4317`, or `https` for TLS.
-    `OTEL_EXPORTER_OTLP_ENDPOINT` says the same. Default: nowhere."""
+    otlp_endpoint: str = Field(default="", max_length=2_048, pattern=r"^(https?://[^\s]+)?$", repr=False)
+    """The OTLP endpoint for traces and metrics, such as `http://host:4317`; `https` uses TLS. Overrides the
+    `OTEL_EXPORTER_OTLP_*` endpoints.
+    """
 
     trace_ratio: float = Field(default=1.0, ge=0, le=1)
-    """How many of the sagas whose starter sent no trace context are sampled, from 0 to 1: their participants record,
-    and they are seen although they committed. A saga that doesn't commit is always seen. Default 1."""
+    """The fraction of sagas without a `traceparent` that are sampled. Sagas that do not commit are always exported.
+    Overrides `OTEL_TRACES_SAMPLER`.
+    """
 
     trace_slow_s: Seconds = 30.0
-    """A saga that took longer than this, in seconds, is seen however it was sampled. Default 30."""
+    """A saga that takes longer than this many seconds is exported even if it was not sampled."""
 
     metrics_interval_s: Seconds = 10.0
-    """How often, in seconds, metrics are sent and the ledger is asked what stands in it. Default 10."""
+    """Seconds between metric exports and gauge refreshes. Overrides `OTEL_METRIC_EXPORT_INTERVAL`."""
 
     prometheus_port: int = Field(default=0, ge=0, le=65_535)
-    """The port of a page with all metrics for Prometheus, on the same host; it needs `amends[prometheus]`. Default 0:
-    none."""
+    """The port of the Prometheus endpoint on `host`; 0 disables it. Requires the `prometheus` extra."""
 
     stop_grace_s: Seconds = 10.0
-    """How long, in seconds, a stopping coordinator lets calls finish before it hands its sagas over. Default 10."""
+    """Seconds that shutdown waits for calls in flight."""
 
     log_level: Literal["debug", "info", "warning", "error"] = "info"
-    """The least important lines to log: debug (every transition), info (ends, dead letters, node events), warning or
-    error. Default info."""
+    """`debug` (every transition), `info` (saga outcomes, dead letters, node events), `warning` or `error`."""
 
     log_format: Literal["console", "json"] = "console"
-    """How log lines look: `console` for people, `json` for machines. Default console."""
+    """`console` or `json`."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _normalize(cls, given: dict[str, object]) -> dict[str, object]:
+        """Accept values as shells and env files deliver them: padded, blank, in any case, with an unexpanded `~`."""
+        values = dict(given)
+        for name, value in given.items():
+            if not isinstance(value, str) or name not in cls.model_fields:
+                continue
+            values[name] = text = value.strip()
+            if not text and cls.model_fields[name].annotation is not str:  # a blank ledger URL must stay an error
+                del values[name]
+            elif name in {"log_level", "log_format"}:
+                values[name] = "warning" if text.lower() == "warn" else text.lower()
+            elif name in {"secrets_dir", "participants_file"}:
+                values[name] = os.path.expanduser(text)  # noqa: PTH111 - Path would turn "" into "."
+        return values
+
+    def telemetry(self) -> TelemetryConfig:
+        """Combine these settings with the `OTEL_*` variables."""
+        used = {"otlp_endpoint", "host", "prometheus_port", "trace_ratio", "trace_slow_s", "metrics_interval_s"}
+        return TelemetryConfig(os.environ, explicit=self.model_fields_set, **self.model_dump(include=used))
 
     @classmethod
     def load(cls, **overrides: object) -> Settings:
-        """The settings from the environment, with `overrides` above them (None: not overridden).
-
-        Raises:
-            SettingsError: with a sentence for every fault, also for settings that don't go together.
-        """
+        """Read the environment and apply the overrides that are not None. Raises `SettingsError`."""
         given = {name: value for name, value in overrides.items() if value is not None}
         try:
-            # pydantic checks the types of these at run time: that is the point of the call.
             settings = cls(**given)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType] checked at run time
         except ValidationError as error:
             raise SettingsError(
-                [_sentence(fault["loc"], fault["msg"], fault["input"]) for fault in error.errors()]
+                [_describe(fault["loc"], fault["msg"], fault["input"]) for fault in error.errors()]
             ) from None
         settings.check()
         return settings
 
     def check(self) -> None:
-        """Whether the settings go together.
-
-        Raises:
-            SettingsError: with a sentence for every pair that doesn't.
-        """
+        """Raise `SettingsError` if settings conflict."""
         faults: list[str] = []
         if self.heartbeat_interval_s * 3 > self.lease_ttl_s:
             faults.append(
                 f"AMENDS_HEARTBEAT_INTERVAL_S is {self.heartbeat_interval_s:g}: it must be at most a third of "
                 f"AMENDS_LEASE_TTL_S ({self.lease_ttl_s:g}), so that one lost heartbeat costs nothing."
             )
-        if not self.insecure and not is_loopback(self.host):
+        if self.host.count(":") == 1 or "]:" in self.host:
+            faults.append(f"AMENDS_HOST is {self.host!r}: it must not include a port; use --port or AMENDS_PORT.")
+        elif not self.insecure and not is_loopback(self.host):
             faults.append(
-                f"AMENDS_HOST is {self.host}: other machines could reach it, and there is no TLS yet; use a loopback "
-                "address, or accept that anybody may call it with --insecure (AMENDS_INSECURE=true)."
+                f"AMENDS_HOST is {self.host!r}: other machines could reach it, and the API has no TLS; use a loopback "
+                "address, or allow unauthenticated access with --insecure (AMENDS_INSECURE=true)."
             )
         if self.prometheus_port and self.prometheus_port == self.port:
-            faults.append(
-                f"AMENDS_PROMETHEUS_PORT is {self.prometheus_port}, and so is AMENDS_PORT: the page for Prometheus "
-                "needs a port of its own."
-            )
+            faults.append(f"AMENDS_PROMETHEUS_PORT is {self.prometheus_port}: it must differ from AMENDS_PORT.")
         if faults:
             raise SettingsError(faults)
 
 
 def misspelt(environment: Iterable[str]) -> dict[str, str]:
-    """The variables that look like one of ours and aren't, with the one that was probably meant. Others are nobody's
-    business: Kubernetes makes several for a service that is called amends.
-    """
+    """Map misspelt variables to the intended ones. Others are fine: Kubernetes sets some for a service named amends."""
     known = {f"{PREFIX}{name.upper()}" for name in Settings.model_fields}
-    odd = (name for name in environment if name.startswith(PREFIX) and name not in known)
-    near = {name: difflib.get_close_matches(name, known, n=1, cutoff=ALIKE) for name in odd}
+    unknown = (name for name in environment if name.startswith(PREFIX) and name not in known)
+    near = {name: difflib.get_close_matches(name, known, n=1, cutoff=MISSPELLING_CUTOFF) for name in unknown}
     return {name: found[0] for name, found in near.items() if found}
 
 
-def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach `host`."""
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return False
-
-
-def _sentence(location: tuple[int | str, ...], message: str, value: object) -> str:
-    """One sentence about one wrong setting; never with a value that may hold a password."""
+def _describe(location: tuple[int | str, ...], message: str, value: object) -> str:
     field = str(location[0]) if location else ""
-    said = message[:1].lower() + message[1:]
+    reason = message[:1].lower() + message[1:]
     if field not in Settings.model_fields:
-        return f"{PREFIX}{field.upper()} is no setting of the coordinator: {said}."
+        return f"{PREFIX}{field.upper()} is not a coordinator setting."
+    if str(value).startswith("tcp://") and field.endswith("port"):
+        reason = (
+            "Kubernetes sets this for a Service of the same name; set it to a number, or `enableServiceLinks: false`"
+        )
     shown = "" if field in _SECRET_FIELDS else f" is {value!r}"
-    return f"{PREFIX}{field.upper()}{shown}: {said}."
+    return f"{PREFIX}{field.upper()}{shown}: {reason}."

@@ -82,14 +82,14 @@ def test_every_fault_names_table_and_key(tmp_path: Path) -> None:
         ca = "s3cret"
         [participants.post]
         token_file = "t"
-        headers = { Upper = "s3cret" }
+        headers = { Host = "s3cret" }
         [participants]
         desk = "there"
         """,
     )
     assert [sentence.partition(" ")[0] for sentence in said] == [":"] * len(said)
     assert [sentence.split(": ")[1] for sentence in said] == [
-        "'surprise' is not known here",
+        "unknown key 'surprise'",
         "[participants.bank] target",
         "[participants.bank] password",
         "[participants.bank] headers",
@@ -99,7 +99,7 @@ def test_every_fault_names_table_and_key(tmp_path: Path) -> None:
         "[participants.bank] tls.ca",
         "[participants.post] target",
         "[participants.post] token_file",
-        "[participants.post] headers['Upper']",
+        "[participants.post] headers['Host']",
         "[participants.desk]",
     ]
     assert "s3cret" not in "".join(said)
@@ -108,14 +108,16 @@ def test_every_fault_names_table_and_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("[participants.bank\n", " (AMENDS_PARTICIPANTS_FILE) is no TOML: "),
-        ("participants = 3", ": participants is no table"),
+        ("[participants.bank\n", " (AMENDS_PARTICIPANTS_FILE) is not valid TOML: "),
+        ('[participants.bank]\n"\\u001b[2J" = 1', r"\x1b[2J: unknown key"),
+        ("[participants.bank]\ntarget = 'a:1'\nheaders = {te = '1'}", "is reserved"),
+        ("participants = 3", ": participants must be a table"),
         ("[participants.Bank]\ntarget = 'a:1'", ": [participants.Bank] name: 'Bank' is not of the form"),
         ("[participants.bank]\ntarget = 'a:1'\ncapacity = 9999999999", ": [participants.bank] capacity: must be"),
         ("[participants.bank]\ntarget = 'a:1'\ndescriptors = 'text'", "text holds no descriptors; `protoc"),
         (
             '[participants.bank]\ntarget = "a:1"\ndescriptors = "a\\u0000"',
-            "[participants.bank] descriptors: names no file.",
+            "[participants.bank] descriptors: must not contain a NUL character.",
         ),
         ("[participants.bank]\ntarget = 'a:1'\ndescriptors = 'large'", "large has more than 32768 bytes"),
     ],
@@ -126,6 +128,14 @@ def test_one_fault(tmp_path: Path, text: str, said: str) -> None:
     (tmp_path / "large").write_bytes(bytes(LIMIT_BYTES + 1))
     (fault,) = faults_of(tmp_path, text)
     assert said in fault
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_file_saved_on_windows(tmp_path, encoding):
+    file = tmp_path / "participants.toml"
+    file.write_text("[participants.bank]\r\ntarget = 'a:1'\r\nheaders = { X-Tenant = 'Shop' }\r\n", encoding)
+    (bank,) = read_participants(str(file), payload_limit_bytes=LIMIT_BYTES)
+    assert bank.connection.headers == (("x-tenant", "Shop"),)
 
 
 def test_no_such_file(tmp_path: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from amends_coordinator.settings import Settings, SettingsError, is_loopback, misspelt
@@ -92,4 +94,28 @@ def test_password_never_shows(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_unknown_settings_are_refused() -> None:
     """A misspelt option is told, not ignored."""
-    assert faults(prot=1) == ["AMENDS_PROT is no setting of the coordinator: extra inputs are not permitted."]
+    assert faults(prot=1) == ["AMENDS_PROT is not a coordinator setting."]
+
+
+@pytest.mark.parametrize(
+    ("name", "typed", "expected"),
+    [
+        ("log_level", "INFO", "info"),
+        ("log_level", "Warn", "warning"),
+        ("log_format", "JSON\r", "json"),
+        ("port", "", 7070),
+        ("insecure", " True ", True),
+        ("host", "LOCALHOST", "LOCALHOST"),
+        ("ledger_url", "memory:\n", "memory:"),
+        ("secrets_dir", "~/secrets", str(Path.home() / "secrets")),
+    ],
+)
+def test_common_spellings_are_accepted(monkeypatch, name, typed, expected):
+    monkeypatch.setenv(f"AMENDS_{name.upper()}", typed)
+    assert getattr(Settings.load(), name) == expected
+
+
+def test_common_mistakes_name_their_cause():
+    assert "must not include a port" in faults(host="127.0.0.1:7070")[0]
+    assert "Kubernetes" in faults(port="tcp://10.0.0.1:7070")[0]
+    assert "AMENDS_LEDGER_URL" in faults(ledger_url=" ")[0]

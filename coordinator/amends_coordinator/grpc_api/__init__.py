@@ -1,4 +1,1 @@
-"""The public API: thin servicers that validate, map, call the engine, and map errors.
-
-No decision about a saga, and no answer without a reason from the one table of errors.
-"""
+"""The public gRPC API. Servicers validate requests, call the engine and map results; they make no saga decisions."""

@@ -1,14 +1,12 @@
-"""What a client is told when a request is refused: one table from domain errors to statuses, reasons and details."""
+"""Maps domain errors to gRPC status codes, reasons and details."""
 
 from __future__ import annotations
 
+import urllib.parse
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
-from urllib.parse import quote
 
 import grpc
-import structlog
-from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.duration_pb2 import Duration
 
 # googleapis-common-protos and grpcio-status ship no marker for mypy.
@@ -17,7 +15,7 @@ from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no t
 
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
-from amends_coordinator.definitions.errors import Fault, InvalidDefinitionError, PayloadError
+from amends_coordinator.definitions.errors import Fault, InvalidDefinitionError, PayloadError, quote
 from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,
     NameTakenError,
@@ -42,73 +40,62 @@ if TYPE_CHECKING:
 DOMAIN = "amends"
 RETRY_DELAY_S = 1
 
-# A status travels in headers, of which HTTP/2 peers take 8 KiB by default and drop more: the message, percent-encoded,
-# and once more with the details in base 64.
-MESSAGE_LIMIT_BYTES = 1_200
-"""The message at most, percent-encoded."""
-
-VIOLATIONS_LIMIT_BYTES = 3_400
-"""What is said about fields at most, all together; how many more faults there are is said, too."""
-
-PLAIN = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
-"""The characters that gRPC sends as they are."""
-
-PATH_LIMIT = 200
-DESCRIPTION_LIMIT = 400
-"""The longest path and description of one fault, in characters."""
-
-# structlog's loggers are proxies that it declares as Any itself.
-_log: Any = structlog.get_logger("amends.api")
+# nginx's default `grpc_buffer_size` allows 4 KiB for all trailers. They hold the percent-encoded message and the
+# serialized status, which base64 enlarges by a third.
+MESSAGE_LIMIT_BYTES = 700
+STATUS_LIMIT_BYTES = 2_300
+PATH_LIMIT_BYTES = 200
+UNESCAPED = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
 
 
 class ApiError(Exception):
-    """Root of what the servicers themselves raise."""
+    """Base class of the errors that servicers raise."""
 
 
 class SagaNotFoundError(ApiError):
-    """There is no saga with this id. Check it, and the coordinator's address."""
+    """No saga has this id."""
 
     def __init__(self, saga_id: str) -> None:
-        super().__init__(f"there is no saga {saga_id} in this ledger; check the id and the coordinator's address")
+        super().__init__(f"saga {saga_id} not found in this ledger; check the id and the coordinator's address")
         self.saga_id = saga_id
 
 
 class DeadLetterNotFoundError(CommandRefusedError):
-    """There is no dead letter with this id. List them."""
+    """No dead letter has this id."""
 
     def __init__(self, letter_id: str) -> None:
         super().__init__(
-            Refusal.LETTER_NOT_FOUND, f"there is no dead letter {letter_id} in this ledger; list them to see their ids"
+            Refusal.LETTER_NOT_FOUND, f"dead letter {quote(letter_id)} not found; see `amends deadletter list`"
         )
         self.letter_id = letter_id
 
 
 class DefinitionNotFoundError(ApiError):
-    """There is no definition with this name and version. Register it first."""
+    """No definition has this name and version."""
 
     def __init__(self, name: str, version: str) -> None:
         self.resource = f"{name} {version}".rstrip()
-        super().__init__(f"there is no saga definition {self.resource} in this ledger; register it first")
+        super().__init__(f"saga definition {self.resource} not found in this ledger; register it first")
 
 
 class SagaIdInUseError(ApiError):
-    """The saga's id was used with another definition or input. Use a new one."""
+    """The saga id was already used with a different definition or input."""
 
     def __init__(self, saga_id: str, difference: str) -> None:
-        super().__init__(f"saga {saga_id} exists with another {difference} and is unchanged; use a new id")
+        super().__init__(f"saga {saga_id} already exists with a different {difference}; use a new id")
         self.saga_id = saga_id
 
 
 class NotYetError(ApiError):
-    """The method is part of the API, but this release doesn't carry it out yet."""
+    """The method is declared in the API but not implemented."""
 
     def __init__(self, method: str) -> None:
-        super().__init__(f"{method} is part of the API, but this release does not carry it out yet")
+        super().__init__(f"{method} is not implemented in this release")
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """How one kind of error is told. `message` replaces the error's own text where that isn't meant for clients."""
+    """The status for one kind of error. `message` replaces error text that is not meant for clients."""
 
     code: grpc.StatusCode
     reason: ErrorReason.ValueType
@@ -117,15 +104,11 @@ class Rule:
 
 
 def _bad_request(faults: Sequence[Fault]) -> list[Message]:
-    """As many faults as there is room for, and how many more there are."""
     bad = error_details_pb2.BadRequest()
-    for number, fault in enumerate(faults):
-        path, description = _cut(fault.path, PATH_LIMIT), _cut(fault.description, DESCRIPTION_LIMIT)
-        bad.field_violations.add(field=path, description=description)
-        if bad.ByteSize() > VIOLATIONS_LIMIT_BYTES:
-            bad.field_violations.pop()
-            bad.field_violations.add(description=f"and {len(faults) - number} more faults; correct these first")
-            break
+    for fault in faults:
+        bad.field_violations.add(
+            field=_truncate(fault.path, PATH_LIMIT_BYTES), description=_truncate(fault.description)
+        )
     return [bad]
 
 
@@ -134,39 +117,26 @@ def _payload_fault(error: PayloadError) -> list[Message]:
 
 
 def _resource(kind: str, name: str, error: Exception) -> list[Message]:
-    return [error_details_pb2.ResourceInfo(resource_type=kind, resource_name=name, description=str(error))]
+    return [
+        error_details_pb2.ResourceInfo(
+            resource_type=kind, resource_name=_truncate(name), description=_truncate(str(error))
+        )
+    ]
 
 
-def _contradictions(error: DescriptorConflictError) -> list[Message]:
-    """As many contradictions as there is room for, and how many more there are."""
+def _precondition(kind: str, subject: str, descriptions: Iterable[str]) -> list[Message]:
     failure = error_details_pb2.PreconditionFailure()
-    kind, subject = "DESCRIPTOR_CONFLICT", "descriptors"
-    for number, contradiction in enumerate(error.contradictions):
-        failure.violations.add(type=kind, subject=subject, description=_cut(contradiction, DESCRIPTION_LIMIT))
-        if failure.ByteSize() > VIOLATIONS_LIMIT_BYTES:
-            failure.violations.pop()
-            failure.violations.add(
-                type=kind, subject=subject, description=f"and {len(error.contradictions) - number} more"
-            )
-            break
+    for description in descriptions:
+        failure.violations.add(type=kind, subject=subject, description=_truncate(description))
     return [failure]
 
 
-def _refused_verb(error: CommandRefusedError) -> list[Message]:
-    failure = error_details_pb2.PreconditionFailure()
-    reason = ErrorReason.Name(REFUSALS[error.refusal].reason).removeprefix("ERROR_REASON_")
-    failure.violations.add(type=reason, subject="saga", description=_cut(str(error), DESCRIPTION_LIMIT))
-    return [failure]
+def _refused_command(error: CommandRefusedError) -> list[Message]:
+    return _precondition(reason_of(error), "saga", [str(error)])
 
 
 def _response_required(error: CommandRefusedError) -> list[Message]:
     return _bad_request((Fault("response", str(error)),))
-
-
-def _precondition(kind: str, error: Exception) -> list[Message]:
-    failure = error_details_pb2.PreconditionFailure()
-    failure.violations.add(type=kind, subject="participant", description=_cut(str(error), DESCRIPTION_LIMIT))
-    return [failure]
 
 
 def _retry(_: Exception) -> list[Message]:
@@ -179,26 +149,24 @@ def _too_many_watchers(error: TooManyWatchersError) -> list[Message]:
     return [quota, *_retry(error)]
 
 
-# grpcio-status is untyped, so what it gives has to be said here.
 to_status = cast("Callable[[status_pb2.Status], grpc.Status]", rpc_status.to_status)  # pyright: ignore[reportUnknownMemberType] see above
 _Code = grpc.StatusCode
-_UNAVAILABLE = "the ledger can't be written or read just now and nothing was stored; try again"
-_STOPPING = "this coordinator is stopping and takes no new work; try again"
+_UNAVAILABLE = "the ledger is unavailable; try again"
+_STOPPING = "this coordinator is stopping and accepts no new work; try again"
 _UNREADABLE = (
-    "this release can't make sense of the saga's rows and leaves it alone; the log and its dead letter "
-    "(amends deadletter list) say why: mend the rows with SQL, or run the release that wrote them, then retry the dead "
-    "letter"
+    "this release cannot read the saga's rows and leaves them unchanged; see the log and `amends deadletter list`, "
+    "repair the rows with SQL or run the release that wrote them, then retry the dead letter"
 )
-FAULT = Rule(
+INTERNAL_ERROR = Rule(
     _Code.INTERNAL,
     ErrorReason.ERROR_REASON_COORDINATOR_FAULT,
-    message="the coordinator failed on this request and nothing was rolled back by it; its log has the details",
+    message="the request failed with an internal error, which rolled nothing back; see the coordinator's log",
 )
 
 _OTHER_KIND = Rule(
     _Code.FAILED_PRECONDITION,
     ErrorReason.ERROR_REASON_PARTICIPANT_KIND,
-    lambda error: _precondition("PARTICIPANT_KIND", error),
+    lambda error: _precondition("PARTICIPANT_KIND", "participant", [str(error)]),
 )
 
 TABLE: Mapping[type[Exception], Rule] = {
@@ -235,14 +203,16 @@ TABLE: Mapping[type[Exception], Rule] = {
         lambda error: _resource("amends.v1.Saga", error.saga_id, error),
     ),
     DescriptorConflictError: Rule(
-        _Code.FAILED_PRECONDITION, ErrorReason.ERROR_REASON_DESCRIPTOR_CONFLICT, _contradictions
+        _Code.FAILED_PRECONDITION,
+        ErrorReason.ERROR_REASON_DESCRIPTOR_CONFLICT,
+        lambda error: _precondition("DESCRIPTOR_CONFLICT", "descriptors", error.contradictions),
     ),
     NameTakenError: _OTHER_KIND,
     NotStaticError: _OTHER_KIND,
     NotDescribedError: Rule(
         _Code.FAILED_PRECONDITION,
         ErrorReason.ERROR_REASON_PARTICIPANT_NOT_DESCRIBED,
-        lambda error: _precondition("PARTICIPANT_NOT_DESCRIBED", error),
+        lambda error: _precondition("PARTICIPANT_NOT_DESCRIBED", "participant", [str(error)]),
     ),
     LedgerUnavailableError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_LEDGER_UNAVAILABLE, _retry, _UNAVAILABLE),
     NodeFencedError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_STOPPING, _retry, _STOPPING),
@@ -254,82 +224,71 @@ TABLE: Mapping[type[Exception], Rule] = {
     UnreadableSagaError: Rule(_Code.DATA_LOSS, ErrorReason.ERROR_REASON_SAGA_UNREADABLE, message=_UNREADABLE),
     NotYetError: Rule(_Code.UNIMPLEMENTED, ErrorReason.ERROR_REASON_NOT_YET),
 }
-"""Every domain error that a request may end with. What isn't here is a fault of the coordinator."""
+"""Errors that are missing from this table are reported as INTERNAL."""
 
-_CONTRADICTED = _Code.FAILED_PRECONDITION
+_PRECONDITION = _Code.FAILED_PRECONDITION
 REFUSALS: Mapping[Refusal, Rule] = {
     Refusal.LETTER_NOT_FOUND: Rule(
         _Code.NOT_FOUND,
         ErrorReason.ERROR_REASON_DEAD_LETTER_NOT_FOUND,
         lambda error: _resource("amends.v1.DeadLetter", getattr(error, "letter_id", ""), error),
     ),
-    Refusal.LETTER_CLOSED: Rule(_CONTRADICTED, ErrorReason.ERROR_REASON_DEAD_LETTER_CLOSED, _refused_verb),
-    Refusal.NOTHING_TO_REPEAT: Rule(_CONTRADICTED, ErrorReason.ERROR_REASON_NOTHING_TO_REPEAT, _refused_verb),
-    Refusal.OUT_OF_ORDER: Rule(_CONTRADICTED, ErrorReason.ERROR_REASON_RETRY_OUT_OF_ORDER, _refused_verb),
-    Refusal.KEY_EXPIRED: Rule(_CONTRADICTED, ErrorReason.ERROR_REASON_KEY_EXPIRED, _refused_verb),
-    Refusal.RESOLUTION_REFUSED: Rule(_CONTRADICTED, ErrorReason.ERROR_REASON_RESOLUTION_REFUSED, _refused_verb),
+    Refusal.LETTER_CLOSED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_DEAD_LETTER_CLOSED, _refused_command),
+    Refusal.NOTHING_TO_REPEAT: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_NOTHING_TO_REPEAT, _refused_command),
+    Refusal.OUT_OF_ORDER: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_RETRY_OUT_OF_ORDER, _refused_command),
+    Refusal.KEY_EXPIRED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_KEY_EXPIRED, _refused_command),
+    Refusal.RESOLUTION_REFUSED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_RESOLUTION_REFUSED, _refused_command),
     Refusal.RESPONSE_REQUIRED: Rule(
         _Code.INVALID_ARGUMENT, ErrorReason.ERROR_REASON_RESPONSE_REQUIRED, _response_required
     ),
     Refusal.PAST_POINT_OF_NO_RETURN: Rule(
-        _CONTRADICTED, ErrorReason.ERROR_REASON_PAST_POINT_OF_NO_RETURN, _refused_verb
+        _PRECONDITION, ErrorReason.ERROR_REASON_PAST_POINT_OF_NO_RETURN, _refused_command
     ),
-    Refusal.SAGA_ENDED: Rule(_CONTRADICTED, ErrorReason.ERROR_REASON_SAGA_NOT_RUNNING, _refused_verb),
-    Refusal.ACTION_HAPPENED: Rule(_CONTRADICTED, ErrorReason.ERROR_REASON_ACTION_HAPPENED, _refused_verb),
+    Refusal.SAGA_ENDED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_SAGA_NOT_RUNNING, _refused_command),
+    Refusal.ACTION_HAPPENED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_ACTION_HAPPENED, _refused_command),
 }
-"""Why a person's verb is refused, and how that is told."""
 
-RULES = (*TABLE.values(), *REFUSALS.values(), FAULT)
-"""Everything that a client can be told."""
+RULES = (*TABLE.values(), *REFUSALS.values(), INTERNAL_ERROR)
 
 
 def rule_of(error: Exception) -> Rule:
-    """The row of the table for an error: that of its type, else of its nearest ancestor, else a coordinator's fault."""
+    """Return the rule for the error's type or its nearest base class."""
     if isinstance(error, CommandRefusedError):
         return REFUSALS[error.refusal]
-    return next((TABLE[kind] for kind in type(error).__mro__ if kind in TABLE), FAULT)
+    return next((TABLE[kind] for kind in type(error).__mro__ if kind in TABLE), INTERNAL_ERROR)
 
 
 def reason_of(error: Exception) -> str:
-    """The reason that a client is given, as its `ErrorInfo` has it."""
+    """Return the error's `ErrorInfo.reason`."""
     return ErrorReason.Name(rule_of(error).reason).removeprefix("ERROR_REASON_")
 
 
 def status_of(error: Exception) -> status_pb2.Status:
-    """The status that a client gets, with its details."""
+    """Build the status for an error, shortened to fit in a proxy's header buffer."""
     rule = rule_of(error)
-    details: list[Message] = [error_details_pb2.ErrorInfo(reason=reason_of(error), domain=DOMAIN), *rule.details(error)]
-    message = rule.message or str(error)
-    return status_pb2.Status(
-        code=rule.code.value[0], message=_fitting(message), details=[_packed(detail) for detail in details]
-    )
+    status = status_pb2.Status(code=rule.code.value[0], message=_truncate(rule.message or str(error)))
+    for detail in (error_details_pb2.ErrorInfo(reason=reason_of(error), domain=DOMAIN), *rule.details(error)):
+        room_bytes = STATUS_LIMIT_BYTES - status.ByteSize() - 100  # reserved for the type URL and "and N more"
+        if isinstance(detail, error_details_pb2.BadRequest):
+            _trim_violations(detail.field_violations, room_bytes)
+        elif isinstance(detail, error_details_pb2.PreconditionFailure):
+            _trim_violations(detail.violations, room_bytes)
+        status.details.add().Pack(detail)
+    return status
 
 
-def status_told(error: Exception, *, method: str) -> status_pb2.Status:
-    """The status that a client gets; an unexpected error is logged with its traceback, and the client hears only that.
-
-    Args:
-        error: what ended the request.
-        method: "package.Service/Method", for the log.
-    """
-    if rule_of(error) is FAULT:
-        _log.error("request failed", method=method, exc_info=error)
-    return status_of(error)
+def _trim_violations(violations: Any, room_bytes: int) -> None:  # Any: a repeated field of either violation type
+    total = len(violations)
+    for index, violation in enumerate(violations):
+        room_bytes -= violation.ByteSize() + 3  # with tag and length
+        if room_bytes < 0:
+            del violations[index:]
+            violations.add(description=f"and {total - index} more; fix these first")
+            return
 
 
-def _packed(message: Message) -> AnyMessage:
-    packed = AnyMessage()
-    packed.Pack(message)
-    return packed
-
-
-def _cut(text: str, limit: int) -> str:
-    return text if len(text) <= limit else f"{text[: limit - 1]}…"
-
-
-def _fitting(message: str) -> str:
-    """The message, cut so that it fits percent-encoded, as gRPC sends whatever isn't plain ASCII."""
-    fitting = _cut(message, MESSAGE_LIMIT_BYTES)
-    while len(quote(fitting, safe=PLAIN)) > MESSAGE_LIMIT_BYTES:
-        fitting = _cut(fitting, len(fitting) * 3 // 4)
-    return fitting
+def _truncate(text: str, limit_bytes: int = MESSAGE_LIMIT_BYTES) -> str:
+    """Shorten text until its percent-encoded form, which gRPC sends, fits the limit."""
+    while len(text) > limit_bytes or len(urllib.parse.quote(text, safe=UNESCAPED)) > limit_bytes:
+        text = f"{text[: min(len(text), limit_bytes) * 9 // 10]}…"
+    return text

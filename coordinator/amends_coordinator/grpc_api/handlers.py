@@ -1,23 +1,24 @@
-"""Puts servicers on a server: bytes in, bytes out, every error told by the one table, what isn't built answers NOT_YET.
+"""Wraps servicers in gRPC handlers that parse, count and limit messages and map errors.
 
-Requests are parsed here and not by gRPC, because gRPC would answer bytes that don't parse with an error that names none
-of our reasons, and an exception's text with UNKNOWN.
-
-Counts the requests that are being answered, so that a stopping process ends once the last one is answered."""
+Requests are parsed here because gRPC's own parse error has no `ErrorInfo`. Exceptions are caught here because gRPC
+would send their text with status UNKNOWN.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import grpc
+import structlog
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from amends_coordinator.definitions.errors import Fault
-from amends_coordinator.grpc_api.errors import NotYetError, reason_of, status_told, to_status
+from amends_coordinator.grpc_api.errors import INTERNAL_ERROR, NotYetError, reason_of, rule_of, status_of, to_status
+from amends_coordinator.grpc_api.response_size import serialize_response
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 from amends_coordinator.ports.engine import StoppingError
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.telemetry import Telemetry
 
 Request = TypeVar("Request", bound=Message)
+_log: Any = structlog.get_logger("amends.api")
 
 # Any: one wrapper serves the requests and responses of all methods.
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
@@ -39,36 +41,34 @@ Streaming: TypeAlias = "Callable[[Any, Context], AsyncGenerator[Message]]"
 
 
 def service_handler(service: ServiceDescriptor, servicer: object, edge: Edge) -> grpc.GenericRpcHandler:
-    """The handler of a service. Methods that `servicer` has are carried out, all others answer UNIMPLEMENTED.
+    """Build the handler of a service. Methods that `servicer` lacks return UNIMPLEMENTED.
 
-    Args:
-        service: the service's generated descriptor.
-        servicer: has methods named like the service's, each taking the request and gRPC's context: coroutines, or
-            asynchronous generators where the service streams.
-        edge: what stands around every request. Its gate counts no streams: they end when the engine stops, and one
-            whose client doesn't read must not hold that up.
+    Streams are not counted as in flight: they end with the engine, and a client that stops reading must not delay
+    shutdown.
 
     Raises:
-        TypeError: the servicer has a method that the service doesn't.
+        TypeError: the servicer has a method that the service does not declare.
     """
     known = {method.name for method in service.methods}
-    if strange := sorted(name for name in dir(servicer) if name[:1].isupper() and name not in known):
-        raise TypeError(f"{type(servicer).__name__} has {', '.join(strange)}, which {service.full_name} has not")
+    if unknown := sorted(name for name in dir(servicer) if name[:1].isupper() and name not in known):
+        raise TypeError(f"{type(servicer).__name__} has {', '.join(unknown)}, which {service.full_name} lacks")
     handlers = {method.name: _handler(service, method, servicer, edge) for method in service.methods}
     return grpc.method_handlers_generic_handler(service.full_name, handlers)
 
 
 @dataclass(frozen=True, slots=True)
 class Edge:
-    """What stands around every request: who lets it in, and who hears of it if it ends with an error."""
+    """Admission and error reporting, shared by all RPCs."""
 
     gate: Gate
     telemetry: Telemetry
 
     def refusal(self, error: Exception, *, method: str) -> status_pb2.Status:
-        """What a client is told of an error that ends a request, which is counted."""
+        """Count an error and return its status. The text of an unexpected error goes only to the log."""
         self.telemetry.request_refused(method, reason_of(error).lower())
-        return status_told(error, method=method)
+        if rule_of(error) is INTERNAL_ERROR:
+            _log.error("request failed", method=method, exc_info=error)
+        return status_of(error)
 
     async def refuse(self, context: Context, error: Exception, *, method: str) -> Never:
         """End a call with an error."""
@@ -80,52 +80,52 @@ def _handler(
     service: ServiceDescriptor, method: MethodDescriptor, servicer: object, edge: Edge
 ) -> grpc.RpcMethodHandler[bytes, bytes]:
     name = f"{service.full_name}/{method.name}"
-    carried_out = getattr(servicer, method.name, None)
+    implementation = getattr(servicer, method.name, None)
     if method.server_streaming:
-        handler = _not_yet(name, edge) if carried_out is None else _stream(name, carried_out, method, edge)
+        handler = _unimplemented(name, edge) if implementation is None else _stream(name, implementation, method, edge)
         return grpc.unary_stream_rpc_method_handler(handler)
-    handler = _not_yet(name, edge) if carried_out is None else _unary(name, carried_out, method, edge)
+    handler = _unimplemented(name, edge) if implementation is None else _unary(name, implementation, method, edge)
     return grpc.unary_unary_rpc_method_handler(handler)
 
 
 # Any below: grpcio's stubs describe handlers of the synchronous server only, and the aio server takes coroutines.
-def _unary(name: str, carry_out: Method, method: MethodDescriptor, edge: Edge) -> Any:
+def _unary(name: str, implementation: Method, method: MethodDescriptor, edge: Edge) -> Any:
     request_class = GetMessageClass(method.input_type)
 
     async def handle(data: bytes, context: Context) -> bytes:
         try:
             edge.gate.enter()
             try:
-                return (await carry_out(parsed(request_class, data), context)).SerializeToString()
+                return serialize_response(await implementation(parsed(request_class, data), context), context)
             finally:
                 edge.gate.leave()
         except grpc.aio.AbortError:
             raise
-        except Exception as error:  # noqa: BLE001  # the edge: whatever it is, the client gets a status with a reason
+        except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
             await edge.refuse(context, error, method=name)
 
     return handle
 
 
-def _stream(name: str, carry_out: Streaming, method: MethodDescriptor, edge: Edge) -> Any:
+def _stream(name: str, implementation: Streaming, method: MethodDescriptor, edge: Edge) -> Any:
     request_class = GetMessageClass(method.input_type)
 
     async def handle(data: bytes, context: Context) -> None:
         try:
             edge.gate.require_open()
-            async with aclosing(carry_out(parsed(request_class, data), context)) as messages:
+            async with aclosing(implementation(parsed(request_class, data), context)) as messages:
                 async for message in messages:
-                    # Waits while the client doesn't read: what comes meanwhile is the servicer's to drop or to keep.
-                    await context.write(message.SerializeToString())
+                    # This blocks while the client is not reading. The servicer decides what to buffer.
+                    await context.write(serialize_response(message, context))
         except grpc.aio.AbortError:
             raise
-        except Exception as error:  # noqa: BLE001  # the edge, as above
+        except Exception as error:  # noqa: BLE001 - as in `_unary`
             await edge.refuse(context, error, method=name)
 
     return handle
 
 
-def _not_yet(name: str, edge: Edge) -> Any:
+def _unimplemented(name: str, edge: Edge) -> Any:
     async def handle(_: bytes, context: Context) -> bytes:
         await edge.refuse(context, NotYetError(name), method=name)
 
@@ -133,62 +133,41 @@ def _not_yet(name: str, edge: Edge) -> Any:
 
 
 def parsed(request_class: type[Request], data: bytes) -> Request:
-    """A request as it was sent.
-
-    Raises:
-        InvalidRequestError: the bytes are of no such message.
-    """
+    """Parse a request, or raise `InvalidRequestError`."""
     try:
         return request_class.FromString(data)
     except DecodeError:
         wanted = request_class.DESCRIPTOR.full_name
-        raise InvalidRequestError(
-            (Fault("", f"the request's bytes don't parse as {wanted}; send that message"),)
-        ) from None
+        raise InvalidRequestError((Fault("", f"the request is not a valid {wanted}"),)) from None
 
 
 class Gate:
-    """Every request passes through it. To be used on one event loop.
-
-    Attributes:
-        closed: set once nobody is let in any more.
-    """
+    """Counts requests in flight so that shutdown can wait for them. `closed` is set once new ones are refused."""
 
     def __init__(self) -> None:
-        self._inside = 0
+        self._in_flight = 0
         self.closed = asyncio.Event()
         self._empty = asyncio.Event()
         self._empty.set()
 
     def enter(self) -> None:
-        """Count a request until it `leave`s.
-
-        Raises:
-            StoppingError: the gate is closed.
-        """
+        """Count a request until `leave`. Raises `StoppingError` once closed."""
         self.require_open()
-        self._inside += 1
+        self._in_flight += 1
         self._empty.clear()
 
     def require_open(self) -> None:
-        """Let a request in that isn't counted.
-
-        Raises:
-            StoppingError: the gate is closed.
-        """
+        """Admit a request without counting it. Raises `StoppingError` once closed."""
         if self.closed.is_set():
             raise StoppingError("this coordinator is stopping")
 
     def leave(self) -> None:
-        """A request is answered: to be said for every `enter`, however it ended."""
-        self._inside -= 1
-        if not self._inside:
+        self._in_flight -= 1
+        if not self._in_flight:
             self._empty.set()
 
     async def close(self, *, grace_s: float) -> None:
-        """Let nobody in any more, and return once nobody is inside or `grace_s` seconds are over. Safe to repeat."""
+        """Refuse new requests and wait up to `grace_s` for the rest. Idempotent."""
         self.closed.set()
-        try:
+        with suppress(TimeoutError):
             await asyncio.wait_for(self._empty.wait(), grace_s)
-        except TimeoutError:
-            return

@@ -1,4 +1,4 @@
-"""Turns the core's values and the ledger's rows into the API's messages."""
+"""Converts core values and ledger rows to API messages."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ RESOLUTIONS_BY_NUMBER: Mapping[int, Resolution] = {number: found for found, numb
 def saga_summary(
     stored: StoredSaga, definition: CompiledDefinition, *, steps_done: frozenset[StepName] | None = None
 ) -> saga_pb2.Saga:
-    """A saga without its ledger rows, as lists and starts answer it. `steps_done`: where its intents aren't there."""
+    """Map a saga without intents. Pass `steps_done` if the intents were not loaded."""
     message = saga_pb2.Saga()
     write_summary(message, stored, definition, steps_done=steps_done)
     return message
@@ -75,9 +75,8 @@ def write_summary(
     *,
     steps_done: frozenset[StepName] | None = None,
 ) -> None:
-    """Write a saga without its ledger rows into an empty message."""
-    # Field by field into the one message that is sent: what is made first and copied in costs twice as much, and every
-    # start is answered with this.
+    """Write a saga without intents into an empty message."""
+    # Every start takes this path. Writing in place costs half as much as building a message and copying it.
     saga, plan = stored.saga, stored.saga.plan
     message.saga_id = saga.id
     message.definition_name = plan.name
@@ -114,7 +113,7 @@ def write_summary(
 
 
 def _done_count(saga: Saga, steps_done: frozenset[StepName] | None) -> int:
-    """How many of the definition's steps are done. A committed saga has done all (S3), whatever is left of its rows."""
+    """Count finished steps. A committed saga finished all of them (S3), even if its rows were purged."""
     if saga.state is SagaState.COMMITTED:
         return len(saga.plan.steps)
     names = saga.steps_done if steps_done is None else steps_done
@@ -122,7 +121,7 @@ def _done_count(saga: Saga, steps_done: frozenset[StepName] | None) -> int:
 
 
 def saga_with_rows(stored: StoredSaga, definition: CompiledDefinition, *, ledger_name: str) -> saga_pb2.Saga:
-    """A saga with its intents and dead letters."""
+    """Map a saga with its intents and dead letters."""
     message = saga_with_dead_letters(stored, definition)
     for intent in stored.saga.intents:
         message.intents.append(_intent(stored, intent, definition, ledger_name))
@@ -130,37 +129,31 @@ def saga_with_rows(stored: StoredSaga, definition: CompiledDefinition, *, ledger
 
 
 def saga_with_dead_letters(stored: StoredSaga, definition: CompiledDefinition) -> saga_pb2.Saga:
-    """A saga with its dead letters: all that one who waited for its end has to know."""
     message = saga_pb2.Saga()
     write_with_dead_letters(message, stored, definition)
     return message
 
 
 def write_with_dead_letters(message: saga_pb2.Saga, stored: StoredSaga, definition: CompiledDefinition) -> None:
-    """Write a saga with its dead letters into an empty message."""
     write_summary(message, stored, definition)
     for letter in stored.saga.dead_letters:
         message.dead_letters.append(_dead_letter(stored, letter))
 
 
 def definition_message(stored: StoredDefinition) -> saga_definition_pb2.SagaDefinition:
-    """A definition as stored, with what the ledger knows of it.
-
-    Raises:
-        UnreadableDefinitionError: it is damaged.
-    """
+    """Map a stored definition. Raises `UnreadableDefinitionError` if it is corrupt."""
     try:
         message = saga_definition_pb2.SagaDefinition.FromString(stored.content)
     except DecodeError as error:
         raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
     message.name = stored.name
     message.version = stored.version
-    message.create_time.CopyFrom(_stamp(stored.created_time))
+    _write_time(message.create_time, stored.created_time)
     return message
 
 
 def participant_message(announced: Announced) -> registry_service_pb2.Participant:
-    """A participant with its living instances, or its connection without the values of headers."""
+    """Map a participant, blanking header values because they may be secret."""
     participant = announced.participant
     connection = None if announced.connection is None else connection_message(announced.connection)
     if connection is not None:
@@ -204,10 +197,10 @@ def _intent(stored: StoredSaga, intent: Intent, definition: CompiledDefinition, 
         resolved_by=intent.resolved_by,
         participant=intent.participant,
     )
-    if intent.attempt:  # without an attempt its request could not be built
-        message.request.CopyFrom(_any(definition.request_type(intent.step, intent.direction), intent.request))
+    if intent.attempt:  # zero attempts means that the request could not be built
+        _write_any(message.request, definition.request_type(intent.step, intent.direction), intent.request)
     if intent.response is not None:
-        message.response.CopyFrom(_any(definition.response_type(intent.step, intent.direction), intent.response))
+        _write_any(message.response, definition.response_type(intent.step, intent.direction), intent.response)
     return message
 
 
@@ -239,7 +232,6 @@ def _dead_letter(stored: StoredSaga, letter: DeadLetter) -> saga_pb2.DeadLetter:
 
 
 def found_letter_message(found: FoundLetter) -> saga_pb2.DeadLetter:
-    """A dead letter with what an operator sorts by."""
     letter = found.letter
     return saga_pb2.DeadLetter(
         dead_letter_id=letter.id,
@@ -257,7 +249,6 @@ def found_letter_message(found: FoundLetter) -> saga_pb2.DeadLetter:
 
 
 def letter_group_message(group: LetterGroup) -> operator_service_pb2.DeadLetterGroup:
-    """How many dead letters are of one kind."""
     return operator_service_pb2.DeadLetterGroup(
         method=group.method,
         reason=REASONS[group.reason],
@@ -268,7 +259,6 @@ def letter_group_message(group: LetterGroup) -> operator_service_pb2.DeadLetterG
 
 
 def audit_message(entry: AuditEntry) -> operator_service_pb2.AuditEntry:
-    """What a person did."""
     return operator_service_pb2.AuditEntry(
         audit_entry_id=entry.id,
         saga_id=entry.saga_id,
@@ -283,7 +273,6 @@ def audit_message(entry: AuditEntry) -> operator_service_pb2.AuditEntry:
 
 
 def node_message(row: NodeRow) -> operator_service_pb2.Node:
-    """An incarnation of a coordinator process."""
     return operator_service_pb2.Node(
         node_id=row.node_id,
         start_time=_time(row.started_time),
@@ -302,20 +291,14 @@ def _failure(failure: Failure) -> saga_pb2.Failure:
     )
 
 
-def _any(type_name: str, value: bytes) -> AnyMessage:
-    return AnyMessage(type_url=f"{TYPE_PREFIX}{type_name}", value=value)
-
-
 def _write_any(field: AnyMessage, type_name: str, value: bytes) -> None:
     field.type_url = f"{TYPE_PREFIX}{type_name}"
     field.value = value
 
 
 def _time(instant: Instant | None) -> Timestamp | None:
-    return None if instant is None else _stamp(instant)
-
-
-def _stamp(instant: Instant) -> Timestamp:
+    if instant is None:
+        return None
     stamp = Timestamp()
     _write_time(stamp, instant)
     return stamp

@@ -1,19 +1,18 @@
-"""The gRPC server: its services, its one port, and the order in which it stops.
-
-The services, put together: what a server serves, and what a rehearsal calls without one."""
+"""The gRPC server and the services that one coordinator incarnation attaches to it."""
 
 from __future__ import annotations
 
 import errno
 import socket
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import grpc
 from google.protobuf import empty_pb2, field_mask_pb2, struct_pb2, wrappers_pb2
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # has stubs, but no py.typed
 
 from amends.v1 import error_reason_pb2, operator_service_pb2, registry_service_pb2, saga_service_pb2
+from amends_coordinator.grpc_api.errors import status_of, to_status
 from amends_coordinator.grpc_api.handlers import Edge, Gate, service_handler
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
@@ -24,17 +23,18 @@ from amends_coordinator.grpc_api.servicers.registry_service import RegistryServi
 from amends_coordinator.grpc_api.servicers.saga_service import SagaService
 from amends_coordinator.grpc_api.servicers.start_stream import StartStreams
 from amends_coordinator.grpc_api.servicers.starting import Starting
+from amends_coordinator.grpc_api.trace_context import PROPAGATORS
+from amends_coordinator.ports.ledger import LedgerUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    import grpc
     from google.protobuf.descriptor import ServiceDescriptor
 
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.engine.registry.static_participants import StaticParticipants
-    from amends_coordinator.grpc_api.handlers import Gate
+    from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.engine import SagaCommands, SagaRunner
     from amends_coordinator.ports.ledger import Ledger
@@ -48,7 +48,7 @@ SERVED_FILES = (
     *(service.file for service in PUBLIC_SERVICES),
     error_reason_pb2.DESCRIPTOR,
     HEALTH_FILE,
-    # Details of errors, and types of protobuf's own that a payload may hold although none of ours does.
+    # Error details, and well-known types that payloads may use.
     *(
         module.DESCRIPTOR
         for module in (error_details_pb2, status_pb2, empty_pb2, field_mask_pb2, struct_pb2, wrappers_pb2)
@@ -56,30 +56,31 @@ SERVED_FILES = (
 )
 
 MESSAGE_LIMIT_BYTES = 4 << 20
-"""The greatest request that gRPC reads at all, unless four payloads are larger: gRPC's own default."""
+"""gRPC's default request limit. A larger payload limit raises it."""
 
-LAST_ANSWERS_S = 0.5
-"""How long the last answers may take to be sent once nothing is being worked on; open streams end with it."""
+FLUSH_S = 0.5
+"""Time for the last responses to be sent at shutdown. Open streams are then cancelled."""
 
 
 class CannotListenError(Exception):
-    """The server can't have its address. The message says why and what to do."""
+    """The server cannot bind its address."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiSettings:
-    """Where the server listens (port 0: a free one), the ledger's name, and the greatest size of a payload in bytes."""
+    """The settings that the API uses. Port 0 picks a free port."""
 
     host: str
     port: int
     ledger_name: str
     payload_limit_bytes: int
+    propagators: frozenset[str] = PROPAGATORS
 
 
 class Api:
-    """The server of one coordinator. `bind` it, `start` it, `stop` it; to be made on the running event loop."""
+    """The services of one incarnation. `ApiServer.attach` serves them."""
 
-    def __init__(  # noqa: PLR0913 - what the services are wired with, each given by name
+    def __init__(  # noqa: PLR0913 - keyword-only dependencies
         self,
         settings: ApiSettings,
         *,
@@ -92,12 +93,9 @@ class Api:
         clock: Clock,
         telemetry: Telemetry,
     ) -> None:
-        self._settings = settings
-        self._gate = Gate()
-        self._waits_to_start = False
-        self._server = grpc.aio.server(options=_options(settings))
+        self.gate = Gate()
         handlers = all_handlers(
-            gate=self._gate,
+            gate=self.gate,
             driving=driving,
             operating=operating,
             ledger=ledger,
@@ -108,45 +106,72 @@ class Api:
             telemetry=telemetry,
             ledger_name=settings.ledger_name,
             payload_limit_bytes=settings.payload_limit_bytes,
+            propagators=settings.propagators,
         )
-        self._server.add_generic_rpc_handlers(handlers)
         names = [service.full_name for service in PUBLIC_SERVICES]
-        self.health = Health(self._server, names)
         types = KnownTypes(own_files(SERVED_FILES), registry=registry, ledger=ledger)
-        self._server.add_generic_rpc_handlers(Reflection((*names, HEALTH_SERVICE), types).handlers())
+        self.handlers = (*handlers, *Reflection((*names, HEALTH_SERVICE), types).handlers())
+
+
+class ApiServer(grpc.GenericRpcHandler):
+    """The listening server. Create it on the running event loop.
+
+    It outlives incarnations, so health checks are answered while the process waits to reacquire the ledger.
+    """
+
+    def __init__(self, settings: ApiSettings) -> None:
+        self._settings = settings
+        self._api: Api | None = None
+        self._needs_start = False
+        self._server = grpc.aio.server(options=_options(settings))
+        self.health = Health(self._server, [service.full_name for service in PUBLIC_SERVICES])
+        self._server.add_generic_rpc_handlers([self])
+        self.port = 0
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+        """Route a call to the current incarnation."""
+        if self._api is None:
+            refuse: Any = _refuse_unavailable  # Any: the stubs only describe sync handlers
+            return grpc.stream_stream_rpc_method_handler(refuse)
+        return next(filter(None, (each.service(handler_call_details) for each in self._api.handlers)), None)
 
     def bind(self) -> int:
-        """Take the port, without answering on it yet; answers its number.
-
-        Raises:
-            CannotListenError: somebody else has it, or the address is not ours.
-        """
+        """Bind the port, unless already bound, and return it. Raises `CannotListenError`."""
+        if self.port:
+            return self.port
         host, port = self._settings.host, self._settings.port
         _probe(host, port)
         try:
-            taken = self._server.add_insecure_port(target(host, port))
+            self.port = self._server.add_insecure_port(target(host, port))
         except RuntimeError as error:
             raise CannotListenError(f"can't listen on port {port} of {host}; choose another address or port") from error
-        self._waits_to_start = True
-        return taken
+        self._needs_start = True
+        return self.port
 
-    async def start(self) -> None:
-        """Answer requests from now on."""
-        await self.health.tell()
-        self._waits_to_start = False
-        await self._server.start()
+    async def attach(self, api: Api | None) -> None:
+        """Serve an incarnation. With None, only liveness is SERVING and API calls return UNAVAILABLE."""
+        self._api = api
+        await self.health.update(ledger=api is not None, sweeper=api is not None)
+        if self._needs_start:
+            self._needs_start = False
+            await self._server.start()
 
     async def stop(self, grace_s: float) -> None:
-        """Refuse new requests, let those under way be answered within `grace_s` seconds, then close the port."""
-        await self.health.end()
-        await self._gate.close(grace_s=grace_s)
-        if self._waits_to_start:
-            await self._server.start()  # gRPC gives a port back only when the server on it has run; the gate is closed
-        await self._server.stop(LAST_ANSWERS_S)
+        """Refuse new requests, wait up to `grace_s` for those in flight, then close the port. Idempotent."""
+        await self.health.shut_down()
+        if self._api is None:
+            await self.attach(None)  # gRPC releases a port only if the server was started
+        else:
+            await self._api.gate.close(grace_s=grace_s)
+        await self._server.stop(FLUSH_S)
+
+
+async def _refuse_unavailable(_: object, context: Context) -> None:
+    await context.abort_with_status(to_status(status_of(LedgerUnavailableError("the ledger is not open"))))
 
 
 def target(host: str, port: int) -> str:
-    """HOST:PORT as gRPC and people write it: an IPv6 address in brackets."""
+    """Format HOST:PORT, with an IPv6 address in brackets."""
     bare = host.strip("[]")
     return f"[{bare}]:{port}" if ":" in bare else f"{bare}:{port}"
 
@@ -156,43 +181,38 @@ def _options(settings: ApiSettings) -> list[tuple[str, int]]:
         # Off, so that a second process gets an error instead of half of the connections.
         ("grpc.so_reuseport", 0),
         ("grpc.max_receive_message_length", max(MESSAGE_LIMIT_BYTES, 4 * settings.payload_limit_bytes)),
-        # Clients that wait for a saga may ask every 5 s whether we are alive without being turned away.
+        # Waiting clients may send a keepalive ping every 5 s.
         ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
         ("grpc.keepalive_permit_without_calls", 1),
     ]
 
 
 def _probe(host: str, port: int) -> None:
-    """Find out why a port can't be had: gRPC says only that it can't."""
+    """Try to bind first, because gRPC does not report why binding failed."""
     bare = host.strip("[]")
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(bare, port, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind, protocol) as tried:
-            tried.setsockopt(
-                socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
-            )  # as gRPC does: a closed connection is no hindrance
-            tried.bind(address)
-    except socket.gaierror as error:
-        raise CannotListenError(f"{host} is no address of this machine; choose another (AMENDS_HOST)") from error
+        with socket.socket(family, kind, protocol) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as gRPC does, to ignore TIME_WAIT
+            probe.bind(address)
+    except (socket.gaierror, UnicodeError) as error:
+        raise CannotListenError(f"cannot resolve {host!r}; set AMENDS_HOST to a local address") from error
     except OSError as error:
-        raise CannotListenError(_why(error, host, port)) from error
+        raise CannotListenError(_explain_bind_error(error, host, port)) from error
 
 
-def _why(error: OSError, host: str, port: int) -> str:
+def _explain_bind_error(error: OSError, host: str, port: int) -> str:
     if error.errno == errno.EADDRINUSE:
         return (
             f"port {port} on {host} is already taken; stop the process that has it, or choose another port "
             "(--port or AMENDS_PORT; 0 takes a free one)"
         )
     if error.errno == errno.EACCES:
-        return (
-            f"port {port} on {host} needs rights that this process has not; choose one above 1023 (--port or "
-            "AMENDS_PORT)"
-        )
+        return f"permission denied for port {port} on {host}; choose a port above 1023 (--port or AMENDS_PORT)"
     return f"can't listen on port {port} of {host} ({error.strerror}); choose another address (AMENDS_HOST)"
 
 
-def all_handlers(  # noqa: PLR0913 - what the services are wired with, each given by name
+def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     *,
     gate: Gate,
     driving: SagaRunner,
@@ -205,13 +225,16 @@ def all_handlers(  # noqa: PLR0913 - what the services are wired with, each give
     telemetry: Telemetry,
     ledger_name: str,
     payload_limit_bytes: int,
+    propagators: frozenset[str] = PROPAGATORS,
 ) -> Sequence[grpc.GenericRpcHandler]:
-    """The handlers of the public services, in the order of `PUBLIC_SERVICES`, and that of the one for our own client.
-    Reflection and health name only what people may call, so it isn't in that order.
-    """
+    """Build the handlers of the public services and the internal start stream. Rehearsals call them directly."""
     definitions = KnownDefinitions(ledger=ledger, catalog=catalog)
     starting = Starting(
-        driving=driving, ledger=ledger, definitions=definitions, payload_limit_bytes=payload_limit_bytes
+        propagators=propagators,
+        driving=driving,
+        ledger=ledger,
+        definitions=definitions,
+        payload_limit_bytes=payload_limit_bytes,
     )
     sagas = SagaService(
         driving=driving,

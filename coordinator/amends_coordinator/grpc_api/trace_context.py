@@ -1,4 +1,4 @@
-"""The caller's W3C trace context, as it stands in a call's metadata; anything that isn't one is ignored."""
+"""Extracts W3C trace context and baggage from call metadata. Malformed values are ignored, as W3C requires."""
 
 from __future__ import annotations
 
@@ -8,43 +8,52 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-_TRACEPARENT = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f]{2}")
+PROPAGATORS = frozenset({"tracecontext", "baggage"})
+
+_TRACEPARENT = re.compile(r"(?!ff)([0-9a-f]{2})(-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})(-.*)?")
 _TRACESTATE = re.compile(r"[a-z0-9][a-z0-9_\-*/@]{0,255}=[\x20-\x7e]*")
-_TRACESTATE_LIMIT = 512
-_MEMBER_LIMIT = 32
+_BAGGAGE = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+ *=[\x20-\x7e]*")
+_TRACESTATE_MEMBERS = 32
+_TRACESTATE_BYTES = 512
+_BAGGAGE_BYTES = 4_096  # half of gRPC's default metadata limit, so that participants accept the call
 
 
 class TraceContext(NamedTuple):
-    """A caller's trace context; both are "" where none was sent."""
+    """Header values; empty if absent."""
 
-    traceparent: str
-    tracestate: str
+    traceparent: str = ""
+    tracestate: str = ""
+    baggage: str = ""
+
+    def restricted_to(self, propagators: frozenset[str]) -> TraceContext:
+        """Drop the headers that `OTEL_PROPAGATORS` disables."""
+        kept = self if "tracecontext" in propagators else TraceContext(baggage=self.baggage)
+        return kept if "baggage" in propagators else kept._replace(baggage="")
 
 
-NO_TRACE = TraceContext("", "")
+NO_TRACE = TraceContext()
 
 
 def trace_context(metadata: Iterable[tuple[str, str | bytes]] | None) -> TraceContext:
-    """The trace context in a call's metadata, if it is well formed."""
-    parents: list[str] = []
-    states: list[str] = []
+    members: dict[str, list[str]] = {}
     for key, value in metadata or ():
-        if key == "traceparent" and isinstance(value, str):
-            parents.append(value)
-        elif key == "tracestate" and isinstance(value, str):
-            states.append(value)
-    if len(parents) != 1 or not _is_traceparent(parents[0]):
+        if value and key in TraceContext._fields and isinstance(value, str):
+            members.setdefault(key, []).extend(filter(None, (part.strip(" \t") for part in value.split(","))))
+    if not members:
         return NO_TRACE
-    return TraceContext(parents[0], _tracestate(",".join(states)))
+    baggage = _join(filter(_BAGGAGE.fullmatch, members.get("baggage", ())), _BAGGAGE_BYTES)
+    parent = _TRACEPARENT.fullmatch(",".join(members.get("traceparent", ())))
+    if parent is None or (parent[1] == "00" and parent[3]):  # only later versions may add fields
+        return TraceContext(baggage=baggage)
+    states = members.get("tracestate", [])
+    valid = len(states) <= _TRACESTATE_MEMBERS and all(map(_TRACESTATE.fullmatch, states))
+    return TraceContext(f"00{parent[2]}", _join(states, _TRACESTATE_BYTES) if valid else "", baggage)
 
 
-def _is_traceparent(value: str) -> bool:
-    found = _TRACEPARENT.fullmatch(value)
-    return found is not None and found[1] == "00" and bool(found[2].strip("0")) and bool(found[3].strip("0"))
-
-
-def _tracestate(value: str) -> str:
-    members = [member.strip() for member in value.split(",") if member.strip()]
-    whole = ",".join(members)
-    good = len(whole) <= _TRACESTATE_LIMIT and len(members) <= _MEMBER_LIMIT
-    return whole if good and all(_TRACESTATE.fullmatch(member) for member in members) else ""
+def _join(members: Iterable[str], limit_bytes: int) -> str:
+    """Join list members, dropping those that do not fit whole."""
+    joined = ""
+    for member in members:
+        if len(joined) + len(member) <= limit_bytes:
+            joined += f"{member},"
+    return joined[:-1]

@@ -1,17 +1,17 @@
-"""Checks of what a request says by itself, before anything is looked up: every fault with its path, all at once."""
+"""Validates request fields before any lookup, and reports all violations at once."""
 
 from __future__ import annotations
 
 import base64
 import binascii
 import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.definitions.errors import Fault, quote
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from google.protobuf.any_pb2 import Any as AnyMessage
     from google.protobuf.duration_pb2 import Duration
@@ -35,15 +35,19 @@ PAGE_SIZE_DEFAULT = 100
 PAGE_SIZE_LIMIT = 1_000
 WAIT_DEFAULT_S = 60.0
 NANOS_PER_SECOND = 1_000_000_000
-FIRST_SECOND = -62_135_596_800
-"""The year 1 begins; a Timestamp goes no farther back."""
-LAST_SECOND = 253_402_300_798
-"""A second before the year 9999 ends."""
+FIRST_SECOND = -62_135_596_800  # start of year 1
+LAST_SECOND = 253_402_300_798  # one second before the end of year 9999
 STALLED_LIMIT_S = 10 * 366 * 86_400
+VIOLATION_LIMIT = 1_000
+
+_BAD_DURATION = "is not a valid duration: nanos must be under one second and have the sign of seconds"
+_BAD_PAGE = "is not a page token of this list; leave it empty for the first page"
+
+T = TypeVar("T")
 
 
 class InvalidRequestError(Exception):
-    """Fields of a request are malformed; all of them are here. Nothing was looked up or stored: correct them."""
+    """The request has invalid fields. Nothing was stored."""
 
     def __init__(self, faults: tuple[Fault, ...]) -> None:
         super().__init__("; ".join(f"{fault.path}: {fault.description}" for fault in faults))
@@ -51,26 +55,23 @@ class InvalidRequestError(Exception):
 
 
 class Checks:
-    """Collects the faults of one request. Every check answers what it could make of the field, good or not."""
+    """Collects the violations of one request. A check returns a value even for an invalid field."""
 
     def __init__(self) -> None:
         self._faults: list[Fault] = []
 
     def fault(self, path: str, description: str) -> None:
-        """Note that something is wrong at this path."""
-        self._faults.append(Fault(path, description))
+        """Record a violation."""
+        if len(self._faults) < VIOLATION_LIMIT:
+            self._faults.append(Fault(path, description))
 
     def raise_if_any(self) -> None:
-        """End the checks.
-
-        Raises:
-            InvalidRequestError: something was noted.
-        """
+        """Raise `InvalidRequestError` if a violation was recorded."""
         if self._faults:
             raise InvalidRequestError(tuple(self._faults))
 
     def text(self, path: str, value: str, pattern: re.Pattern[str], *, example: str) -> str:
-        """A required text of a given form."""
+        """Check a required string against a pattern."""
         if not value:
             self.fault(path, f"is required, for example {example!r}")
         elif not pattern.fullmatch(value):
@@ -78,88 +79,88 @@ class Checks:
         return value
 
     def saga_id(self, path: str, value: str) -> SagaId:
-        """A required saga id."""
         return SagaId(self.text(path, value, SAGA_ID, example="order-1042"))
 
     def letter_id(self, path: str, value: str) -> DeadLetterId:
-        """A required id of a dead letter, whatever it looks like: they are taken from lists."""
         if not value:
             self.fault(path, "is required, for example 'order-1042/authorize/compensation/1'")
         elif len(value) > LETTER_ID_LIMIT:
-            self.fault(path, f"has {len(value)} characters; ids of dead letters have at most {LETTER_ID_LIMIT}")
-        return DeadLetterId(value)
+            self.fault(path, f"has {len(value)} characters; at most {LETTER_ID_LIMIT}")
+        return DeadLetterId(self.without_nul(path, value))
 
     def words(self, path: str, value: str, *, limit_bytes: int) -> str:
-        """A text in somebody's own words, which may be left out."""
+        """Check optional free-form text."""
         size = len(value.encode())
         if size > limit_bytes:
             self.fault(path, f"has {size} bytes; at most {limit_bytes}")
+        return self.without_nul(path, value)
+
+    def without_nul(self, path: str, value: str) -> str:
+        """Reject NUL on every database, because PostgreSQL can neither store nor compare it."""
+        if "\0" in value:
+            self.fault(path, "must not contain a NUL character")
         return value
 
-    def required_words(self, path: str, value: str, *, limit_bytes: int) -> str:
-        """A text in somebody's own words."""
-        if not value.strip():
-            self.fault(path, "is required: say it in a few words, it is kept in the audit")
-        return self.words(path, value, limit_bytes=limit_bytes)
+    def version(self, path: str, value: str) -> str:
+        """Check an optional definition version."""
+        return value and self.text(path, value, VERSION, example="0123456789abcdef")
+
+    def enums(self, path: str, numbers: Iterable[int], known: Mapping[int, T]) -> frozenset[T]:
+        """Map a repeated enum field to domain values."""
+        for index, number in enumerate(numbers):
+            if number not in known:
+                self.fault(f"{path}[{index}]", f"{number} is not a supported value")
+        return frozenset(known[number] for number in numbers if number in known)
 
     def labels(self, path: str, labels: Mapping[str, str]) -> dict[str, str]:
-        """Labels: how many, their keys, the length of their values."""
         if not labels:
             return {}
         if len(labels) > LABEL_COUNT_LIMIT:
-            self.fault(path, f"has {len(labels)} labels; at most {LABEL_COUNT_LIMIT} are kept with a saga")
+            self.fault(path, f"has {len(labels)} labels; at most {LABEL_COUNT_LIMIT}")
         for key, value in sorted(labels.items())[: LABEL_COUNT_LIMIT + 1]:
             where = f"{path}[{quote(key)}]"
             if not LABEL_KEY.fullmatch(key):
                 self.fault(where, f"the key is not of the form {LABEL_KEY.pattern}")
             if len(value) > LABEL_VALUE_LIMIT:
                 self.fault(where, f"the value has {len(value)} characters; at most {LABEL_VALUE_LIMIT}")
-            if "\0" in value:
-                self.fault(where, "the value has a NUL character; leave it out")
+            self.without_nul(where, value)
         return dict(labels)
 
     def payload(self, path: str, payload: AnyMessage, *, limit_bytes: int) -> AnyMessage:
-        """A required payload: its type has a name and it isn't too big."""
         if not payload.type_url:
             self.fault(path, "is required: an Any of the definition's input type")
         elif not FULL_NAME.fullmatch(type_name(payload)):
-            self.fault(
-                f"{path}.type_url", f"{quote(payload.type_url)} names no message type; write type.googleapis.com/…"
-            )
+            self.fault(f"{path}.type_url", f"{quote(payload.type_url)} is not type.googleapis.com/FULL_NAME")
         self.size(path, len(payload.value), limit_bytes=limit_bytes)
         return payload
 
     def size(self, path: str, size: int, *, limit_bytes: int) -> None:
-        """A payload's size."""
         if size > limit_bytes:
             self.fault(path, f"has {size} bytes; at most {limit_bytes} are accepted (AMENDS_PAYLOAD_LIMIT_BYTES)")
 
     def page_size(self, path: str, size: int) -> int:
-        """The size of a page; 0 means the default."""
         if not 0 <= size <= PAGE_SIZE_LIMIT:
-            self.fault(path, f"is {size}; it is from 1 to {PAGE_SIZE_LIMIT}, or 0 for {PAGE_SIZE_DEFAULT}")
+            self.fault(path, f"must be from 1 to {PAGE_SIZE_LIMIT}, or 0 for {PAGE_SIZE_DEFAULT}; got {size}")
         return size or PAGE_SIZE_DEFAULT
 
     def count(self, path: str, number: int) -> int:
-        """A number of things: 0 or more."""
         if number < 0:
-            self.fault(path, f"is {number}; it is 0 or more")
+            self.fault(path, f"must not be negative, got {number}")
         return number
 
     def wait_seconds(self, path: str, timeout: Duration | None) -> float:
-        """A waiting time in seconds, from 0 to 60; None means 60."""
         if timeout is None:
             return WAIT_DEFAULT_S
         whole, nanos = timeout.seconds, timeout.nanos
         seconds = whole + nanos / NANOS_PER_SECOND
         if abs(nanos) >= NANOS_PER_SECOND or whole * nanos < 0:
-            self.fault(path, "is no duration: nanos are below a second and have the sign of the seconds")
+            self.fault(path, _BAD_DURATION)
         elif not 0 <= seconds <= WAIT_DEFAULT_S:
-            self.fault(path, f"is {seconds:g} s; it is from 0 to {WAIT_DEFAULT_S:g} s: ask again to wait for longer")
+            self.fault(path, f"must be from 0 to {WAIT_DEFAULT_S:g} s, got {seconds:g} s; call again to wait longer")
         return seconds
 
     def address(self, path: str, address: str) -> str:
-        """Where an instance is reached: HOST:PORT, so that no announcement makes us open anything but a connection."""
+        """Allow only HOST:PORT, so that a registration can make the coordinator open nothing but a TCP connection."""
         if not address:
             self.fault(path, "is required, for example '10.0.0.7:7101'")
             return address
@@ -169,7 +170,6 @@ class Checks:
         return address
 
     def services(self, path: str, services: tuple[str, ...]) -> tuple[str, ...]:
-        """Required full names of services."""
         if not services:
             self.fault(path, "is required: the full names of the services, for example 'shop.payments.v1.Payments'")
         if len(services) > SERVICE_COUNT_LIMIT:
@@ -179,102 +179,75 @@ class Checks:
         return services
 
     def capacity(self, path: str, capacity: int) -> int:
-        """How many calls an instance takes at once; 0 means that it doesn't say."""
         if not 0 <= capacity <= CAPACITY_LIMIT:
-            self.fault(path, f"is {capacity}; it is from 0 to {CAPACITY_LIMIT}")
+            self.fault(path, f"must be from 0 to {CAPACITY_LIMIT}, got {capacity}")
         return capacity
 
     def instant(self, path: str, stamp: Timestamp) -> Instant:
-        """A moment, to the microsecond; what a clock can't show is none."""
         if not FIRST_SECOND <= stamp.seconds <= LAST_SECOND or not 0 <= stamp.nanos < NANOS_PER_SECOND:
-            self.fault(path, "is no time: it lies in the years 1 to 9999, and nanos are from 0 to 999,999,999")
+            self.fault(path, "is not a valid timestamp: the year must be 1 to 9999 and nanos 0 to 999,999,999")
             return Instant(0)
         return Instant(stamp.seconds * 1_000_000 + stamp.nanos // 1_000)
 
-    def stalled_us(self, path: str, span: Duration) -> int:
-        """How long a saga may have stood still, in microseconds."""
-        if abs(span.nanos) >= NANOS_PER_SECOND or span.seconds * span.nanos < 0:
-            self.fault(path, "is no duration: nanos are below a second and have the sign of the seconds")
-        elif not (0, 0) <= (span.seconds, span.nanos) <= (STALLED_LIMIT_S, 0):
-            self.fault(path, f"is {span.seconds} s; it is from 0 to {STALLED_LIMIT_S} s (ten years)")
+    def stalled_us(self, path: str, duration: Duration) -> int:
+        if abs(duration.nanos) >= NANOS_PER_SECOND or duration.seconds * duration.nanos < 0:
+            self.fault(path, _BAD_DURATION)
+        elif not (0, 0) <= (duration.seconds, duration.nanos) <= (STALLED_LIMIT_S, 0):
+            self.fault(path, f"must be from 0 to {STALLED_LIMIT_S} s (ten years), got {duration.seconds} s")
         else:
-            return span.seconds * 1_000_000 + span.nanos // 1_000
+            return duration.seconds * 1_000_000 + duration.nanos // 1_000
         return 0
 
     def saga_page_token(self, path: str, token: str, fingerprint: str) -> tuple[Instant, SagaId] | None:
-        """Where a page of sagas begins, of a list with these filters; None: at the first one."""
-        if not token:
+        if (position := self.text_page_token(path, token, rf"{SAGA_ID.pattern}/\w*")) is None:
             return None
-        instant, _, rest = _decoded(token).partition("/")
-        saga_id, _, of_filters = rest.partition("/")
-        if not _is_instant(instant) or not SAGA_ID.fullmatch(saga_id):
-            self.fault(path, "is no token that this list has answered; leave it empty for the first page")
-            return None
-        if of_filters != fingerprint:
+        saga_id, _, token_fingerprint = position[1].partition("/")
+        if token_fingerprint != fingerprint:
             self.fault(path, "belongs to a list with other filters; send those, or leave it empty for the first page")
-        return Instant(int(instant)), SagaId(saga_id)
+        return position[0], SagaId(saga_id)
 
-    def text_page_token(self, path: str, token: str) -> tuple[Instant, str] | None:
-        """Where a page of what has an instant and an id begins; None: at the first one."""
+    def text_page_token(self, path: str, token: str, pattern: str = r"[^\0]+") -> tuple[Instant, str] | None:
+        """Decode a token into a time and an id that matches `pattern`. None means the first page."""
         if not token:
             return None
         instant, _, text = _decoded(token).partition("/")
-        if not _is_instant(instant) or not text or "\0" in text:
-            self.fault(path, "is no token that this list has answered; leave it empty for the first page")
+        if not _is_instant(instant) or not re.fullmatch(pattern, text):
+            self.fault(path, _BAD_PAGE)
             return None
         return Instant(int(instant)), text
 
     def definition_page_token(self, path: str, token: str) -> tuple[Instant, str, DefinitionVersion] | None:
-        """Where a page of definitions begins; None: at the first one."""
-        if not token:
+        if (position := self.text_page_token(path, token, f"{NAME.pattern}/{VERSION.pattern}")) is None:
             return None
-        instant, _, rest = _decoded(token).partition("/")
-        name, _, version = rest.partition("/")
-        if not (_is_instant(instant) and NAME.fullmatch(name) and VERSION.fullmatch(version)):
-            self.fault(path, "is no token that this list has answered; leave it empty for the first page")
-            return None
-        return Instant(int(instant)), name, DefinitionVersion(version)
+        name, _, version = position[1].partition("/")
+        return position[0], name, DefinitionVersion(version)
 
     def name_page_token(self, path: str, token: str) -> str:
-        """The name after which a page begins; "": at the first one."""
         name = _decoded(token)
         if token and not NAME.fullmatch(name):
-            self.fault(path, "is no token that this list has answered; leave it empty for the first page")
+            self.fault(path, _BAD_PAGE)
         return name
 
 
 def type_name(payload: AnyMessage) -> str:
-    """The full name of a payload's message type: what stands behind the last slash of its URL."""
     return payload.type_url.rpartition("/")[2]
 
 
-def saga_page_token(position: tuple[Instant, SagaId] | None, fingerprint: str) -> str:
-    """The opaque token of a place in a list of sagas with these filters; "" where there is no further page."""
-    return "" if position is None else encoded_token(f"{position[0]}/{position[1]}/{fingerprint}")
-
-
-def text_page_token(position: tuple[Instant, str] | None) -> str:
-    """The opaque token of a place in a list of what has an instant and an id; "" where there is no further page."""
-    return "" if position is None else encoded_token(f"{position[0]}/{position[1]}")
-
-
-def definition_page_token(position: tuple[Instant, str, DefinitionVersion] | None) -> str:
-    """The opaque token of a place in a list of definitions; "" where there is no further page."""
+def page_token(position: tuple[object, ...] | None) -> str:
+    """Encode a list position as an opaque token, which is empty after the last page."""
     return "" if position is None else encoded_token("/".join(map(str, position)))
 
 
 def encoded_token(text: str) -> str:
-    """A text as an opaque token: clients hand it back, they don't read it."""
     return base64.urlsafe_b64encode(text.encode()).decode().rstrip("=")
 
 
 def _is_instant(text: str) -> bool:
-    """Whether a token's instant is one that a list may have answered."""
     return re.fullmatch(r"[0-9]{1,18}", text) is not None and int(text) < (LAST_SECOND + 1) * 1_000_000
 
 
 def _decoded(token: str) -> str:
-    """A token's text; "" if it is none."""
+    """Decode a token, or return "" if it is malformed."""
     try:
         return base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True).decode("ascii")
     except (binascii.Error, ValueError):

@@ -1,4 +1,1 @@
-"""The telemetry port: logs, and what somebody who looks on is told; every name of a log event and field is in one file.
-
-Nothing here may block, fail, or show a payload.
-"""
+"""Logs, metrics, traces and the `amends dev` event feed. Nothing here may block, raise or show a payload."""

@@ -1,11 +1,7 @@
-"""Tells a person who looks on what happens, as it happens: sagas, calls, dead letters, who comes and who goes.
+"""The live feed of saga and participant events that `amends dev` prints instead of log lines.
 
-For a coordinator to play with (`amends dev`), not for one that is busy: each transition costs a line. What is told is
-not logged besides; faults of the coordinator itself stay in the log.
-
-What a person who looks on is told: one value for each thing that happens, without any payload.
-
-Texts in them come from participants and initiators: whoever prints them escapes them.
+It emits an event per transition, so it is not meant for production. Events hold no payloads, but their text comes from
+participants and clients and must be escaped before printing.
 """
 
 from __future__ import annotations
@@ -29,9 +25,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class _Present:
-    """An instance that is here, and until when."""
-
+class _Instance:
     participant: str
     address: str
     services: tuple[str, ...]
@@ -39,29 +33,22 @@ class _Present:
 
 
 class TellingTelemetry(LogTelemetry):
-    """The telemetry port, told to `tell`, which is called on the event loop and must not raise.
-
-    Args:
-        tell: hears each happening.
-        clock: the time, to notice the end of leases.
-    """
+    """Passes events to `tell`, which runs on the event loop and must not raise. Internal errors are still logged."""
 
     def __init__(self, tell: Callable[[Happening], None], *, clock: Clock) -> None:
         super().__init__()
-        self._tell = tell
+        self._emit = tell
         self._clock = clock
-        self._present: dict[tuple[str, str], _Present] = {}
+        self._instances: dict[tuple[str, str], _Instance] = {}
         self._waiting: dict[str, set[tuple[StepName, Direction]]] = {}
 
     def saga_started(self, saga: Saga) -> None:
-        """A saga is durable."""
-        self._tell(SagaBegan(saga_id=saga.id, definition=saga.plan.name))
+        self._emit(SagaBegan(saga_id=saga.id, definition=saga.plan.name))
 
     def saga_moved(self, saga: Saga) -> None:
-        """A saga's state changed; it may have ended."""
         failure = saga.failure
         until = saga.updated_time if saga.ended_time is None else saga.ended_time
-        self._tell(
+        self._emit(
             SagaMoved(
                 saga_id=saga.id,
                 state=saga.state,
@@ -76,17 +63,16 @@ class TellingTelemetry(LogTelemetry):
             self._waiting.pop(saga.id, None)
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
-        """An intent was announced or its state changed: what begins is told once it ends."""
         attempts = intent.attempts
         if intent.in_flight:
             if len(attempts) > 1 and attempts[-1].node != attempts[-2].node:
-                self._tell_repeated(saga, intent)
+                self._emit_retry(saga, intent)
             return
         outcome = attempts[-1].outcome if attempts else None
         if intent.waiting and outcome in (Outcome.NOT_SENT, None):
-            return  # `call_not_sent` tells of it
+            return  # reported by `call_not_sent`
         self._waiting.get(saga.id, set()).discard(intent.key)
-        self._tell(
+        self._emit(
             CallEnded(
                 saga_id=saga.id,
                 step=intent.step,
@@ -104,30 +90,29 @@ class TellingTelemetry(LogTelemetry):
         )
 
     def call_not_sent(self, saga: Saga, step: StepName, direction: Direction, answer: Answer) -> None:
-        """A call could not be sent: told once, until it is."""
+        """Report a blocked call once."""
         waiting = self._waiting.setdefault(saga.id, set())
         if (step, direction) in waiting:
             return
         waiting.add((step, direction))
         method = saga.plan.by_name[step].call(direction).method
         service = method.partition("/")[0]
-        nobody = not any(service in each.services for each in self._present.values())
-        served = {each.participant: each.services for each in self._present.values()} if nobody else {}
-        self._tell(
+        unserved = not any(service in each.services for each in self._instances.values())
+        served = {each.participant: each.services for each in self._instances.values()} if unserved else {}
+        self._emit(
             CallWaits(
                 saga_id=saga.id,
                 step=step,
                 direction=direction,
                 method=method,
                 why=answer.message,
-                nobody_serves_it=nobody,
+                nobody_serves_it=unserved,
                 serving=tuple(sorted(served.items())),
             )
         )
 
     def dead_letter_opened(self, saga: Saga, letter: DeadLetter) -> None:
-        """A person is needed."""
-        self._tell(
+        self._emit(
             DeadLetterOpened(
                 saga_id=saga.id,
                 step=letter.step,
@@ -139,24 +124,25 @@ class TellingTelemetry(LogTelemetry):
         )
 
     def participant_announced(self, instance: InstanceRow, services: Sequence[str]) -> None:
-        """An instance is announced: told if it is new or has moved; its lease is watched."""
+        """Report a new or changed instance and watch its lease."""
         key = (instance.participant, instance.instance_id)
-        before = self._present.get(key)
-        here = _Present(instance.participant, instance.address, tuple(services), instance.lease_end_time)
-        self._present[key] = here
+        before = self._instances.get(key)
+        current = _Instance(instance.participant, instance.address, tuple(services), instance.lease_end_time)
+        self._instances[key] = current
         if before is None:
-            self._watch_lease(key, here)
-        if before is None or (before.address, before.services) != (here.address, here.services):
-            self._tell(ParticipantCame(participant=here.participant, address=here.address, services=here.services))
+            self._watch_lease(key, current)
+        if before is None or (before.address, before.services) != (current.address, current.services):
+            self._emit(
+                ParticipantCame(participant=current.participant, address=current.address, services=current.services)
+            )
 
     def participant_left(self, participant: str, instance_id: str) -> None:
-        """An instance took itself out."""
-        here = self._present.pop((participant, instance_id), None)
-        if here is not None:
-            self._tell(ParticipantWent(participant=participant, address=here.address, unheard=False))
+        current = self._instances.pop((participant, instance_id), None)
+        if current is not None:
+            self._emit(ParticipantWent(participant=participant, address=current.address, unheard=False))
 
-    def _tell_repeated(self, saga: Saga, intent: Intent) -> None:
-        self._tell(
+    def _emit_retry(self, saga: Saga, intent: Intent) -> None:
+        self._emit(
             CallRepeated(
                 saga_id=saga.id,
                 step=intent.step,
@@ -166,25 +152,24 @@ class TellingTelemetry(LogTelemetry):
             )
         )
 
-    def _watch_lease(self, key: tuple[str, str], here: _Present) -> None:
-        delay_s = max(0.0, (here.lease_end_time - self._clock.now()) / 1e6)
-        asyncio.get_running_loop().call_later(delay_s, self._look_at_lease, key)
+    def _watch_lease(self, key: tuple[str, str], current: _Instance) -> None:
+        delay_s = max(0.0, (current.lease_end_time - self._clock.now()) / 1e6)
+        asyncio.get_running_loop().call_later(delay_s, self._check_lease, key)
 
-    def _look_at_lease(self, key: tuple[str, str]) -> None:
-        """Tell of an instance whose lease has ended; one that was renewed meanwhile is looked at again."""
-        here = self._present.get(key)
-        if here is None:
+    def _check_lease(self, key: tuple[str, str]) -> None:
+        current = self._instances.get(key)
+        if current is None:
             return
-        if here.lease_end_time > self._clock.now():
-            self._watch_lease(key, here)
+        if current.lease_end_time > self._clock.now():
+            self._watch_lease(key, current)
             return
-        del self._present[key]
-        self._tell(ParticipantWent(participant=here.participant, address=here.address, unheard=True))
+        del self._instances[key]
+        self._emit(ParticipantWent(participant=current.participant, address=current.address, unheard=True))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SagaBegan:
-    """A saga is durable."""
+    """A saga was stored."""
 
     saga_id: str
     definition: str
@@ -192,10 +177,10 @@ class SagaBegan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallEnded:
-    """An attempt ended, or what is known of a call changed.
+    """An attempt ended, or a call's state changed.
 
-    `outcome` is that of the newest attempt, None where none was made. `in_doubt`: an attempt ended unknown, and nothing
-    has proven since what became of it. `again_in_us`: when the call is repeated; None where it isn't.
+    `outcome` belongs to the latest attempt, if any. `in_doubt` means that an attempt's result is still unknown.
+    `again_in_us` is the delay before the retry, if there is one.
     """
 
     saga_id: str
@@ -214,7 +199,7 @@ class CallEnded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallRepeated:
-    """What became of the attempt before is not known, because its coordinator is gone: called again with its key."""
+    """A call is retried with the same key because the coordinator that made the last attempt is gone."""
 
     saga_id: str
     step: str
@@ -225,9 +210,7 @@ class CallRepeated:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallWaits:
-    """A call can't be sent; told once, until that changes. `serving`: the services of the participants that are here,
-    if nobody among them serves this one.
-    """
+    """A call cannot be sent. If no participant serves it, `serving` lists the services that are available."""
 
     saga_id: str
     step: str
@@ -240,7 +223,7 @@ class CallWaits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadLetterOpened:
-    """A person is needed. `step` and `direction` are None where it is the saga as a whole."""
+    """A dead letter was opened. `step` and `direction` are None if it concerns the whole saga."""
 
     saga_id: str
     step: str | None
@@ -252,9 +235,7 @@ class DeadLetterOpened:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SagaMoved:
-    """A saga's state changed; `took_us` since it began. The failure is the first cause of its rolling back, "" and None
-    where it has none.
-    """
+    """A saga's state changed, `took_us` after its start. The failure fields are empty unless it rolls back."""
 
     saga_id: str
     state: SagaState
@@ -267,7 +248,7 @@ class SagaMoved:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ParticipantCame:
-    """An instance of a participant is announced, for the first time or at another address."""
+    """A participant instance registered or changed its address."""
 
     participant: str
     address: str
@@ -276,7 +257,7 @@ class ParticipantCame:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ParticipantWent:
-    """An instance took itself out, or (`unheard`) its lease ended without a word."""
+    """A participant instance deregistered, or its lease expired (`unheard`)."""
 
     participant: str
     address: str

@@ -1,7 +1,7 @@
-"""Structured logs: one line for each saga's end, dead letter and node event at info, one for each transition at debug.
+"""Structured logging: outcomes, dead letters and node events at info, every transition at debug.
 
-A line costs as much as a call, so the level is asked before anything is put together. Payloads are never logged,
-neither requests and responses nor inputs, outputs and labels.
+A log line costs as much as a participant call, so the level is checked before fields are built. Payloads and labels are
+never logged.
 """
 
 from __future__ import annotations
@@ -28,17 +28,13 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.ports.ledger import InstanceRow
 
-QUIET_S = 60.0
-"""For how long an outage of one method isn't told again, in seconds."""
-
+QUIET_S = 60.0  # between warnings about the same method
 METHODS_REMEMBERED = 1_000
-
 TEXT_LIMIT = 2_048
-"""The longest error text in a line, in characters."""
 
 
 class LogTelemetry:
-    """The telemetry port, written to the log."""
+    """Implements the telemetry port with log lines."""
 
     def __init__(self, logger: FilteringBoundLogger | None = None) -> None:
         self._log: FilteringBoundLogger = structlog.get_logger("amends") if logger is None else logger
@@ -47,25 +43,22 @@ class LogTelemetry:
         self._quiet_until_s: dict[str, float] = {}
         self._in_outage = False
         self.failed_passes = 0
-        """How many passes of the sweeper could not reach the ledger so far."""
+        """The number of sweeps that could not reach the ledger."""
 
     def saga_started(self, saga: Saga) -> None:
-        """A saga is durable."""
         if self._debug:
-            self._log.debug(names.SAGA_STARTED, **_of_saga(saga))
+            self._log.debug(names.SAGA_STARTED, **_saga_fields(saga))
 
     def saga_moved(self, saga: Saga) -> None:
-        """A saga's state changed: an end is told at info, a halt at warning, all else at debug."""
         if saga.state.ended:
             if self._info:
-                self._log.info(names.SAGA_ENDED, **_of_saga(saga), **_of_end(saga))
+                self._log.info(names.SAGA_ENDED, **_saga_fields(saga), **_outcome_fields(saga))
         elif saga.state is SagaState.COMPENSATION_FAILED:
-            self._log.warning(names.SAGA_NEEDS_ATTENTION, **_of_saga(saga), **_of_end(saga))
+            self._log.warning(names.SAGA_NEEDS_ATTENTION, **_saga_fields(saga), **_outcome_fields(saga))
         elif self._debug:
-            self._log.debug(names.SAGA_MOVED, **_of_saga(saga))
+            self._log.debug(names.SAGA_MOVED, **_saga_fields(saga))
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
-        """An intent was announced or its state changed."""
         if self._debug:
             self._log.debug(
                 names.INTENT_MOVED,
@@ -80,14 +73,13 @@ class LogTelemetry:
             )
 
     def attempt_ended(self, saga: Saga, intent: Intent, attempt: Attempt, ended_time: Instant) -> None:
-        """An attempt has ended: the intent's own line tells of it."""
+        """Log nothing: `intent_moved` covers it."""
 
     def dead_letter_opened(self, saga: Saga, letter: DeadLetter) -> None:
-        """A person is needed."""
         if self._info:
             self._log.info(
                 names.DEAD_LETTER_OPENED,
-                **_of_saga(saga),
+                **_saga_fields(saga),
                 **{
                     names.DEAD_LETTER_ID: letter.id,
                     names.STEP: letter.step or "",
@@ -98,7 +90,7 @@ class LogTelemetry:
             )
 
     def call_not_sent(self, saga: Saga, step: StepName, direction: Direction, answer: Answer) -> None:
-        """A call could not be sent; told at warning once a minute for each method, however many sagas wait for it."""
+        """Warn once a minute per method, however many sagas are waiting."""
         method = saga.plan.by_name[step].call(direction).method
         now_s = time.monotonic()
         if now_s < self._quiet_until_s.get(method, now_s):
@@ -118,45 +110,38 @@ class LogTelemetry:
         )
 
     def late_answer(self, saga: Saga) -> None:
-        """An answer came for a call that was closed already; it was dropped."""
         if self._debug:
-            self._log.debug(names.LATE_ANSWER, **_of_saga(saga))
+            self._log.debug(names.LATE_ANSWER, **_saga_fields(saga))
 
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
-        """Driving a saga raised; it will be picked up again."""
         self._log.error(names.DRIVER_FAILED, exc_info=error, **{names.SAGA_ID: saga_id})
 
     def request_refused(self, method: str, reason: str) -> None:
-        """A request ended with an error: its client has been told, so it is no more than a line at debug."""
+        """Log at debug only, because the client already has the error."""
         if self._debug:
             self._log.debug(names.REQUEST_REFUSED, **{names.METHOD: method, names.REASON: reason})
 
     def saga_unreadable(self, saga_id: str, error: BaseException) -> None:
-        """A saga's rows make no sense."""
         self._log.error(names.SAGA_UNREADABLE, **{names.SAGA_ID: saga_id, names.ERROR: str(error)[:TEXT_LIMIT]})
 
     def participant_unreadable(self, participant: str, error: BaseException) -> None:
-        """What the ledger has of a participant makes no sense."""
-        said = {names.PARTICIPANT: participant, names.ERROR: str(error)[:TEXT_LIMIT]}
-        self._log.error(names.PARTICIPANT_UNREADABLE, **said)
+        fields = {names.PARTICIPANT: participant, names.ERROR: str(error)[:TEXT_LIMIT]}
+        self._log.error(names.PARTICIPANT_UNREADABLE, **fields)
 
     def ledger_unavailable(self, error: BaseException) -> None:
-        """A pass of the sweeper failed: an outage is told once at warning, its further passes at debug."""
-        tell = self._log.debug if self._in_outage else self._log.warning
+        """Warn once per outage."""
+        log = self._log.debug if self._in_outage else self._log.warning
         self._in_outage = True
-        tell(names.LEDGER_UNAVAILABLE, **{names.ERROR: str(error)[:TEXT_LIMIT]})
+        log(names.LEDGER_UNAVAILABLE, **{names.ERROR: str(error)[:TEXT_LIMIT]})
         self.failed_passes += 1
 
     def sagas_purged(self, count: int) -> None:
-        """Retention has emptied ended sagas."""
         self._log.info(names.SAGAS_PURGED, **{names.COUNT: count})
 
     def retention_failed(self, error: BaseException) -> None:
-        """Retention met what it can't make sense of."""
         self._log.error(names.RETENTION_FAILED, exc_info=error)
 
     def participant_announced(self, instance: InstanceRow, services: Sequence[str]) -> None:
-        """An instance is announced, or its announcement renewed."""
         if self._debug:
             self._log.debug(
                 names.PARTICIPANT_ANNOUNCED,
@@ -168,18 +153,17 @@ class LogTelemetry:
             )
 
     def participant_left(self, participant: str, instance_id: str) -> None:
-        """An instance took itself out."""
         if self._debug:
             self._log.debug(names.PARTICIPANT_LEFT, **{names.PARTICIPANT: participant, names.INSTANCE: instance_id})
 
     def ledger_available(self) -> None:
-        """A pass of the sweeper got through: told once after an outage."""
+        """Log the end of an outage."""
         if self._in_outage:
             self._in_outage = False
             self._log.info(names.LEDGER_BACK)
 
 
-def _of_saga(saga: Saga) -> dict[str, object]:
+def _saga_fields(saga: Saga) -> dict[str, object]:
     return {
         names.SAGA_ID: saga.id,
         names.DEFINITION: saga.plan.name,
@@ -188,8 +172,7 @@ def _of_saga(saga: Saga) -> dict[str, object]:
     }
 
 
-def _of_end(saga: Saga) -> dict[str, object]:
-    """What an end's line says beyond the saga: how long it took, what caused it, what is left."""
+def _outcome_fields(saga: Saga) -> dict[str, object]:
     until = saga.updated_time if saga.ended_time is None else saga.ended_time
     fields: dict[str, object] = {names.DURATION_MS: (until - saga.created_time) // 1_000}
     if saga.failure is not None:
@@ -203,15 +186,11 @@ def _of_end(saga: Saga) -> dict[str, object]:
 
 
 def configure(*, level: str, form: str, stream: TextIO | None = None) -> None:
-    """Set up the process's logs, ours and those of the libraries, once.
-
-    Args:
-        level: the least important lines to write: "debug", "info", "warning" or "error".
-        form: "console" for people, "json" for machines.
-        stream: where lines go; standard error unless said otherwise.
+    """Configure logging for the process, libraries included. `form` is "console" or "json"; the default stream is
+    stderr.
     """
     out = sys.stderr if stream is None else stream
-    dropping = cast("TextIO", _Dropping(out))
+    lossy = cast("TextIO", _LossyStream(out))
     number = logging.getLevelNamesMapping()[level.upper()]
     shared: list[Processor] = [
         structlog.contextvars.merge_contextvars,
@@ -222,42 +201,38 @@ def configure(*, level: str, form: str, stream: TextIO | None = None) -> None:
     structlog.configure(
         processors=[*shared, *last],
         wrapper_class=structlog.make_filtering_bound_logger(number),
-        logger_factory=structlog.WriteLoggerFactory(file=dropping),
+        logger_factory=structlog.WriteLoggerFactory(file=lossy),
         cache_logger_on_first_use=True,
     )
-    handler = logging.StreamHandler(dropping)
+    handler = logging.StreamHandler(lossy)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[*shared, structlog.stdlib.ExtraAdder()],
             processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last],
         )
     )
-    # Libraries speak up at warning only: at debug they would log payloads and statements.
+    # Libraries log at warning or above, because their debug output contains payloads and SQL.
     logging.basicConfig(handlers=[handler], level=max(number, logging.WARNING), force=True)
 
 
-class _Dropping:
-    """Where lines go. One that can't be written, because the disk is full or nobody reads any more, is dropped: sagas
-    don't fail for want of a log.
-    """
+class _LossyStream:
+    """A stream that drops what it cannot write, so that a full disk or closed pipe does not fail sagas."""
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
 
     def write(self, text: str) -> int:
-        """Write, or drop."""
-        with suppress(OSError, ValueError):  # the latter: it is closed
+        with suppress(OSError, ValueError):  # ValueError: the stream is closed
             self._out.write(text)
         return len(text)
 
     def flush(self) -> None:
-        """Flush, or drop."""
         with suppress(OSError, ValueError):
             self._out.flush()
 
 
 def _renderer(form: str, *, colours: bool) -> list[Processor]:
     if form == "json":
-        # A traceback as plain text: the structured kind shows local variables, and those hold payloads.
+        # Structured tracebacks would show local variables, which hold payloads.
         return [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     return [structlog.dev.ConsoleRenderer(colors=colours, exception_formatter=structlog.dev.plain_traceback)]

@@ -1,14 +1,7 @@
-"""What is counted and measured, as OpenTelemetry instruments; `telemetry.names` has all names.
+"""The coordinator's OpenTelemetry instruments.
 
-Counters count what the engine has made durable, so while no process is killed they equal the ledger's own counts.
-Labels come from definitions and participants, never from a saga or an error, and each has a bound: what is registered
-beyond it is counted together as "other".
-
-What stands just now: sagas that haven't ended, open dead letters, how late the sweeper is, calls under way.
-
-The ledger is asked now and then by the node, and what it said last is what the collector's thread reads: collecting
-never waits for a database. Each answer is a mapping from a label's value ("" where there is no label) to a number;
-empty: not known yet.
+Counters count durable changes, so they match the ledger unless a process is killed. Label values come from definitions
+and participants, never from sagas or errors, and their number is bounded.
 """
 
 from __future__ import annotations
@@ -23,7 +16,7 @@ from amends_coordinator.telemetry import names
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from opentelemetry.metrics import Meter
+    from opentelemetry.metrics import Histogram, Meter
 
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
@@ -31,32 +24,13 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import Measures
 
-LABELS_KEPT = 1_000
-"""Different values of one label."""
+LABEL_VALUE_LIMIT = 1_000
 
 OTHER = "other"
 MICROS = 1e6
 
 CALL_BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-SAGA_BOUNDS_S = (
-    0.005,
-    0.01,
-    0.025,
-    0.05,
-    0.1,
-    0.25,
-    0.5,
-    1.0,
-    2.5,
-    5.0,
-    10.0,
-    30.0,
-    60.0,
-    300.0,
-    900.0,
-    3600.0,
-    86400.0,
-)
+SAGA_BOUNDS_S = (*CALL_BOUNDS_S[2:], 30.0, 60.0, 300.0, 900.0, 3600.0, 86400.0)
 BATCH_BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0)
 BATCH_SIZES = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 
@@ -65,18 +39,18 @@ OUTCOMES = {
     SagaState.COMPENSATED: "compensated",
     SagaState.COMPENSATION_FAILED: "compensation_failed",
 }
-"""The states whose entry counts as an outcome. The last is no end: a saga that is repaired counts once more."""
+"""A repaired saga is counted twice: as compensation_failed and as compensated."""
 
 
 class Label:
-    """Keeps the number of different values of one label within a bound."""
+    """Bounds the cardinality of one label."""
 
-    def __init__(self, limit: int = LABELS_KEPT) -> None:
+    def __init__(self, limit: int = LABEL_VALUE_LIMIT) -> None:
         self._limit = limit
         self._known: set[str] = set()
 
     def of(self, value: str) -> str:
-        """The value itself, or "other" once there are too many."""
+        """Return the value, or "other" once the limit is reached."""
         if value in self._known:
             return value
         if len(self._known) >= self._limit:
@@ -86,91 +60,54 @@ class Label:
 
 
 class Metrics:
-    """All instruments of one coordinator process.
-
-    Args:
-        meter: makes them.
-        gauges: what is asked for when metrics are collected, in the collector's thread.
-    """
+    """All instruments of one coordinator process."""
 
     def __init__(self, meter: Meter, gauges: Gauges) -> None:
         self._definitions, self._methods = Label(), Label()
-        self._started = meter.create_counter(names.METRIC_STARTED, "{saga}", "Sagas that are durable.")
-        self._ended = meter.create_counter(
-            names.METRIC_ENDED, "{saga}", "Sagas that committed, were compensated, or could not be compensated."
+        counter = meter.create_counter
+
+        def histogram(name: str, unit: str, description: str, bounds: tuple[float, ...]) -> Histogram:
+            return meter.create_histogram(name, unit, description, explicit_bucket_boundaries_advisory=bounds)
+
+        self._started = counter(names.METRIC_STARTED, "{saga}", "Sagas started.")
+        self._ended = counter(names.METRIC_ENDED, "{saga}", "Sagas that reached an outcome.")
+        self._unproven = counter(names.METRIC_UNPROVEN, "{saga}", "Sagas whose outcome rests on an assumption.")
+        self._duration = histogram(names.METRIC_DURATION, "s", "Time from a saga's start to its end.", SAGA_BOUNDS_S)
+        self._compensation = histogram(
+            names.METRIC_COMPENSATION_DURATION, "s", "Time from a saga's failure to COMPENSATED.", SAGA_BOUNDS_S
         )
-        self._unproven = meter.create_counter(
-            names.METRIC_UNPROVEN, "{saga}", "Sagas that ended on an assumption nobody has proven."
+        self._opened = counter(names.METRIC_DEAD_LETTER_OPENED, "{dead_letter}", "Dead letters opened.")
+        self._call = histogram(names.METRIC_CALL_DURATION, "s", "Duration of one attempt of a call.", CALL_BOUNDS_S)
+        self._late = counter(names.METRIC_LATE_ANSWER, "{answer}", "Responses dropped because the call was closed.")
+        self._api_errors = counter(names.METRIC_API_ERRORS, "{request}", "API requests that failed.")
+        self._driver_failed = counter(names.METRIC_DRIVER_FAILED, "{failure}", "Internal errors while running a saga.")
+        self._unavailable = counter(
+            names.METRIC_LEDGER_UNAVAILABLE, "{pass}", "Sweeps that could not reach the ledger."
         )
-        self._duration = meter.create_histogram(
-            names.METRIC_DURATION,
-            "s",
-            "From a saga's start to its end.",
-            explicit_bucket_boundaries_advisory=SAGA_BOUNDS_S,
+        self._fenced = counter(names.METRIC_FENCED, "{node}", "Times this process was fenced from the ledger.")
+        self._batch_size = histogram(names.METRIC_BATCH_SIZE, "{decision}", "Decisions per transaction.", BATCH_SIZES)
+        self._batch_duration = histogram(
+            names.METRIC_BATCH_DURATION, "s", "Duration of a ledger transaction, with commit.", BATCH_BOUNDS_S
         )
-        self._compensation = meter.create_histogram(
-            names.METRIC_COMPENSATION_DURATION,
-            "s",
-            "From a saga's failure until all was settled.",
-            explicit_bucket_boundaries_advisory=SAGA_BOUNDS_S,
-        )
-        self._opened = meter.create_counter(
-            names.METRIC_DEAD_LETTER_OPENED, "{dead_letter}", "Dead letters that were opened."
-        )
-        self._call = meter.create_histogram(
-            names.METRIC_CALL_DURATION,
-            "s",
-            "One attempt of a call, from its announcement to its answer.",
-            explicit_bucket_boundaries_advisory=CALL_BOUNDS_S,
-        )
-        self._late = meter.create_counter(
-            names.METRIC_LATE_ANSWER, "{answer}", "Answers to calls that were closed already; they were dropped."
-        )
-        self._api_errors = meter.create_counter(
-            names.METRIC_API_ERRORS, "{request}", "Requests that ended with an error, by its reason."
-        )
-        self._driver_failed = meter.create_counter(
-            names.METRIC_DRIVER_FAILED, "{failure}", "Unexpected faults while a saga was driven."
-        )
-        self._unavailable = meter.create_counter(
-            names.METRIC_LEDGER_UNAVAILABLE, "{pass}", "Passes of the sweeper that could not reach the ledger."
-        )
-        self._fenced = meter.create_counter(
-            names.METRIC_FENCED, "{node}", "Incarnations of this process that were shut out of the ledger."
-        )
-        self._batch_size = meter.create_histogram(
-            names.METRIC_BATCH_SIZE,
-            "{decision}",
-            "Decisions in one transaction of the ledger.",
-            explicit_bucket_boundaries_advisory=BATCH_SIZES,
-        )
-        self._batch_duration = meter.create_histogram(
-            names.METRIC_BATCH_DURATION,
-            "s",
-            "One transaction of decisions, its commit included.",
-            explicit_bucket_boundaries_advisory=BATCH_BOUNDS_S,
-        )
-        for counter in (self._late, self._driver_failed, self._unavailable, self._fenced):
-            counter.add(0)  # an alert on growth doesn't see a series that begins with its first event
+        for alerted in (self._late, self._driver_failed, self._unavailable, self._fenced):
+            alerted.add(0)  # an alert on increase misses a series that starts at 1
         _observe(meter, gauges)
 
     def saga_started(self, saga: Saga) -> None:
-        """A saga is durable."""
         self._started.add(1, {names.LABEL_DEFINITION: self._definitions.of(saga.plan.name)})
 
     def saga_moved(self, saga: Saga) -> None:
-        """A saga's state changed."""
         outcome = OUTCOMES.get(saga.state)
         if outcome is None:
             return
         definition = self._definitions.of(saga.plan.name)
-        about = {names.LABEL_DEFINITION: definition, names.LABEL_OUTCOME: outcome}
-        self._ended.add(1, about)
+        labels = {names.LABEL_DEFINITION: definition, names.LABEL_OUTCOME: outcome}
+        self._ended.add(1, labels)
         if not saga.state.ended:
             return
         ended_time = saga.updated_time if saga.ended_time is None else saga.ended_time
-        # Not below 0 (a clock may have been set back): a histogram drops that, and would count fewer than there are.
-        self._duration.record(max(0, ended_time - saga.created_time) / MICROS, about)
+        # Histograms drop negative values, which occur if the clock is set back.
+        self._duration.record(max(0, ended_time - saga.created_time) / MICROS, labels)
         if saga.unproven:
             self._unproven.add(1, {names.LABEL_DEFINITION: definition})
         if saga.state is SagaState.COMPENSATED and saga.failure is not None:
@@ -178,86 +115,68 @@ class Metrics:
             self._compensation.record(spent_s, {names.LABEL_DEFINITION: definition})
 
     def dead_letter_opened(self, letter: DeadLetter) -> None:
-        """A person is needed."""
         self.letters_opened(letter.reason, 1)
 
     def letters_opened(self, reason: DeadLetterReason, count: int) -> None:
-        """People are needed, for sagas that nobody can decide on."""
         self._opened.add(count, {names.LABEL_REASON: reason.value.lower()})
 
     def attempt_ended(self, intent: Intent, attempt: Attempt, ended_us: int) -> None:
-        """An attempt has ended."""
         outcome = Outcome.UNKNOWN if attempt.outcome is None else attempt.outcome
-        about = {
+        labels = {
             names.LABEL_METHOD: self._methods.of(intent.method),
             names.LABEL_DIRECTION: intent.direction.value.lower(),
             names.LABEL_OUTCOME: outcome.value.lower(),
         }
-        self._call.record(max(0, ended_us - attempt.start_time) / MICROS, about)
+        self._call.record(max(0, ended_us - attempt.start_time) / MICROS, labels)
 
     def late_answer(self) -> None:
-        """An answer was dropped."""
         self._late.add(1)
 
     def request_refused(self, method: str, reason: str) -> None:
-        """A request ended with an error. Both labels come from our own protos."""
+        """Count an API error. Our protos bound both labels."""
         self._api_errors.add(1, {names.LABEL_METHOD: method, names.LABEL_REASON: reason})
 
     def driver_failed(self) -> None:
-        """Driving a saga raised."""
         self._driver_failed.add(1)
 
     def ledger_unavailable(self) -> None:
-        """A pass of the sweeper failed."""
         self._unavailable.add(1)
 
     def node_fenced(self) -> None:
-        """An incarnation of this process was shut out."""
         self._fenced.add(1)
 
     def batch_written(self, decision_count: int, duration_s: float) -> None:
-        """Decisions were committed together. Called in the ledger's thread."""
+        """Record a group commit. Called in the ledger's thread."""
         self._batch_size.record(decision_count)
         self._batch_duration.record(duration_s)
 
 
 def _observe(meter: Meter, gauges: Gauges) -> None:
     def gauge(name: str, unit: str, description: str, label: str, read: Callable[[], Mapping[str, float]]) -> None:
-        def look(_: CallbackOptions) -> Iterable[Observation]:
+        def observe(_: CallbackOptions) -> Iterable[Observation]:
             return [Observation(value, {label: key} if label else {}) for key, value in read().items()]
 
-        meter.create_observable_gauge(name, [look], unit, description)
+        meter.create_observable_gauge(name, [observe], unit, description)
 
     state, participant = names.LABEL_STATE, names.LABEL_PARTICIPANT
-    gauge(names.METRIC_RUNNING, "{saga}", "Sagas that haven't ended, by state.", state, gauges.running)
-    gauge(names.METRIC_DEAD_LETTER_OPEN, "{dead_letter}", "Dead letters that are open.", "", gauges.open_dead_letters)
-    gauge(
-        names.METRIC_DEAD_LETTER_OLDEST_AGE, "s", "Age of the oldest open one; 0: none.", "", gauges.oldest_dead_letter
-    )
-    gauge(
-        names.METRIC_COMPENSATING_OLDEST_AGE,
-        "s",
-        "For how long the oldest saga that rolls back has done so; 0: none.",
-        "",
-        gauges.oldest_compensating,
-    )
-    gauge(
-        names.METRIC_DUE_LAG,
-        "s",
-        "How late the latest saga is that nobody has taken up yet; 0: none.",
-        "",
-        gauges.due_lag,
-    )
-    gauge(names.METRIC_LAST_PASS_AGE, "s", "How long ago the sweeper's last pass ended.", "", gauges.last_pass_age)
-    gauge(names.METRIC_IN_FLIGHT, "{call}", "Calls that are under way.", participant, gauges.in_flight)
-    gauge(names.METRIC_QUEUE, "{call}", "Calls that wait for a full participant.", participant, gauges.queued)
+    gauge(names.METRIC_RUNNING, "{saga}", "Unfinished sagas.", state, gauges.running)
+    gauge(names.METRIC_DEAD_LETTER_OPEN, "{dead_letter}", "Open dead letters.", "", gauges.open_dead_letters)
+    gauge(names.METRIC_IN_FLIGHT, "{call}", "Calls in flight.", participant, gauges.in_flight)
+    gauge(names.METRIC_QUEUE, "{call}", "Calls waiting for participant capacity.", participant, gauges.queued)
+    for name, description, read in (
+        (names.METRIC_DEAD_LETTER_OLDEST_AGE, "Age of the oldest open dead letter, or 0.", gauges.oldest_dead_letter),
+        (names.METRIC_COMPENSATING_OLDEST_AGE, "Age of the oldest active rollback, or 0.", gauges.oldest_compensating),
+        (names.METRIC_DUE_LAG, "Delay of the most overdue unclaimed saga, or 0.", gauges.due_lag),
+        (names.METRIC_LAST_PASS_AGE, "Time since the last sweep ended.", gauges.last_pass_age),
+    ):
+        gauge(name, "s", description, "", read)
 
 
 class Gauges:
-    """Written on the event loop, read in the collector's thread: every field is replaced as a whole.
+    """Holds the latest gauge inputs, so that collecting metrics never waits for the database.
 
-    Args:
-        clock: the time, for ages.
+    Fields are replaced whole on the event loop and read in the collector's thread. Each reader returns values by label
+    ("" for no label), or nothing before the first measurement.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -269,54 +188,40 @@ class Gauges:
     def watch(
         self, *, last_pass: Callable[[], Instant | None], loads: Callable[[], Iterable[tuple[str, int, int]]]
     ) -> None:
-        """Look at this incarnation from now on.
-
-        Args:
-            last_pass: when the sweeper's last pass ended.
-            loads: participants with their calls under way and waiting.
-        """
+        """Switch to a new incarnation. `loads` yields each participant with its calls in flight and queued."""
         self._measures, self._last_pass, self._loads = None, last_pass, loads
 
     def measured(self, measures: Measures) -> None:
-        """Take what the ledger says."""
         self._measures = measures
 
     def running(self) -> Mapping[str, float]:
-        """Sagas that haven't ended, by state in lower case."""
         measures = self._measures
         return {} if measures is None else {state.value.lower(): count for state, count in measures.unfinished.items()}
 
     def open_dead_letters(self) -> Mapping[str, float]:
-        """How many are open."""
         measures = self._measures
         return {} if measures is None else {"": measures.open_dead_letter_count}
 
     def oldest_dead_letter(self) -> Mapping[str, float]:
-        """Age of the oldest open one, in seconds."""
         measures = self._measures
         return {} if measures is None else {"": self._age_s(measures.oldest_open_time)}
 
     def oldest_compensating(self) -> Mapping[str, float]:
-        """For how long the oldest saga that rolls back has done so, in seconds."""
         measures = self._measures
         return {} if measures is None else {"": self._age_s(measures.oldest_compensating_time)}
 
     def due_lag(self) -> Mapping[str, float]:
-        """How late the latest saga is that nobody has taken up, in seconds."""
         measures = self._measures
         return {} if measures is None else {"": self._age_s(measures.oldest_due_time)}
 
     def last_pass_age(self) -> Mapping[str, float]:
-        """How long ago the sweeper's last pass ended, in seconds."""
         last = self._last_pass()
         return {} if last is None else {"": self._age_s(last)}
 
     def in_flight(self) -> Mapping[str, float]:
-        """Calls under way, by participant."""
-        return {name: under_way for name, under_way, _ in self._loads()}
+        return {name: in_flight for name, in_flight, _ in self._loads()}
 
     def queued(self) -> Mapping[str, float]:
-        """Calls that wait, by participant."""
         return {name: waiting for name, _, waiting in self._loads()}
 
     def _age_s(self, since: Instant | None) -> float:

@@ -1,7 +1,6 @@
-"""The name of every log event, span, metric and attribute: what alerts, dashboards and searches may rely on.
+"""Names of log events, span attributes and metrics. Alerts and dashboards rely on them, so they do not change.
 
-Those that aren't ours are OpenTelemetry's semantic conventions as of release 1.40 (RPC is a release candidate there).
-The name of the attribute with the status code is still moving between its releases; it stands here and nowhere else.
+The RPC attributes follow OpenTelemetry semantic conventions 1.40, in which the status code attribute is not yet stable.
 """
 
 from __future__ import annotations
@@ -52,6 +51,7 @@ DRIVER_FAILED = "driver failed"
 SAGAS_PURGED = "ended sagas emptied by retention"
 RETENTION_FAILED = "retention failed"
 SETTING_MISSPELT = "environment variable ignored; its name is like that of a setting"
+OTEL_IGNORED = "OpenTelemetry variable ignored"
 NODE_STARTED = "node started"
 NODE_STOPPING = "node stopping"
 NODE_STOPPED = "node stopped"
@@ -139,4 +139,3 @@ LABELS: Mapping[str, tuple[str, ...]] = {
     METRIC_IN_FLIGHT: (LABEL_PARTICIPANT,),
     METRIC_QUEUE: (LABEL_PARTICIPANT,),
 }
-"""The labels of each metric that has some."""

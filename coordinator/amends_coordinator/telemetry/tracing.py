@@ -1,97 +1,244 @@
-"""Hands a saga's spans to OpenTelemetry's SDK once it has ended, or can't go on without a person.
+"""Builds a saga's spans from its ledger rows and queues them for export.
 
-A saga that committed is emitted if its trace is sampled or if it was slow; every other one is emitted whole, at any
-ratio. Emitting puts values into a bounded queue and returns: a backend that hangs, refuses or is absent costs spans,
-never time.
+Spans are exported when a saga ends or reaches COMPENSATION_FAILED. Their ids are computed (`core.tracing`) and match
+those sent to participants, so a trace is complete even after crashes. The queue is bounded, so a failing backend loses
+spans but never delays a saga.
 
-What a compensated saga still tells those whom it concerns (`on_compensated`) comes after it, call by call.
-
-After a person has helped a saga on, its spans are emitted once more, with the same ids: backends keep one of each.
+A saga is exported again after a repair or a crash, and a span id must always have the same content. If a rollback
+needed an operator, the saga span therefore ends at the first such dead letter, a "continued" span with its own id holds
+what followed, and attempts omit the fields that a repair can overwrite.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from hashlib import blake2b
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from opentelemetry.sdk.trace import Event as SdkEvent
-from opentelemetry.sdk.trace import ReadableSpan
+from opentelemetry.attributes import BoundedAttributes
+from opentelemetry.sdk.trace import Event, ReadableSpan, SpanLimits
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
-from opentelemetry.trace import SpanContext, SpanKind, TraceFlags
-from opentelemetry.trace.status import Status, StatusCode
+from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState
 
-from amends_coordinator.core.model.states import IntentState, SagaState
-from amends_coordinator.core.tracing import trace_of
-from amends_coordinator.telemetry.spans import Span, spans_of, spans_of_call
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
+from amends_coordinator.core.tracing import attempt_span_id, saga_span_id, trace_of
+from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
+from amends_coordinator.ports.ledger.filters import SagaFilter, Span
+from amends_coordinator.telemetry import names
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import SpanProcessor
 
+    from amends_coordinator.core.model.ids import NodeId, StepName
     from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.ports.ledger import Ledger
+    from amends_coordinator.telemetry.config import TelemetryConfig
 
 SCOPE = InstrumentationScope("amends_coordinator")
-NANOS = 1_000
-_SAMPLED = TraceFlags(TraceFlags.SAMPLED)
+EXPORTED_STATES = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED})
+TEXT_LIMIT = 1_024
+REPLAY_WINDOW_US = 15_000_000  # longer than a heartbeat interval, a batch delay and an export timeout together
+REPLAY_PAGES = 100  # of 100 sagas each; older sagas in the window are not replayed
+
+_Attributes: TypeAlias = dict[str, str | int | bool]
+
+
+class _Event(NamedTuple):
+    name: str
+    time: Instant
+    attributes: _Attributes
+
+
+class _SpanData(NamedTuple):
+    name: str
+    span_id: str
+    start_time: Instant
+    end_time: Instant
+    attributes: _Attributes
+    events: list[_Event]
+    error: str | None
+    kind: SpanKind = SpanKind.INTERNAL
 
 
 class SagaTraces:
-    """Emits sagas as spans.
+    """Samples sagas and passes their spans to a span processor."""
 
-    Args:
-        processor: takes finished spans, at once.
-        resource: what this process is.
-        ratio: how many of the committed sagas without a sampled starter are emitted, from 0 to 1.
-        slow_us: a saga that took longer is emitted however it ended, in microseconds.
-    """
-
-    def __init__(self, processor: SpanProcessor, *, resource: Resource, ratio: float, slow_us: int) -> None:
-        self._processor, self._resource, self._ratio, self._slow_us = processor, resource, ratio, slow_us
+    def __init__(self, processor: SpanProcessor, *, resource: Resource, config: TelemetryConfig) -> None:
+        self._processor, self._resource, self._config = processor, resource, config
+        self._limits = SpanLimits()
 
     def saga_moved(self, saga: Saga) -> None:
-        """Emit a saga that has come to rest, if it is one to be seen."""
-        at_rest = saga.state.ended or saga.state is SagaState.COMPENSATION_FAILED
-        if at_rest and self._is_seen(saga):
-            self.emit(saga)
+        if saga.state in EXPORTED_STATES:
+            self._export(saga, _all_spans(saga))
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
-        """Emit a call that its saga was emitted without, because it goes on after the saga's end."""
-        if saga.state is not SagaState.COMPENSATED or intent.state is IntentState.PENDING:
+        """Export an `on_compensated` call, which settles after its saga was exported."""
+        if saga.state is SagaState.COMPENSATED and _runs_after_end(saga, intent.step):
+            self._export(saga, _attempt_spans(saga, intent))
+
+    async def replay(self, ledger: Ledger, *, node: NodeId) -> None:
+        """Export the sagas whose spans may still have been queued when an earlier incarnation was killed."""
+        with suppress(LedgerError):  # the sweeper reports outages
+            beats = [row.heartbeat_time or row.started_time for row in await ledger.list_nodes() if row.node_id != node]
+            if not beats:
+                return
+            recent = SagaFilter(states=EXPORTED_STATES, updated=Span(earliest=Instant(max(beats) - REPLAY_WINDOW_US)))
+            before = None
+            for _ in range(REPLAY_PAGES):
+                page = await ledger.list_sagas(recent, limit=100, before=before)
+                for summary in page.sagas:
+                    with suppress(UnreadableSagaError):
+                        stored = await ledger.load(summary.saga.id)
+                        if stored is not None and stored.purged is None:
+                            self.saga_moved(stored.saga)
+                if (before := page.next) is None:
+                    return
+
+    def _export(self, saga: Saga, spans: Iterable[_SpanData]) -> None:
+        config, limits = self._config, self._limits
+        trace = trace_of(saga, ratio=config.ratio, parent_based=config.parent_based)
+        slow = (saga.ended_time or saga.updated_time) - saga.created_time >= config.slow_s * 1e6
+        if not (trace.sampled or slow or (config.keep_failed and saga.state is not SagaState.COMMITTED)):
             return
-        if any(step.name == intent.step for step in saga.plan.on_compensated):
-            self._emit(spans_of_call(saga, intent, ratio=self._ratio))
+        root_id, state = saga_span_id(saga), TraceState.from_header([saga.tracestate])
 
-    def emit(self, saga: Saga) -> None:
-        """Emit a saga as it is."""
-        self._emit(spans_of(saga, ratio=self._ratio))
+        def context(span_id: str) -> SpanContext:
+            # Always flagged as sampled, because processors drop other spans.
+            remote, flags = span_id == trace.parent_span_id, TraceFlags(TraceFlags.SAMPLED)
+            return SpanContext(int(trace.trace_id, 16), int(span_id, 16), remote, flags, state)
 
-    def _emit(self, spans: Iterable[Span]) -> None:
+        def event(data: _Event) -> Event:
+            attributes = BoundedAttributes(
+                limits.max_event_attributes, data.attributes, max_value_len=limits.max_attribute_length
+            )
+            return Event(data.name, attributes, data.time * 1_000)
+
         for span in spans:
-            self._processor.on_end(self._readable(span))
+            parent_id = trace.parent_span_id if span.span_id == root_id else root_id
+            readable = ReadableSpan(
+                name=span.name,
+                context=context(span.span_id),
+                parent=context(parent_id) if parent_id else None,
+                resource=self._resource,
+                attributes=BoundedAttributes(
+                    limits.max_span_attributes, span.attributes, max_value_len=limits.max_span_attribute_length
+                ),
+                events=[event(data) for data in span.events[: limits.max_events]],
+                kind=span.kind,
+                instrumentation_scope=SCOPE,
+                status=Status() if span.error is None else Status(StatusCode.ERROR, span.error),
+                start_time=span.start_time * 1_000,
+                end_time=max(span.start_time, span.end_time) * 1_000,  # the clock may have been set back
+            )
+            self._processor.on_end(readable)
 
-    def _is_seen(self, saga: Saga) -> bool:
-        if saga.state is not SagaState.COMMITTED:
-            return True
-        took_us = (saga.ended_time or saga.updated_time) - saga.created_time
-        return took_us >= self._slow_us or trace_of(saga, ratio=self._ratio).sampled
 
-    def _readable(self, span: Span) -> ReadableSpan:
-        return ReadableSpan(
-            name=span.name,
-            context=_context(span.trace_id, span.span_id),
-            parent=_context(span.trace_id, span.parent_span_id) if span.parent_span_id else None,
-            resource=self._resource,
-            attributes=span.attributes,
-            events=[SdkEvent(each.name, dict(each.attributes), each.time * NANOS) for each in span.events],
-            kind=SpanKind.CLIENT if span.is_call else SpanKind.INTERNAL,
-            instrumentation_scope=SCOPE,
-            status=Status(StatusCode.ERROR, span.error) if span.error is not None else Status(StatusCode.UNSET),
-            start_time=span.start_time * NANOS,
-            end_time=span.end_time * NANOS,
+def _all_spans(saga: Saga) -> Iterator[_SpanData]:
+    yield from _saga_spans(saga)
+    for intent in saga.intents:
+        yield from _attempt_spans(saga, intent)
+
+
+def _runs_after_end(saga: Saga, step: StepName | None) -> bool:
+    return any(each.name == step for each in saga.plan.on_compensated)
+
+
+def _blocked_time(saga: Saga) -> Instant | None:
+    """Return when the saga's rollback first needed an operator. Later events do not change the result."""
+    if saga.failure is None or saga.state is SagaState.COMMITTED:
+        return None
+    times = (
+        max(letter.opened_time, saga.failure.time)
+        for letter in saga.dead_letters
+        if (letter.closed_time is None or letter.closed_time > saga.failure.time)
+        and letter.reason not in (DeadLetterReason.DRIVER_FAILED, DeadLetterReason.UNREADABLE)
+        and not _runs_after_end(saga, letter.step)
+    )
+    return min(times, default=None)
+
+
+def _saga_spans(saga: Saga) -> Iterator[_SpanData]:
+    identity: _Attributes = {
+        names.TRACE_SAGA_ID: saga.id,
+        names.TRACE_DEFINITION: saga.plan.name,
+        names.TRACE_VERSION: saga.plan.version,
+    }
+    current = identity | {names.TRACE_STATE: saga.state.value}
+    if saga.unproven:
+        current[names.TRACE_UNPROVEN] = True
+    counts = (intent.attempts_left_out.values() for intent in saga.intents if not _runs_after_end(saga, intent.step))
+    if left_out := sum(sum(each) for each in counts):
+        current[names.TRACE_LEFT_OUT] = left_out
+    error = None
+    if saga.state is not SagaState.COMMITTED:
+        error = saga.failure.reason if saga.failure is not None else saga.state.value
+    name, end_time = f"saga {saga.plan.name}", saga.ended_time or saga.updated_time
+    events = sorted(_events(saga), key=lambda event: event.time)
+    root = _SpanData(name, saga_span_id(saga), saga.created_time, end_time, current, events, error)
+    if (blocked_time := _blocked_time(saga)) is None:
+        yield root
+        return
+    blocked = identity | {names.TRACE_STATE: SagaState.COMPENSATION_FAILED.value}
+    split = sum(event.time <= blocked_time for event in events)
+    yield root._replace(end_time=blocked_time, attributes=blocked, events=events[:split])
+    if events[split:] or current != blocked:
+        rest = root._replace(name=f"{name} (continued)", start_time=blocked_time, events=events[split:])
+        yield rest._replace(span_id=blake2b(repr(rest).encode(), digest_size=8).hexdigest())
+
+
+def _events(saga: Saga) -> Iterator[_Event]:
+    if (failure := saga.failure) is not None:
+        cause: _Attributes = {names.TRACE_STEP: failure.step or "", names.TRACE_REASON: failure.reason}
+        yield _Event(names.EVENT_FAILURE, failure.time, cause | {names.TRACE_MESSAGE: failure.message[:TEXT_LIMIT]})
+    for letter in sorted(saga.dead_letters, key=lambda letter: letter.id):
+        if _runs_after_end(saga, letter.step):
+            continue
+        about: _Attributes = {
+            names.TRACE_STEP: letter.step or "",
+            names.TRACE_DIRECTION: letter.direction.value.lower() if letter.direction else "",
+            names.TRACE_REASON: letter.reason.value,
+        }
+        yield _Event(names.EVENT_DEAD_LETTER_OPENED, letter.opened_time, about)
+        if letter.closed_time is not None:
+            yield _Event(names.EVENT_DEAD_LETTER_CLOSED, letter.closed_time, about)
+
+
+def _attempt_spans(saga: Saga, intent: Intent) -> Iterator[_SpanData]:
+    if intent.state is IntentState.PENDING and _runs_after_end(saga, intent.step):
+        return
+    # An intent keeps only its latest participant and error. A dead letter keeps its error unchanged.
+    errors = {
+        each.opened_time: each.last_error for each in saga.dead_letters if (each.step, each.direction) == intent.key
+    }
+    may_change = bool(errors) or _blocked_time(saga) is not None
+    for attempt in intent.attempts[:-1] if intent.in_flight else intent.attempts:
+        outcome = attempt.outcome or Outcome.UNKNOWN
+        attributes: _Attributes = {
+            names.RPC_SYSTEM: names.GRPC,
+            names.RPC_METHOD: intent.method,
+            names.TRACE_SAGA_ID: saga.id,
+            names.TRACE_STEP: intent.step,
+            names.TRACE_DIRECTION: intent.direction.value.lower(),
+            names.TRACE_ATTEMPT: attempt.number,
+            names.TRACE_NODE: attempt.node,
+            names.TRACE_OUTCOME: outcome.value.lower(),
+        }
+        final = not may_change or (outcome is Outcome.SUCCEEDED and intent.direction is not Direction.LOOKUP)
+        if intent.participant and final:
+            attributes[names.TRACE_PARTICIPANT] = intent.participant
+        if attempt.status_code:
+            attributes[names.RPC_STATUS_CODE] = attempt.status_code
+        end_time = attempt.end_time or (intent.updated_time if final else attempt.start_time)  # none after a crash
+        error, message = None, ""
+        if attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED:
+            error = attributes[names.ERROR_TYPE] = attempt.status_code or outcome.value.lower()
+            message = intent.last_error if final and attempt is intent.attempts[-1] else errors.get(end_time, "")
+        events = [_Event(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]})] if message else []
+        span_id = attempt_span_id(saga, intent.step, intent.direction, attempt.number)
+        yield _SpanData(
+            intent.method, span_id, attempt.start_time, end_time, attributes, events, error, SpanKind.CLIENT
         )
-
-
-def _context(trace_id: str, span_id: str) -> SpanContext:
-    # Sampled, whatever was decided at the start: what comes here is to be exported.
-    return SpanContext(int(trace_id, 16), int(span_id, 16), is_remote=False, trace_flags=_SAMPLED)

@@ -217,6 +217,7 @@ class Saga(_message.Message):
     SUCCEEDED_STEP_COUNT_FIELD_NUMBER: _builtins.int
     PROGRESS_TIME_FIELD_NUMBER: _builtins.int
     WRITE_COUNT_FIELD_NUMBER: _builtins.int
+    OMITTED_DEAD_LETTER_COUNT_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -251,6 +252,10 @@ class Saga(_message.Message):
     """
     write_count: _builtins.int
     """A revision number that increases with every write."""
+    omitted_dead_letter_count: _builtins.int
+    """Number of oldest dead letters left out to keep the response within the client's size limit. `ListDeadLetters` with
+    `closed_too` returns all of them.
+    """
     @_builtins.property
     def input(self) -> _any_pb2.Any:
         """The saga's input. Unset once `purged`. In `GetSaga`, `ListSagas`, `WatchSaga` and operator responses, any payload
@@ -332,14 +337,47 @@ class Saga(_message.Message):
         succeeded_step_count: _builtins.int = ...,
         progress_time: _timestamp_pb2.Timestamp | None = ...,
         write_count: _builtins.int = ...,
+        omitted_dead_letter_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "input", b"input", "output", b"output", "progress_time", b"progress_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "input", b"input", "intents", b"intents", "labels", b"labels", "node", b"node", "output", b"output", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "input", b"input", "intents", b"intents", "labels", b"labels", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "output", b"output", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Saga: _TypeAlias = Saga  # noqa: Y015
+
+@_typing.final
+class OmittedPayload(_message.Message):
+    """Replaces a payload in a response that would exceed 4 MiB, the default limit of gRPC clients. `GetSagaPayload` returns
+    the payload. A client that accepts more can send its limit as `amends-max-response-bytes` metadata.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    TYPE_URL_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name to pass to `GetSagaPayload`."""
+    type_url: _builtins.str
+    """Type URL of the payload."""
+    size_bytes: _builtins.int
+    """Size of the serialized payload."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        type_url: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "size_bytes", b"size_bytes", "type_url", b"type_url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OmittedPayload: _TypeAlias = OmittedPayload  # noqa: Y015
 
 @_typing.final
 class Failure(_message.Message):

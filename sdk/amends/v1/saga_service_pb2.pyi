@@ -62,7 +62,9 @@ class RegisterSagaDefinitionResponse(_message.Message):
     DEFINITION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def definition(self) -> _saga_definition_pb2.SagaDefinition:
-        """The definition as stored, with its version and every annotation and default resolved."""
+        """The definition as stored, with its version and every annotation and default resolved.
+        `descriptors` is left out if the response would exceed the size limit (see `OmittedPayload`).
+        """
 
     def __init__(
         self,
@@ -112,7 +114,9 @@ class GetSagaDefinitionResponse(_message.Message):
     DEFINITION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def definition(self) -> _saga_definition_pb2.SagaDefinition:
-        """The definition as stored."""
+        """The definition as stored.
+        `descriptors` is left out if the response would exceed the size limit (see `OmittedPayload`).
+        """
 
     def __init__(
         self,
@@ -326,6 +330,68 @@ class GetSagaResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetSagaResponse: _TypeAlias = GetSagaResponse  # noqa: Y015
+
+@_typing.final
+class GetSagaPayloadRequest(_message.Message):
+    """Request of `GetSagaPayload`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAGA_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    saga_id: _builtins.str
+    """The saga's id. Required."""
+    name: _builtins.str
+    """"input", "output" or "{step}/{action, compensation or lookup}/{request or response}". Required."""
+    offset: _builtins.int
+    """`next_offset` of the previous response. Default 0."""
+    def __init__(
+        self,
+        *,
+        saga_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "offset", b"offset", "saga_id", b"saga_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSagaPayloadRequest: _TypeAlias = GetSagaPayloadRequest  # noqa: Y015
+
+@_typing.final
+class GetSagaPayloadResponse(_message.Message):
+    """Response of `GetSagaPayload`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    CHUNK_FIELD_NUMBER: _builtins.int
+    NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+    chunk: _builtins.bytes
+    """Up to 3 MiB of the serialized payload from `offset`, if `payload` is unset."""
+    next_offset: _builtins.int
+    """Offset of the next chunk, or 0 after the last one."""
+    @_builtins.property
+    def payload(self) -> _any_pb2.Any:
+        """The whole payload, if it has at most 3 MiB and `offset` is 0."""
+
+    def __init__(
+        self,
+        *,
+        payload: _any_pb2.Any | None = ...,
+        chunk: _builtins.bytes = ...,
+        next_offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "next_offset", b"next_offset", "payload", b"payload"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSagaPayloadResponse: _TypeAlias = GetSagaPayloadResponse  # noqa: Y015
 
 @_typing.final
 class ListSagasRequest(_message.Message):

@@ -60,6 +60,11 @@ class SagaServiceStub(object):
                 request_serializer=amends_dot_v1_dot_saga__service__pb2.GetSagaRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_saga__service__pb2.GetSagaResponse.FromString,
                 _registered_method=True)
+        self.GetSagaPayload = channel.unary_unary(
+                '/amends.v1.SagaService/GetSagaPayload',
+                request_serializer=amends_dot_v1_dot_saga__service__pb2.GetSagaPayloadRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_saga__service__pb2.GetSagaPayloadResponse.FromString,
+                _registered_method=True)
         self.ListSagas = channel.unary_unary(
                 '/amends.v1.SagaService/ListSagas',
                 request_serializer=amends_dot_v1_dot_saga__service__pb2.ListSagasRequest.SerializeToString,
@@ -149,6 +154,13 @@ class SagaServiceServicer(object):
 
     def GetSaga(self, request, context):
         """Returns a saga with its intents and dead letters.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetSagaPayload(self, request, context):
+        """Returns one payload of a saga, such as one that another response replaced with `OmittedPayload`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -255,6 +267,11 @@ def add_SagaServiceServicer_to_server(servicer, server):
                     servicer.GetSaga,
                     request_deserializer=amends_dot_v1_dot_saga__service__pb2.GetSagaRequest.FromString,
                     response_serializer=amends_dot_v1_dot_saga__service__pb2.GetSagaResponse.SerializeToString,
+            ),
+            'GetSagaPayload': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSagaPayload,
+                    request_deserializer=amends_dot_v1_dot_saga__service__pb2.GetSagaPayloadRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_saga__service__pb2.GetSagaPayloadResponse.SerializeToString,
             ),
             'ListSagas': grpc.unary_unary_rpc_method_handler(
                     servicer.ListSagas,
@@ -443,6 +460,33 @@ class SagaService(object):
             '/amends.v1.SagaService/GetSaga',
             amends_dot_v1_dot_saga__service__pb2.GetSagaRequest.SerializeToString,
             amends_dot_v1_dot_saga__service__pb2.GetSagaResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSagaPayload(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.SagaService/GetSagaPayload',
+            amends_dot_v1_dot_saga__service__pb2.GetSagaPayloadRequest.SerializeToString,
+            amends_dot_v1_dot_saga__service__pb2.GetSagaPayloadResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -31,6 +31,8 @@ class SagaServiceStub:
     """
     GetSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.GetSagaRequest, _saga_service_pb2.GetSagaResponse]
     """Returns a saga with its intents and dead letters."""
+    GetSagaPayload: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.GetSagaPayloadRequest, _saga_service_pb2.GetSagaPayloadResponse]
+    """Returns one payload of a saga, such as one that another response replaced with `OmittedPayload`."""
     ListSagas: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.ListSagasRequest, _saga_service_pb2.ListSagasResponse]
     """Lists sagas that match all filters, newest first, without their intents. The work and size of a page are bounded,
     so a page may be short or empty even if more follow. Sagas started during pagination do not affect later pages.
@@ -106,6 +108,14 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_saga_service_pb2.GetSagaRequest, _abc.Awaitable[_saga_service_pb2.GetSagaResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.GetSagaResponse]:
         """Returns a saga with its intents and dead letters."""
+
+    @_abc_1.abstractmethod
+    def GetSagaPayload(
+        self,
+        request: _saga_service_pb2.GetSagaPayloadRequest,
+        context: _aio.ServicerContext[_saga_service_pb2.GetSagaPayloadRequest, _abc.Awaitable[_saga_service_pb2.GetSagaPayloadResponse]],
+    ) -> _abc.Awaitable[_saga_service_pb2.GetSagaPayloadResponse]:
+        """Returns one payload of a saga, such as one that another response replaced with `OmittedPayload`."""
 
     @_abc_1.abstractmethod
     def ListSagas(

@@ -25,7 +25,7 @@ from amends_coordinator.engine.execution.driver import DriverContext
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.grpc_api.server import Api, ApiSettings
+from amends_coordinator.grpc_api.server import Api, ApiServer, ApiSettings
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.system import SystemClock, SystemIds
 from scenario.v1 import scenario_pb2
@@ -61,7 +61,7 @@ class FaultyLedger(MemoryLedger):
 class Served:
     """An API that answers, and everything behind and before it."""
 
-    api: Api
+    api: ApiServer
     port: int
     ledger: FaultyLedger
     clock: ManualClock
@@ -131,11 +131,12 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         clock=clock,
         telemetry=Telemetry(),
     )
-    port = api.bind()
-    await api.start()
+    server = ApiServer(settings)
+    port = server.bind()
+    await server.attach(api)
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
         yield Served(
-            api=api,
+            api=server,
             port=port,
             ledger=ledger,
             clock=clock,
@@ -147,5 +148,5 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
             operator=operator_service_pb2_grpc.OperatorServiceStub(channel),
         )
     driving.open_door.set()
-    await api.stop(1)
+    await server.stop(1)
     await ledger.close()

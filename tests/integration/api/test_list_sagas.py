@@ -158,7 +158,7 @@ async def test_a_token_belongs_to_its_filters(served: Served) -> None:
 async def test_a_page_fits_into_a_message(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     """Promise: sagas with big inputs come in more pages, because clients take 4 MiB at once."""
     monkeypatch.setattr(saga_list, "PAGE_LIMIT_BYTES", 40_000)
-    monkeypatch.setattr(saga_list, "PIECE", 3)
+    monkeypatch.setattr(saga_list, "SAGA_BATCH", 3)
     await served.register()
     for number in range(7):
         big = start_request(f"s-{number}", payload=scenario_pb2.DoRequest(name="x" * 15_000))

@@ -17,7 +17,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc  # type:
 
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.grpc_api.handlers import Edge, Gate, service_handler
-from amends_coordinator.grpc_api.server import PUBLIC_SERVICES, SAGA_SERVICE, Api, ApiSettings, CannotListenError
+from amends_coordinator.grpc_api.server import PUBLIC_SERVICES, SAGA_SERVICE, ApiServer, ApiSettings, CannotListenError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.integration.api.conftest import start_request
 from tests.support.api.refusals import refused
@@ -34,6 +34,7 @@ BUILT = {
     "GetSagaDefinition",
     "StartSaga",
     "GetSaga",
+    "GetSagaPayload",
     "ListSagas",
     "WaitSaga",
     "WatchSaga",
@@ -117,13 +118,13 @@ async def test_health_of_the_process_and_each_service(served: Served) -> None:
     parts = ["liveness", "ledger", "sweeper"]
     serving, not_serving = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
     assert {await health(served, name) for name in (*ready, *parts)} == {serving}
-    await served.api.health.tell(ledger=False)
+    await served.api.health.update(ledger=False)
     assert {await health(served, name) for name in ready} == {not_serving}
     assert [await health(served, name) for name in parts] == [serving, not_serving, serving]
-    await served.api.health.tell(sweeper=False)
+    await served.api.health.update(sweeper=False)
     assert {await health(served, name) for name in ready} == {not_serving}
     assert [await health(served, name) for name in parts] == [serving, serving, not_serving]
-    await served.api.health.tell()
+    await served.api.health.update()
     assert {await health(served, name) for name in (*ready, *parts)} == {serving}
 
 
@@ -179,34 +180,20 @@ async def test_stopping_cuts_what_never_ends(served: Served) -> None:
         await served.api.stop(30)
 
 
-def other_api(served: Served, host: str, port: int) -> Api:
-    """A second server for the same things."""
-    settings = ApiSettings(host=host, port=port, ledger_name="x", payload_limit_bytes=1_024)
-    # What it would serve doesn't matter: it never starts.
-    unused: Any = object()
-    return Api(
-        settings,
-        driving=served.driving,
-        operating=unused,
-        ledger=served.ledger,
-        registry=unused,
-        statics=unused,
-        catalog=unused,
-        clock=unused,
-        telemetry=unused,
-    )
+def server_at(host: str, port: int) -> ApiServer:
+    return ApiServer(ApiSettings(host=host, port=port, ledger_name="x", payload_limit_bytes=1_024))
 
 
 async def test_a_taken_port_is_a_clear_error(served: Served) -> None:
     """A port already taken is a clear error, not a silent second listener."""
     with pytest.raises(CannotListenError, match=f"port {served.port} on 127.0.0.1 is already taken; "):
-        other_api(served, "127.0.0.1", served.port).bind()
+        server_at("127.0.0.1", served.port).bind()
 
 
 async def test_an_address_of_somebody_else_is_a_clear_error(served: Served) -> None:
     """An address that this machine doesn't have names the setting to change."""
     with pytest.raises(CannotListenError, match="AMENDS_HOST"):
-        other_api(served, "192.0.2.1", 0).bind()
+        server_at("192.0.2.1", 0).bind()
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="no IPv6 here")
@@ -217,8 +204,8 @@ async def test_ipv6_loopback(served: Served) -> None:
             probe.bind(("::1", 0))
     except OSError:
         pytest.skip("no IPv6 loopback here")
-    assert other_api(served, "::1", 0).bind() > 0
-    assert other_api(served, "[::1]", 0).bind() > 0
+    assert server_at("::1", 0).bind() > 0
+    assert server_at("[::1]", 0).bind() > 0
 
 
 def test_a_misspelt_method_is_a_programming_error() -> None:

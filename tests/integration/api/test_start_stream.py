@@ -131,7 +131,7 @@ async def test_a_full_frame_lets_others_have_their_turn(stream: Stream, served: 
     look()
     await stream.send(*(start(number, start_request(f"s-{number}")) for number in range(256)))
     await stream.ends(256)
-    assert 0 < most <= 2 * start_stream.TURN
+    assert 0 < most <= 2 * start_stream.YIELD_EVERY
 
 
 async def test_the_end_comes_with_the_start(stream: Stream, served: Served) -> None:

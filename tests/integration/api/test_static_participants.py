@@ -69,7 +69,7 @@ async def test_every_fault_with_its_path(served: Served) -> None:
         "Bank",
         target="unix:/run/bank",
         headers={
-            "Upper": "1",
+            "A space": "1",
             "amends-key": "1",
             "te": "1",
             "x-bin": "1",
@@ -87,7 +87,7 @@ async def test_every_fault_with_its_path(served: Served) -> None:
         "connection.target",
         "connection.token_file",
         "connection.token_file",
-        "connection.headers['Upper']",
+        "connection.headers['A space']",
         "connection.headers['amends-key']",
         "connection.headers['te']",
         "connection.headers['x-bin']",

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from amends_coordinator.settings import SettingsError
+from amends_coordinator.settings import Settings, SettingsError
 from amends_coordinator.system import SystemClock
-from amends_coordinator.telemetry.exports import Exports, ExportSettings
+from amends_coordinator.telemetry.exports import Exports
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.samples import compiled_errand, failed_saga
 from tests.support.scenarios.inside import inside
@@ -96,9 +96,9 @@ async def test_nothing_of_the_exporters_goes_on_once_they_are_closed() -> None:
     """What hangs at a stop is cut off: a process whose connection is still being made would wait for it at its end."""
     saga = failed_saga(compiled_errand()).saga
     async with hangs() as endpoint:
-        exports = Exports(ExportSettings(otlp_endpoint=endpoint), clock=SystemClock(), service_instance="test")
+        exports = Exports(Settings.load(otlp_endpoint=endpoint).telemetry(), clock=SystemClock(), node_name="")
         assert exports.traces is not None
         for _ in range(SAGAS_LEFT):
-            exports.traces.emit(saga)
+            exports.traces.saga_moved(saga)
         await asyncio.to_thread(exports.close)
         await eventually(lambda: not exporting(), what="the exporters' end", bound_s=4)

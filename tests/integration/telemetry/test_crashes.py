@@ -13,6 +13,7 @@ from amends import Committed, Compensated, SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.integration.telemetry.test_traces import assert_whole, attempts_of
 from tests.support.scenarios.sagas import Scene, scene, steps
+from tests.support.telemetry.backends import absent
 from tests.support.telemetry.receiver import Receiver, Span, receiver
 from tests.support.waiting import eventually
 
@@ -51,7 +52,7 @@ async def test_spans_that_a_killed_process_took_with_it_are_emitted_again(tmp_pa
     """A saga that ended just before its coordinator was killed is seen once the next one is there."""
     saga = steps("a", "b")
     # Nobody listens at first: so the spans are still in the queue when the process is killed.
-    async with receiver() as sink, scene(tmp_path, AMENDS_OTLP_ENDPOINT="http://127.0.0.1:1") as stage:
+    async with receiver() as sink, absent() as closed, scene(tmp_path, AMENDS_OTLP_ENDPOINT=closed) as stage:
         stage.script(b=["reject"])
         async with SagaClient(stage.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="order-1")

@@ -9,15 +9,15 @@ import grpc
 import pytest
 
 from amends import Committed, Compensated, Retry
-from amends.v1 import saga_service_pb2
+from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.integration.telemetry.desk import SOON
 from tests.support.scenarios.inside import Inside, inside
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, steps
-from tests.support.telemetry.receiver import Receiver, Span, receiver
+from tests.support.telemetry.receiver import Receiver, Span
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
     from pathlib import Path
 
 pytestmark = pytest.mark.telemetry
@@ -29,16 +29,9 @@ LOST = Reply(code=grpc.StatusCode.UNAVAILABLE, text="gone")
 ONCE_MORE = Retry(initial_delay=timedelta(milliseconds=10), maximum_delay=timedelta(milliseconds=10))
 
 
-@pytest.fixture
-async def sink() -> AsyncGenerator[Receiver]:
-    """A backend."""
-    async with receiver() as taking:
-        yield taking
-
-
 def settings(sink: Receiver, **more: object) -> dict[str, object]:
     """A coordinator that exports to the backend."""
-    return {"otlp_endpoint": f"http://{sink.address}", "metrics_interval_s": 0.2, **more}
+    return {"otlp_endpoint": f"http://{sink.address}", "metrics_interval_s": 0.2, "connect_gate_s": 20, **more}
 
 
 async def run(coordinator: Inside, participant: RawSteps, saga_id: str) -> object:
@@ -163,3 +156,25 @@ async def test_without_an_endpoint_the_starters_context_passes_through(tmp_path:
         await coordinator.announce("steps", participant.address)
         await run_below(coordinator, starter)
     assert [seen.metadata["traceparent"] for seen in participant.seen] == [starter]
+
+
+@pytest.mark.infrastructure
+async def test_repairs_and_restarts_never_change_an_exported_span(sink, tmp_path, monkeypatch):
+    """The receiver fails the test if one span id arrives with different content."""
+    monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "20")
+    replies = [NO, Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="still no"), Reply()]
+    async with raw_steps({"b": [NO], "undo_a": replies}) as participant:
+        for repair in (1, 2):
+            async with inside(tmp_path, **settings(sink)) as coordinator:
+                await coordinator.announce("steps", participant.address)
+                await coordinator.client.run(steps("a", "b", undo_retry=SOON), ScenarioInput(), saga_id="s-1")
+                request = operator_service_pb2.RetryDeadLetterRequest(
+                    dead_letter_id=f"s-1/a/compensation/{repair}", reason="fixed"
+                )
+                await operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel).RetryDeadLetter(request)
+                spans = await sink.trace("s-1", span_count=4 + 2 * repair)
+    root, *continued = (span for span in sink.spans if span.name.startswith("saga "))
+    assert [span["amends.saga.state"] for span in (root, *continued)] == [*["COMPENSATION_FAILED"] * 2, "COMPENSATED"]
+    assert {span.parent_id for span in spans if span is not root} == {root.span_id}
+    undos = [span.events for span in spans if span.attributes.get("amends.direction") == "compensation"]
+    assert undos == [("amends.error",), ("amends.error",), ()]

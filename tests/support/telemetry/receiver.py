@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+import gzip
+import threading
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +58,7 @@ class Span:
     end_ns: int
     attributes: Mapping[str, str | int | bool]
     events: tuple[str, ...]
+    trace_state: str
 
     def __getitem__(self, attribute: str) -> str | int | bool:
         """An attribute's value."""
@@ -72,7 +75,8 @@ class Receiver(TraceServiceServicer, MetricsServiceServicer):
         default_factory=dict[tuple[str, frozenset[tuple[str, str]]], float]
     )
     metric_exports: int = 0
-    _known: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+    conflicts: list[tuple[OtlpSpan, OtlpSpan]] = field(default_factory=list)
+    _known: dict[tuple[bytes, bytes], OtlpSpan] = field(default_factory=dict)
 
     async def Export(self, request: Any, context: Context) -> Any:  # Any: two services have a method of this name
         """Take spans or metrics."""
@@ -112,11 +116,12 @@ class Receiver(TraceServiceServicer, MetricsServiceServicer):
         for of_resource in request.resource_spans:
             service = str(_attributes(of_resource.resource.attributes).get("service.name", ""))
             for of_scope in of_resource.scope_spans:
-                for span in map(partial(_span, service), of_scope.spans):
-                    known = (span.trace_id, span.span_id)
-                    if known not in self._known:  # what comes again is the same span, as backends have it
-                        self._known.add(known)
-                        self.spans.append(span)
+                for span in of_scope.spans:
+                    first = self._known.setdefault((span.trace_id, span.span_id), span)
+                    if first is span:
+                        self.spans.append(_span(service, span))
+                    elif first != span:
+                        self.conflicts.append((first, span))
 
     def _take_metrics(self, request: ExportMetricsServiceRequest) -> None:
         self.metric_exports += 1
@@ -148,6 +153,32 @@ async def receiver() -> AsyncGenerator[Receiver]:
         yield taking
     finally:
         await asyncio.shield(server.stop(1))
+    assert not taking.conflicts, f"a span id was exported with different content: {taking.conflicts[0]}"
+
+
+@contextmanager
+def http_endpoint(sink: Receiver):
+    """Serve OTLP/HTTP into `sink`. Yields the base URL and the request headers by path."""
+    requests = {}
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            requests[self.path] = self.headers
+            body = self.rfile.read(int(self.headers["content-length"]))
+            body = gzip.decompress(body) if self.headers["content-encoding"] == "gzip" else body
+            if self.path.endswith("traces"):
+                sink._take_spans(ExportTraceServiceRequest.FromString(body))
+            else:
+                sink._take_metrics(ExportMetricsServiceRequest.FromString(body))
+            self.send_response_only(200)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}", requests
+        finally:
+            server.shutdown()
 
 
 def _span(service: str, span: OtlpSpan) -> Span:
@@ -163,6 +194,7 @@ def _span(service: str, span: OtlpSpan) -> Span:
         end_ns=span.end_time_unix_nano,
         attributes=_attributes(span.attributes),
         events=tuple(event.name for event in span.events),
+        trace_state=span.trace_state,
     )
 
 

@@ -18,7 +18,7 @@ from amends_coordinator.grpc_api.validation import (
     Checks,
     InvalidRequestError,
     encoded_token,
-    saga_page_token,
+    page_token,
 )
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ def test_saga_tokens_come_back(instant: int, saga_id: str) -> None:
     """A page begins where the page before ended, whatever the saga's id."""
     place = (Instant(instant), SagaId(saga_id))
     checks = Checks()
-    assert checks.saga_page_token("page_token", saga_page_token(place, "0123"), "0123") == place
+    assert checks.saga_page_token("page_token", page_token((*place, "0123")), "0123") == place
     checks.raise_if_any()
 
 

@@ -1,10 +1,8 @@
-"""`amends.v1.OperatorService`: dead letters, what people do about them, and who did what.
-
-Who asks for something to be done to a saga: what is known of them, and what they say."""
+"""`amends.v1.OperatorService`: dead letters, operator commands and the audit log."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from amends.v1 import operator_service_pb2 as pb
 from amends_coordinator.core.model.ids import DeadLetterId
@@ -21,24 +19,22 @@ from amends_coordinator.grpc_api.mapping import (
     saga_with_dead_letters,
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
+from amends_coordinator.grpc_api.response_size import fitting_page
 from amends_coordinator.grpc_api.validation import (
     CLAIM_LIMIT_BYTES,
     REASON_LIMIT_BYTES,
     Checks,
-    text_page_token,
+    page_token,
     type_name,
 )
 from amends_coordinator.ports.engine import Actor
 from amends_coordinator.ports.ledger import LetterFilter
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from google.protobuf.any_pb2 import Any as AnyMessage
 
     from amends.v1 import saga_pb2
     from amends_coordinator.core.model.ids import SagaId
-    from amends_coordinator.core.model.states import DeadLetterReason
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.validation import Checks
@@ -46,8 +42,11 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import FoundLetter, Ledger, StoredSaga
 
 
+CLAIM_KEY = "amends-actor"
+
+
 class OperatorService:
-    """Validates, calls the engine or the ledger, maps."""
+    """See operator_service.proto for each method's contract."""
 
     def __init__(
         self, *, operating: SagaCommands, ledger: Ledger, definitions: KnownDefinitions, payload_limit_bytes: int
@@ -58,87 +57,75 @@ class OperatorService:
         self._payload_limit_bytes = payload_limit_bytes
 
     async def ListDeadLetters(self, request: pb.ListDeadLettersRequest, _: Context) -> pb.ListDeadLettersResponse:
-        """List dead letters, oldest first, and count them by kind with the first page."""
         checks = Checks()
         wanted = LetterFilter(
             saga_id=checks.saga_id("saga_id", request.saga_id) if request.saga_id else None,
-            reasons=_reasons(checks, request.reasons),
-            method=request.method,
+            reasons=checks.enums("reasons", request.reasons, REASONS_BY_NUMBER),
+            method=checks.without_nul("method", request.method).removeprefix("/"),
             closed_too=request.closed_too,
         )
-        if "\0" in request.method:
-            checks.fault("method", "has a NUL character, which no method's name has")
         size = checks.page_size("page_size", request.page_size)
         position = checks.text_page_token("page_token", request.page_token)
         checks.raise_if_any()
         after = None if position is None else (position[0], DeadLetterId(position[1]))
         page = await self._ledger.list_dead_letters(wanted, limit=size, after=after)
         groups = await self._ledger.group_dead_letters(wanted) if after is None else ()
+        letters = fitting_page(map(found_letter_message, page.letters))
+        following = page.next
+        if len(letters) < len(page.letters):
+            last = page.letters[len(letters) - 1].letter
+            following = (last.opened_time, last.id)
         return pb.ListDeadLettersResponse(
-            dead_letters=map(found_letter_message, page.letters),
-            next_page_token=text_page_token(page.next),
-            groups=map(letter_group_message, groups),
+            dead_letters=letters, next_page_token=page_token(following), groups=map(letter_group_message, groups)
         )
 
     async def RetryDeadLetter(self, request: pb.RetryDeadLetterRequest, context: Context) -> pb.RetryDeadLetterResponse:
-        """Give what is parked a fresh budget."""
         checks = Checks()
         letter_id = checks.letter_id("dead_letter_id", request.dead_letter_id)
-        reason = checks.required_words("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
-        who = claimed_actor(checks, request.claimed_actor, context)
+        actor = command_actor(checks, request, context)
         checks.raise_if_any()
         await self._letter(letter_id)
-        stored = await self._operating.retry(letter_id, person(context, who, reason), forced=request.forced)
+        stored = await self._operating.retry(letter_id, actor, forced=request.forced)
         return pb.RetryDeadLetterResponse(saga=await self._message(stored))
 
     async def ResolveDeadLetter(
         self, request: pb.ResolveDeadLetterRequest, context: Context
     ) -> pb.ResolveDeadLetterResponse:
-        """Settle what is parked by what a person found."""
         checks = Checks()
         letter_id = checks.letter_id("dead_letter_id", request.dead_letter_id)
         resolution = RESOLUTIONS_BY_NUMBER.get(request.resolution)
         if resolution is None:
-            checks.fault("resolution", f"{request.resolution} is none; say what was found, for example HAPPENED")
+            checks.fault("resolution", f"{request.resolution} is not a valid resolution; use for example HAPPENED")
         if request.HasField("response"):
             checks.size("response", len(request.response.value), limit_bytes=self._payload_limit_bytes)
             if resolution is not Resolution.HAPPENED:
-                checks.fault("response", "only what happened has one; leave it out, or say HAPPENED")
-        reason = checks.required_words("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
-        who = claimed_actor(checks, request.claimed_actor, context)
+                checks.fault("response", "is allowed only with resolution HAPPENED")
+        actor = command_actor(checks, request, context)
         checks.raise_if_any()
         found = await self._letter(letter_id)
         response = await self._response(request.response, found) if request.HasField("response") else None
         stored = await self._operating.resolve(
-            letter_id,
-            person(context, who, reason),
-            resolution=resolution or Resolution.HAPPENED,
-            response=response,
+            letter_id, actor, resolution=resolution or Resolution.HAPPENED, response=response
         )
         return pb.ResolveDeadLetterResponse(saga=await self._message(stored))
 
     async def RunSagaNow(self, request: pb.RunSagaNowRequest, context: Context) -> pb.RunSagaNowResponse:
-        """Have tried now whatever a saga waits to try."""
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
-        reason = checks.words("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
-        who = claimed_actor(checks, request.claimed_actor, context)
+        actor = command_actor(checks, request, context, reason_required=False)
         checks.raise_if_any()
-        stored = await self._operating.run_now(saga_id, person(context, who, reason))
+        stored = await self._operating.run_now(saga_id, actor)
         return pb.RunSagaNowResponse(saga=await self._found(saga_id, stored))
 
     async def TerminateSaga(self, request: pb.TerminateSagaRequest, context: Context) -> pb.TerminateSagaResponse:
-        """Stop a saga where it is."""
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
-        reason = checks.required_words("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
-        who = claimed_actor(checks, request.claimed_actor, context)
+        actor = command_actor(checks, request, context)
         checks.raise_if_any()
-        stored = await self._operating.terminate(saga_id, person(context, who, reason))
+        stored = await self._operating.terminate(saga_id, actor)
         return pb.TerminateSagaResponse(saga=await self._found(saga_id, stored))
 
     async def ListAuditEntries(self, request: pb.ListAuditEntriesRequest, _: Context) -> pb.ListAuditEntriesResponse:
-        """List what people did, newest first."""
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id) if request.saga_id else None
         size = checks.page_size("page_size", request.page_size)
@@ -146,11 +133,10 @@ class OperatorService:
         checks.raise_if_any()
         page = await self._ledger.list_audit_entries(saga_id, limit=size, before=before)
         return pb.ListAuditEntriesResponse(
-            audit_entries=map(audit_message, page.entries), next_page_token=text_page_token(page.next)
+            audit_entries=map(audit_message, page.entries), next_page_token=page_token(page.next)
         )
 
     async def ListNodes(self, request: pb.ListNodesRequest, _: Context) -> pb.ListNodesResponse:
-        """List the incarnations that ever held the ledger, newest first."""
         checks = Checks()
         size = checks.page_size("page_size", request.page_size)
         before = checks.text_page_token("page_token", request.page_token)
@@ -163,7 +149,7 @@ class OperatorService:
         last = rows[size - 1] if len(rows) > size else None
         return pb.ListNodesResponse(
             nodes=map(node_message, rows[:size]),
-            next_page_token="" if last is None else text_page_token((last.started_time, last.node_id)),
+            next_page_token="" if last is None else page_token((last.started_time, last.node_id)),
         )
 
     async def _letter(self, letter_id: DeadLetterId) -> FoundLetter:
@@ -173,23 +159,19 @@ class OperatorService:
         return found
 
     async def _response(self, response: AnyMessage, found: FoundLetter) -> bytes:
-        """The bytes of the action's response that a person gives, proven to be one."""
+        """Validate the action response that an operator supplies and return its bytes."""
         checks, letter = Checks(), found.letter
         if letter.step is None or letter.direction is not Direction.ACTION:
-            checks.fault(
-                "response", "nothing reads it: only the response of a step's action can be given; leave it out"
-            )
+            checks.fault("response", "is allowed only for a step's action")
             checks.raise_if_any()
             return b""
         stored = await self._saga(found.saga_id)
         definition = await self._definitions.of(stored)
         wanted = definition.response_type(letter.step, Direction.ACTION)
         if type_name(response) != wanted:
-            checks.fault(
-                "response", f"{found.method} answers a {wanted}, not a {quote(type_name(response))}; send that"
-            )
+            checks.fault("response", f"{found.method} returns {wanted}, not {quote(type_name(response))}")
         elif not definition.parser(letter.step, Direction.ACTION)(response.value):
-            checks.fault("response", f"the bytes don't parse as {wanted}; send a message of that type")
+            checks.fault("response", f"is not a valid {wanted}")
         checks.raise_if_any()
         return response.value
 
@@ -209,29 +191,18 @@ class OperatorService:
         return show_as_bytes(saga_with_dead_letters(stored, definition), definition)
 
 
-def _reasons(checks: Checks, numbers: Iterable[int]) -> frozenset[DeadLetterReason]:
-    found: set[DeadLetterReason] = set()
-    for index, number in enumerate(numbers):
-        if number in REASONS_BY_NUMBER:
-            found.add(REASONS_BY_NUMBER[number])
-        else:
-            checks.fault(f"reasons[{index}]", f"{number} is no reason that a dead letter of this release can have")
-    return frozenset(found)
+class _Command(Protocol):
+    reason: str
+    claimed_actor: str
 
 
-CLAIM_KEY = "amends-actor"
-"""The metadata in which a request may say who makes it."""
-
-
-def claimed_actor(checks: Checks, field: str, context: Context) -> str:
-    """Who the request says it is from: its own field, else its metadata; "" where it says nothing."""
-    if field:
-        return checks.words("claimed_actor", field, limit_bytes=CLAIM_LIMIT_BYTES)
-    values = (value for key, value in context.invocation_metadata() or () if key == CLAIM_KEY)
-    value = next(values, "")
-    return checks.words(CLAIM_KEY, value, limit_bytes=CLAIM_LIMIT_BYTES) if isinstance(value, str) else ""
-
-
-def person(context: Context, claim: str, reason: str) -> Actor:
-    """Who asks. Access isn't controlled, so all that is known of them is where the request came from."""
-    return Actor(actor=f"unauthenticated:{context.peer()}", claimed_actor=claim, reason=reason)
+def command_actor(checks: Checks, request: _Command, context: Context, *, reason_required: bool = True) -> Actor:
+    """Validate who sent a command and why. Without authentication, only the peer address is certain."""
+    if reason_required and not request.reason.strip():
+        checks.fault("reason", "is required for the audit log")
+    checks.words("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
+    claim = request.claimed_actor or next(
+        (str(value) for key, value in context.invocation_metadata() or () if key == CLAIM_KEY), ""
+    )
+    checks.words("claimed_actor" if request.claimed_actor else CLAIM_KEY, claim, limit_bytes=CLAIM_LIMIT_BYTES)
+    return Actor(actor=f"unauthenticated:{context.peer()}", claimed_actor=claim, reason=request.reason)

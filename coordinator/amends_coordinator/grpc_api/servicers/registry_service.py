@@ -1,4 +1,4 @@
-"""`amends.v1.RegistryService`: where participants announce themselves, and where static ones are made known."""
+"""`amends.v1.RegistryService`: registers participant instances and static participants."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from amends_coordinator.engine.registry.errors import (
     UnusableConnectionError,
 )
 from amends_coordinator.grpc_api.mapping import participant_message
+from amends_coordinator.grpc_api.response_size import fitting_page
 from amends_coordinator.grpc_api.servicers.static_requests import checked_static
 from amends_coordinator.grpc_api.validation import NAME, SAGA_ID, Checks, InvalidRequestError, encoded_token
 
@@ -28,7 +29,7 @@ _INSTANCE_EXAMPLE = "3f6c1c2e-7d0b-4f0e-9f4e-1f3a5b7c9d11"
 
 
 class RegistryService:
-    """Validates, calls the registry, maps."""
+    """See registry_service.proto for each method's contract."""
 
     def __init__(self, *, registry: Registry, statics: StaticParticipants, payload_limit_bytes: int) -> None:
         self._registry = registry
@@ -38,7 +39,6 @@ class RegistryService:
     async def RegisterParticipant(
         self, request: pb.RegisterParticipantRequest, _: Context
     ) -> pb.RegisterParticipantResponse:
-        """Announce or renew one instance, or add or change a static participant."""
         try:
             if request.HasField("connection"):
                 return pb.RegisterParticipantResponse(participant=participant_message(await self._add_static(request)))
@@ -46,7 +46,7 @@ class RegistryService:
         except UndescribedServicesError as error:
             raise InvalidRequestError(tuple(_undescribed(request, error))) from error
         except UnusableConnectionError as error:
-            faults = tuple(Fault(f"connection.{path}", sentence) for path, sentence in error.faults.items())
+            faults = tuple(Fault(f"connection.{path}", description) for path, description in error.faults.items())
             raise InvalidRequestError(faults) from error
         except (DescriptorError, UnclearServicesError) as error:
             raise InvalidRequestError((Fault("descriptors", str(error)),)) from error
@@ -57,7 +57,6 @@ class RegistryService:
     async def DeregisterParticipant(
         self, request: pb.DeregisterParticipantRequest, _: Context
     ) -> pb.DeregisterParticipantResponse:
-        """Take one instance out, or a static participant."""
         checks = Checks()
         name = checks.text("name", request.name, NAME, example="payments")
         if not request.instance_id:
@@ -70,22 +69,19 @@ class RegistryService:
         return pb.DeregisterParticipantResponse()
 
     async def ListParticipants(self, request: pb.ListParticipantsRequest, _: Context) -> pb.ListParticipantsResponse:
-        """List participants by name."""
         checks = Checks()
         size = checks.page_size("page_size", request.page_size)
         after = checks.name_page_token("page_token", request.page_token)
         checks.raise_if_any()
         rest = [each for each in self._registry.participants() if each.participant.name > after]
-        page = rest[:size]
-        token = encoded_token(page[-1].participant.name) if len(rest) > size else ""
-        return pb.ListParticipantsResponse(
-            participants=[participant_message(each) for each in page], next_page_token=token
-        )
+        page = fitting_page(map(participant_message, rest[:size]))
+        token = encoded_token(page[-1].name) if len(rest) > len(page) else ""
+        return pb.ListParticipantsResponse(participants=page, next_page_token=token)
 
     async def _add_static(self, request: pb.RegisterParticipantRequest) -> Announced:
         checks = Checks()
         if request.HasField("instance"):
-            checks.fault("instance", "goes not together with connection: a static participant doesn't announce itself")
+            checks.fault("instance", "cannot be combined with connection: a static participant has no instances")
         static = checked_static(checks, request, limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
         return await self._statics.add(static)
@@ -110,7 +106,6 @@ class RegistryService:
 
 
 def _undescribed(request: pb.RegisterParticipantRequest, error: UndescribedServicesError) -> list[Fault]:
-    """Each service with its place in the request."""
     return [
         Fault(f"services[{index}]", f"{service} is not in the descriptors; send the file that defines it")
         for index, service in enumerate(request.services)

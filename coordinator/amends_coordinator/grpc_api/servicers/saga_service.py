@@ -1,6 +1,4 @@
-"""`amends.v1.SagaService`: registers definitions, starts sagas, tells how they stand.
-
-`WatchSaga`: the stream of one saga's changes."""
+"""`amends.v1.SagaService`: registers definitions and starts, reads and aborts sagas."""
 
 from __future__ import annotations
 
@@ -19,13 +17,12 @@ from amends_coordinator.grpc_api.mapping import (
     saga_with_rows,
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
-from amends_coordinator.grpc_api.servicers.listing import ServedSagas, definition_page, saga_page, wanted
-from amends_coordinator.grpc_api.servicers.operator_service import claimed_actor, person
+from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES, payload_response
+from amends_coordinator.grpc_api.servicers.listing import ServedSagas, definition_page, saga_page, saga_query
+from amends_coordinator.grpc_api.servicers.operator_service import command_actor
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import (
     NAME,
-    REASON_LIMIT_BYTES,
-    VERSION,
     Checks,
 )
 from amends_coordinator.ports.engine import UnknownSagaError
@@ -47,7 +44,7 @@ if TYPE_CHECKING:
 
 
 class SagaService:
-    """Validates, calls the engine or the ledger, maps."""
+    """See saga_service.proto for each method's contract."""
 
     def __init__(
         self,
@@ -75,32 +72,28 @@ class SagaService:
     async def RegisterSagaDefinition(
         self, request: pb.RegisterSagaDefinitionRequest, _: Context
     ) -> pb.RegisterSagaDefinitionResponse:
-        """Check a definition, resolve what it leaves open, and store it."""
         checks = Checks()
         if not request.HasField("definition"):
             checks.fault("definition", "is required")
         checks.raise_if_any()
-        # In a thread, and one after the other: a definition may bring many files, and other requests go on meanwhile.
+        # Resolving many files is slow, so it runs in a thread, one definition at a time.
         async with self._resolving:
             candidate = await asyncio.to_thread(
                 self._resolved, request.definition, tuple(self._registry.schemas().values())
             )
-        stored = await self._ledger.put_definition(candidate)
-        await self._definitions.registered(stored)
+        stored = await self._definitions.register(candidate, make_default=request.make_default)
         return pb.RegisterSagaDefinitionResponse(definition=definition_message(stored))
 
     async def GetSagaDefinition(self, request: pb.GetSagaDefinitionRequest, _: Context) -> pb.GetSagaDefinitionResponse:
-        """Answer a stored definition."""
         checks = Checks()
         name = checks.text("name", request.name, NAME, example="order")
-        version = _version(checks, "version", request.version)
+        version = checks.version("version", request.version)
         checks.raise_if_any()
         return pb.GetSagaDefinitionResponse(definition=definition_message(await self._definitions.get(name, version)))
 
     async def ListSagaDefinitions(
         self, request: pb.ListSagaDefinitionsRequest, _: Context
     ) -> pb.ListSagaDefinitionsResponse:
-        """List definitions, newest first, without their descriptors."""
         checks = Checks()
         size = checks.page_size("page_size", request.page_size)
         before = checks.definition_page_token("page_token", request.page_token)
@@ -108,11 +101,9 @@ class SagaService:
         return await definition_page(self._ledger, size=size, before=before)
 
     async def StartSaga(self, request: pb.StartSagaRequest, context: Context) -> pb.StartSagaResponse:
-        """Start a saga, or answer the one that was started with the same definition's name and an equal input."""
-        return await self._starting.carry_out(request, trace_context(context.invocation_metadata()))
+        return await self._starting.start(request, trace_context(context.invocation_metadata()))
 
     async def GetSaga(self, request: pb.GetSagaRequest, _: Context) -> pb.GetSagaResponse:
-        """Answer a saga with its rows."""
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
         checks.raise_if_any()
@@ -122,16 +113,18 @@ class SagaService:
         definition = await self._definitions.of(stored)
         return pb.GetSagaResponse(saga=saga_with_rows(stored, definition, ledger_name=self._ledger_name))
 
+    async def GetSagaPayload(self, request: pb.GetSagaPayloadRequest, context: Context) -> pb.GetSagaPayloadResponse:
+        found = await self.GetSaga(pb.GetSagaRequest(saga_id=request.saga_id), context)
+        return payload_response(found.saga, request)
+
     async def ListSagas(self, request: pb.ListSagasRequest, _: Context) -> pb.ListSagasResponse:
-        """List sagas, newest first, without their rows."""
         checks = Checks()
-        asked = wanted(checks, request, now=self._clock.now())
+        query = saga_query(checks, request, now=self._clock.now())
         checks.raise_if_any()
-        served_by = await self._served_sagas.by(asked.participant) if asked.participant else None
-        return await saga_page(self._ledger, self._definitions, asked, served_by)
+        served_by = await self._served_sagas.by(query.participant) if query.participant else None
+        return await saga_page(self._ledger, self._definitions, query, served_by)
 
     async def WaitSaga(self, request: pb.WaitSagaRequest, _: Context) -> pb.WaitSagaResponse:
-        """Answer a saga once it has ended, or as it is when the time is over."""
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
         timeout = request.wait_timeout if request.HasField("wait_timeout") else None
@@ -142,18 +135,27 @@ class SagaService:
             raise SagaNotFoundError(saga_id)
         return pb.WaitSagaResponse(saga=saga_with_dead_letters(stored, await self._definitions.of(stored)))
 
-    def WatchSaga(self, request: pb.WatchSagaRequest, _: Context) -> AsyncGenerator[pb.WatchSagaResponse]:
-        """Stream a saga: as it is, then each time it changes, until nothing is left to do."""
-        return watch_saga(request, driving=self._driving, definitions=self._definitions, ledger_name=self._ledger_name)
-
-    async def AbortSaga(self, request: pb.AbortSagaRequest, context: Context) -> pb.AbortSagaResponse:
-        """Ask a saga to roll back; the answer is read from its row after that was written."""
+    async def WatchSaga(self, request: pb.WatchSagaRequest, _: Context) -> AsyncGenerator[pb.WatchSagaResponse]:
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
-        reason = checks.words("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
-        who = claimed_actor(checks, request.claimed_actor, context)
+        known_version = checks.count("known_write_count", request.known_write_count)
         checks.raise_if_any()
-        stored = await self._operating.abort(saga_id, person(context, who, reason))
+        definition: CompiledDefinition | None = None
+        async with aclosing(self._driving.watch(saga_id, known_version=known_version)) as changes:
+            try:
+                async for stored in changes:
+                    # Loaded once: it never changes, and a ledger outage must not end the stream.
+                    definition = definition or await self._definitions.of(stored)
+                    yield pb.WatchSagaResponse(saga=saga_with_rows(stored, definition, ledger_name=self._ledger_name))
+            except UnknownSagaError:
+                raise SagaNotFoundError(saga_id) from None
+
+    async def AbortSaga(self, request: pb.AbortSagaRequest, context: Context) -> pb.AbortSagaResponse:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        actor = command_actor(checks, request, context, reason_required=False)
+        checks.raise_if_any()
+        stored = await self._operating.abort(saga_id, actor)
         if stored is None:
             raise SagaNotFoundError(saga_id)
         definition = await self._definitions.of(stored)
@@ -162,8 +164,12 @@ class SagaService:
     def _resolved(
         self, definition: saga_definition_pb2.SagaDefinition, announced: tuple[FileDescriptorSet, ...]
     ) -> StoredDefinition:
-        """A definition as it is to be stored, proven to compile."""
+        """Resolve a definition and check that it compiles and can be read back."""
         resolved = resolve(definition, announced=announced)
+        checks = Checks()
+        if (size := resolved.ByteSize() - resolved.descriptors.ByteSize()) > DEFINITION_LIMIT_BYTES:
+            checks.fault("definition", f"has {size} bytes without descriptors; at most {DEFINITION_LIMIT_BYTES}")
+        checks.raise_if_any()
         candidate = StoredDefinition(
             name=resolved.name,
             version=DefinitionVersion(resolved.version),
@@ -172,30 +178,3 @@ class SagaService:
         )
         self._definitions.compiled(candidate)
         return candidate
-
-
-def _version(checks: Checks, path: str, version: str) -> str:
-    return checks.text(path, version, VERSION, example="0123456789abcdef") if version else ""
-
-
-async def watch_saga(
-    request: pb.WatchSagaRequest, *, driving: SagaRunner, definitions: KnownDefinitions, ledger_name: str
-) -> AsyncGenerator[pb.WatchSagaResponse]:
-    """The saga with its rows, as often as there is something new to tell.
-
-    Raises:
-        InvalidRequestError, SagaNotFoundError: before anything is told; and what `SagaRunner.watch` raises.
-    """
-    checks = Checks()
-    saga_id = checks.saga_id("saga_id", request.saga_id)
-    known_version = checks.count("known_write_count", request.known_write_count)
-    checks.raise_if_any()
-    definition: CompiledDefinition | None = None
-    async with aclosing(driving.watch(saga_id, known_version=known_version)) as changes:
-        try:
-            async for stored in changes:
-                # Asked for once: a saga keeps its definition, and a ledger that is away must not end the stream.
-                definition = definition or await definitions.of(stored)
-                yield pb.WatchSagaResponse(saga=saga_with_rows(stored, definition, ledger_name=ledger_name))
-        except UnknownSagaError:
-            raise SagaNotFoundError(saga_id) from None

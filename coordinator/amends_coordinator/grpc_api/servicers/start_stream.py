@@ -1,13 +1,10 @@
-"""`amends.internal.v1alpha1.StartService`: starts of one client in lists, and their answers.
+"""`amends.internal.v1alpha1.StartService`: batched `StartSaga` calls on one stream.
 
-Each start is what a call of `StartSaga` is: checked, counted at the gate, refused and told of by the same table, with
-its own deadline and its own cancel. Only the way is another. One client's stream is read no further while it has more
-starts under way than it was told, so that it can't fill the memory; what isn't read fills the connection, and the
-client waits. Answers that a client doesn't read are kept up to a bound, and beyond it only that they are to be asked
-for again.
+Each start has the validation, errors, deadline and cancellation of a unary call. Memory is bounded in both directions:
+reading pauses while a client exceeds its capacity, and responses beyond `UNREAD_BYTES` are replaced by a marker that
+makes the client repeat the call.
 
-A stream ends when its client has ended its side and has every answer, when the client is gone, or when the coordinator
-stops and nothing is under way any more; starts that come while it stops are refused like calls.
+A stream ends when the client disconnects, or when all responses are sent after a half-close or during shutdown.
 """
 
 from __future__ import annotations
@@ -22,7 +19,7 @@ from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1.saga_service_pb2 import StartSagaRequest
 from amends_coordinator.definitions.errors import Fault
 from amends_coordinator.grpc_api.handlers import parsed
-from amends_coordinator.grpc_api.trace_context import NO_TRACE, trace_context
+from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 
 if TYPE_CHECKING:
@@ -32,28 +29,17 @@ if TYPE_CHECKING:
 
 SERVICE = pb.DESCRIPTOR.services_by_name["StartService"].full_name
 OPEN_STARTS = "OpenStarts"
-START_SAGA = "amends.v1.SagaService/StartSaga"
-"""How refused starts are counted: as the calls that they stand for."""
+START_SAGA = "amends.v1.SagaService/StartSaga"  # the metric label of refused starts
 
-CAPACITY = 1_024
-"""How many starts of one stream may wait for their answers."""
-FRAME_COUNT = 256
+CAPACITY = 1_024  # starts in flight per stream
+FRAME_COUNT = 256  # responses per frame
 FRAME_BYTES = 1 << 20
-"""How many answers a frame carries at most, and how many bytes of them."""
 UNREAD_BYTES = 16 << 20
-"""How many bytes of answers are kept for a client that doesn't read them."""
-TURN = 32
-"""How many starts of a frame are taken before everybody else has their turn."""
+YIELD_EVERY = 32  # starts accepted before other tasks get to run
 
 
 class StartStreams:
-    """Serves the streams of all clients.
-
-    Args:
-        starting: carries out starts.
-        edge: what stands around every request.
-        capacity: how many starts of one stream may be under way.
-    """
+    """Serves the streams of all clients."""
 
     def __init__(self, starting: Starting, edge: Edge, *, capacity: int = CAPACITY) -> None:
         self._starting = starting
@@ -61,7 +47,6 @@ class StartStreams:
         self._capacity = capacity
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """The service's handler. Its bytes are parsed here, as everywhere."""
         handle: Any = self._open  # Any: the stubs know handlers of the synchronous server only
         opened: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(handle)
         return grpc.method_handlers_generic_handler(SERVICE, {OPEN_STARTS: opened})
@@ -73,12 +58,12 @@ class StartStreams:
             await stream.run()
         except grpc.aio.AbortError:
             raise
-        except Exception as error:  # noqa: BLE001  # the edge: whatever it is, the client gets a status with a reason
+        except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
             await self._edge.refuse(context, error, method=f"{SERVICE}/{OPEN_STARTS}")
 
 
-class _End(NamedTuple):
-    """An answer that isn't sent yet; without a response and a status it is to be asked for by a call."""
+class _Result(NamedTuple):
+    """An unsent result. With neither response nor status, the client must repeat the start as a unary call."""
 
     start_id: int
     response: bytes = b""
@@ -97,128 +82,117 @@ class _Stream:
         self._starting = starting
         self._edge = edge
         self._capacity = capacity
-        self._under_way: dict[int, asyncio.Task[None]] = {}
-        self._ends: deque[_End] = deque()
+        self._in_flight: dict[int, asyncio.Task[None]] = {}
+        self._results: deque[_Result] = deque()
         self._unread_bytes = 0
-        self._news = asyncio.Event()
-        self._room = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._capacity_freed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
 
     async def run(self) -> None:
-        """Say which frames these are, then read and write them until the stream ends.
-
-        Raises:
-            InvalidRequestError: the client sends what isn't one.
-        """
+        """Send the handshake, then exchange frames. Raises `InvalidRequestError` for a malformed frame."""
         hello = pb.OpenStartsResponse(frame_version=pb.FRAME_VERSION_1, capacity=self._capacity)
         await self._context.write(hello.SerializeToString())
         reading = asyncio.create_task(self._read(), name="read starts")
-        closing = asyncio.create_task(self._edge.gate.closed.wait(), name="wait for the gate")
+        closing = asyncio.create_task(self._edge.gate.closed.wait(), name="wait for shutdown")
         for task in (reading, closing):
-            task.add_done_callback(lambda _: self._news.set())
+            task.add_done_callback(lambda _: self._changed.set())
         try:
-            while self._ends or self._under_way or not (reading.done() or closing.done()):
+            while self._results or self._in_flight or not (reading.done() or closing.done()):
                 if reading.done() and reading.exception() is not None:
                     break
-                if self._ends:
+                if self._results:
                     await self._context.write(self._frame())
                 else:
-                    self._news.clear()
-                    await self._news.wait()
+                    self._changed.clear()
+                    await self._changed.wait()
             if reading.done():
                 await reading
         finally:
             reading.cancel()
             closing.cancel()
-            starts = tuple(self._under_way.values())
+            starts = tuple(self._in_flight.values())
             for start in starts:
                 start.cancel()
             await asyncio.gather(reading, closing, *starts, return_exceptions=True)
 
     async def _read(self) -> None:
         while True:
-            await self._until_there_is_room()
+            await self._wait_for_capacity()
             data = await self._context.read()
             if data is grpc.aio.EOF:
                 return
             frame = parsed(pb.OpenStartsRequest, data)
             for start_id in frame.cancelled_start_ids:
-                start = self._under_way.get(start_id)
+                start = self._in_flight.get(start_id)
                 if start is not None:
                     start.cancel()
-                    self._forget(start_id, start)  # here, for one that hasn't begun to run never does
+                    self._forget(start_id, start)  # a task cancelled before it runs never reaches its `finally`
             for number, message in enumerate(frame.starts, 1):
-                await self._until_there_is_room()  # a frame may be larger than a client was told
-                self._take(message)
-                if number % TURN == 0:
+                await self._wait_for_capacity()  # a frame may exceed the advertised capacity
+                self._accept(message)
+                if number % YIELD_EVERY == 0:
                     await asyncio.sleep(0)
 
-    async def _until_there_is_room(self) -> None:
-        while len(self._under_way) + len(self._ends) > self._capacity:
-            self._room.clear()
-            await self._room.wait()
+    async def _wait_for_capacity(self) -> None:
+        while len(self._in_flight) + len(self._results) > self._capacity:
+            self._capacity_freed.clear()
+            await self._capacity_freed.wait()
 
-    def _take(self, message: pb.Start) -> None:
+    def _accept(self, message: pb.Start) -> None:
         start_id = message.start_id
-        if start_id in self._under_way or message.timeout_ms < 1:
-            fault = f"start {start_id} is under way already, or has no time left; send a new id and a timeout"
+        if start_id in self._in_flight or message.timeout_ms < 1:
+            fault = f"start {start_id} is already in flight or has no timeout; send a new id and a timeout"
             raise InvalidRequestError((Fault("starts", fault),))
-        # Copied out of the frame, which would be held in memory as a whole for as long as one of its parts is.
-        work = self._carry_out(start_id, message.request, message.timeout_ms / 1_000, _trace(message))
-        self._under_way[start_id] = self._loop.create_task(work, name="carry out start")
+        # The fields are copied, because a reference to one would keep the whole frame in memory.
+        trace = trace_context((("traceparent", message.traceparent), ("tracestate", message.tracestate)))
+        work = self._run_start(start_id, message.request, message.timeout_ms / 1_000, trace)
+        self._in_flight[start_id] = self._loop.create_task(work, name="start saga")
 
-    async def _carry_out(self, start_id: int, data: bytes, timeout_s: float, trace: TraceContext) -> None:
-        """One start from its bytes to its answer. Cancelled once nobody waits for it: then there is no answer, and a
-        saga that is being begun is begun all the same.
-        """
-        task = self._under_way[start_id]
+    async def _run_start(self, start_id: int, data: bytes, timeout_s: float, trace: TraceContext) -> None:
+        """Handle one start. Cancellation drops the response but does not stop a saga that is being stored."""
+        task = self._in_flight[start_id]
         timer = self._loop.call_later(timeout_s, task.cancel)
         try:
             self._edge.gate.enter()
             try:
-                response = await self._starting.carry_out(parsed(StartSagaRequest, data), trace)
-                self._answer(start_id, response.SerializeToString())
+                response = await self._starting.start(parsed(StartSagaRequest, data), trace)
+                self._respond(start_id, response.SerializeToString())
             finally:
                 self._edge.gate.leave()
-        except Exception as error:  # noqa: BLE001  # the edge, as of every call
+        except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
             self._refuse(start_id, error)
         finally:
             timer.cancel()
             self._forget(start_id, task)
 
     def _forget(self, start_id: int, start: asyncio.Task[None]) -> None:
-        if self._under_way.get(start_id) is start:  # else it was cancelled, and its number may be another one's by now
-            del self._under_way[start_id]
-        self._room.set()
-        self._news.set()
+        if self._in_flight.get(start_id) is start:  # after a cancellation, the id may belong to a new start
+            del self._in_flight[start_id]
+        self._capacity_freed.set()
+        self._changed.set()
 
-    def _answer(self, start_id: int, response: bytes) -> None:
+    def _respond(self, start_id: int, response: bytes) -> None:
         fits = len(response) <= FRAME_BYTES and self._unread_bytes + len(response) <= UNREAD_BYTES
-        self._put(_End(start_id, response=response) if fits else _End(start_id))
+        self._put(_Result(start_id, response=response) if fits else _Result(start_id))
 
     def _refuse(self, start_id: int, error: Exception) -> None:
         status = self._edge.refusal(error, method=START_SAGA).SerializeToString()
-        self._put(_End(start_id, status=status))
+        self._put(_Result(start_id, status=status))
 
-    def _put(self, end: _End) -> None:
-        self._ends.append(end)
-        self._unread_bytes += end.size
-        self._news.set()
+    def _put(self, result: _Result) -> None:
+        self._results.append(result)
+        self._unread_bytes += result.size
+        self._changed.set()
 
     def _frame(self) -> bytes:
-        """The answers that are there, as many as fit."""
+        """Take as many pending results as fit in a frame."""
         frame = pb.OpenStartsResponse()
         size = 0
-        while self._ends and len(frame.ends) < FRAME_COUNT and size + self._ends[0].size <= FRAME_BYTES:
-            end = self._ends.popleft()
-            size += end.size
-            frame.ends.add(start_id=end.start_id, response=end.response, status=end.status)
+        while self._results and len(frame.ends) < FRAME_COUNT and size + self._results[0].size <= FRAME_BYTES:
+            result = self._results.popleft()
+            size += result.size
+            frame.ends.add(start_id=result.start_id, response=result.response, status=result.status)
         self._unread_bytes -= size
-        self._room.set()
+        self._capacity_freed.set()
         return frame.SerializeToString()
-
-
-def _trace(message: pb.Start) -> TraceContext:
-    if not message.traceparent:
-        return NO_TRACE
-    return trace_context((("traceparent", message.traceparent), ("tracestate", message.tracestate)))

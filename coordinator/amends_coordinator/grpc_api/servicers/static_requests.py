@@ -1,4 +1,4 @@
-"""Checks what is said of a static participant, wherever it is said: in a request, or in the participants' file."""
+"""Validates static participants, from `RegisterParticipant` or the participants file."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ if TYPE_CHECKING:
     from amends.v1 import registry_service_pb2 as pb
     from amends_coordinator.grpc_api.validation import Checks
 
-RESOLVED = ("dns:///", "dns:")
-"""What may stand in front of HOST:PORT: the name is looked up anew when a connection is lost."""
+DNS_SCHEMES = ("dns:///", "dns:")
 
 SERVER_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._:-]{0,251}[A-Za-z0-9])?")
-HEADER_KEY = re.compile(r"[a-z0-9_.-]{1,128}")
+HEADER_KEY = re.compile(r"[A-Za-z0-9_.-]{1,128}")
 HEADER_VALUE = re.compile(r"[\x20-\x7e]{0,1024}")
 HEADER_COUNT_LIMIT = 16
-OUR_PREFIXES = ("amends-", "grpc-", "idempotency-")
-TAKEN_HEADERS = frozenset(
+RESERVED_PREFIXES = ("amends-", "grpc-", "idempotency-")
+RESERVED_HEADERS = frozenset(
     ("connection", "content-type", "host", "te", "traceparent", "tracestate", "transfer-encoding", "user-agent")
 )
-"""What HTTP, gRPC or the coordinator itself sets on every call."""
+"""Headers that HTTP, gRPC or the coordinator sets on every call."""
 
 
 def checked_static(checks: Checks, request: pb.RegisterParticipantRequest, *, limit_bytes: int) -> StaticRequest:
-    """A static participant as it is asked for; what is wrong with it is noted."""
+    """Parse a static participant, recording violations in `checks`. Header names are converted to lower case."""
     connection = request.connection
     _check_target(checks, connection.target)
     _check_tls(checks, connection)
     _check_headers(checks, connection.headers)
+    connection.headers.update({key.lower(): connection.headers.pop(key) for key in list(connection.headers)})
     if "authorization" in connection.headers and connection.token_file:
-        checks.fault("connection.headers['authorization']", "goes with every call already: leave it out, or token_file")
+        checks.fault("connection.headers['authorization']", "cannot be combined with token_file")
     checks.capacity("connection.capacity", connection.capacity)
     descriptors = request.descriptors if request.HasField("descriptors") else None
     if descriptors is not None:
@@ -57,7 +57,7 @@ def _check_target(checks: Checks, target: str) -> None:
     if not target:
         checks.fault(path, "is required, for example 'bank.example:443'")
         return
-    scheme = next((each for each in RESOLVED if target.startswith(each)), "")
+    scheme = next((each for each in DNS_SCHEMES if target.startswith(each)), "")
     found = ADDRESS.fullmatch(target[len(scheme) :])
     if not found or not 1 <= int(found[3]) <= 65_535:
         checks.fault(path, f"{quote(target)} is not HOST:PORT or dns:///HOST:PORT, for example 'bank.example:443'")
@@ -73,14 +73,14 @@ def _check_tls(checks: Checks, connection: pb.StaticConnection) -> None:
     }
     for path, name in files.items():
         if name and not SECRET_NAME.fullmatch(name):
-            checks.fault(path, f"{quote(name)} is no plain file name: it names a file in AMENDS_SECRETS_DIR itself")
+            checks.fault(path, f"{quote(name)} must be the name of a file in AMENDS_SECRETS_DIR, without a directory")
     if bool(tls.client_certificate_file) != bool(tls.client_key_file):
         missing = "client_key_file" if tls.client_certificate_file else "client_certificate_file"
-        checks.fault(f"connection.tls.{missing}", "is required: a certificate and its key go together")
+        checks.fault(f"connection.tls.{missing}", "is required: mutual TLS needs both a certificate and a key")
     if tls.server_name and not SERVER_NAME.fullmatch(tls.server_name):
-        checks.fault("connection.tls.server_name", f"{quote(tls.server_name)} is no name of a host")
+        checks.fault("connection.tls.server_name", f"{quote(tls.server_name)} is not a valid host name")
     if connection.token_file and not connection.HasField("tls"):
-        checks.fault("connection.token_file", "needs TLS: a token is never sent in plain text; set tls, too")
+        checks.fault("connection.token_file", "needs TLS: a token is never sent in plain text; set tls")
 
 
 def _check_headers(checks: Checks, headers: Mapping[str, str]) -> None:
@@ -88,12 +88,15 @@ def _check_headers(checks: Checks, headers: Mapping[str, str]) -> None:
         checks.fault("connection.headers", f"has {len(headers)} headers; at most {HEADER_COUNT_LIMIT}")
     for key, value in sorted(headers.items())[: HEADER_COUNT_LIMIT + 1]:
         path = f"connection.headers[{quote(key)}]"
+        name = key.lower()
         if not HEADER_KEY.fullmatch(key):
-            checks.fault(path, f"the key is not of the form {HEADER_KEY.pattern}: write it in lower case")
-        elif key.startswith(OUR_PREFIXES) or key in TAKEN_HEADERS:
-            checks.fault(path, "is set by gRPC or by the coordinator itself; leave it out")
-        elif key.endswith("-bin"):
-            checks.fault(path, "a key that ends in -bin means bytes, and only text is sent; choose another")
+            checks.fault(path, f"the key is not of the form {HEADER_KEY.pattern}")
+        elif name.startswith(RESERVED_PREFIXES) or name in RESERVED_HEADERS:
+            checks.fault(path, "is reserved for gRPC or the coordinator; remove it")
+        elif name.endswith("-bin"):
+            checks.fault(path, "binary (-bin) headers are not supported")
+        elif any(other != key and other.lower() == name for other in headers):
+            checks.fault(path, "is given twice: header names are case-insensitive")
         if not HEADER_VALUE.fullmatch(value):
-            # The value isn't repeated: whatever it is meant for, it may be a secret.
+            # The message omits the value, which may be a secret.
             checks.fault(path, "the value is not printable ASCII of at most 1,024 characters")

@@ -1,0 +1,153 @@
+"""Combines the `AMENDS_*` telemetry settings with the standard `OTEL_*` variables.
+
+As the specification requires, an empty variable is unset, enum values ignore case, and an invalid value is
+ignored with a warning. The SDK reads the variables for headers, certificates, temporality, resources and span limits.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import math
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+EXPORT_TIMEOUT_MS = 2_000
+SPAN_QUEUE = 65_536  # about 100 MB when full
+
+_SAMPLERS = [prefix + name for prefix in ("", "parentbased_") for name in ("always_on", "always_off", "traceidratio")]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OtlpTarget:
+    """Where one signal is sent. `variable` names the source of `endpoint`, for error messages."""
+
+    endpoint: str
+    variable: str
+    http: bool
+    gzip: bool
+    insecure: bool
+    timeout_s: float
+
+
+class TelemetryConfig:
+    """The effective telemetry configuration.
+
+    Args:
+        environ: the process environment.
+        explicit: names of the settings that the operator set. Only these override an `OTEL_*` variable.
+
+    The other arguments are the settings of the same names.
+    """
+
+    def __init__(
+        self,
+        environ: Mapping[str, str],
+        *,
+        explicit: Collection[str],
+        otlp_endpoint: str,
+        host: str,
+        prometheus_port: int,
+        trace_ratio: float,
+        trace_slow_s: float,
+        metrics_interval_s: float,
+    ) -> None:
+        self._environ = {name: value.strip() for name, value in environ.items() if value.strip()}
+        self._endpoint = otlp_endpoint if "otlp_endpoint" in explicit else None
+        self.warnings: dict[str, str] = {}
+        """Why a variable was ignored, by its name."""
+        self.propagators = self._choices("OTEL_PROPAGATORS", "tracecontext", "baggage") or {"tracecontext", "baggage"}
+
+        traces = self._choices("OTEL_TRACES_EXPORTER", "otlp", "console")
+        metrics = self._choices("OTEL_METRICS_EXPORTER", "otlp", "console", "prometheus")
+        if self._choice("OTEL_SDK_DISABLED", "true", "false") == "true":
+            traces = metrics = {"none"}
+            prometheus_port = 0
+        self.otlp_traces, self.console_traces = self._target("TRACES", traces), "console" in traces
+        self.otlp_metrics, self.console_metrics = self._target("METRICS", metrics), "console" in metrics
+        self.prometheus_host, self.prometheus_port = host.strip("[]"), prometheus_port
+        if "prometheus" in metrics and "prometheus_port" not in explicit:
+            self.prometheus_host = self._environ.get("OTEL_EXPORTER_PROMETHEUS_HOST", self.prometheus_host)
+            self.prometheus_port = int(self._number("OTEL_EXPORTER_PROMETHEUS_PORT", 9_464, high=65_535))
+        self.traces_enabled = self.otlp_traces is not None or self.console_traces
+        self.enabled = bool(self.traces_enabled or self.otlp_metrics or self.console_metrics or self.prometheus_port)
+
+        self.ratio, self.parent_based, self.keep_failed, self.slow_s = trace_ratio, True, True, trace_slow_s
+        if "trace_ratio" not in explicit and (sampler := self._choice("OTEL_TRACES_SAMPLER", *_SAMPLERS)):
+            # A standard sampler decides alone: unsampled sagas are dropped even if they fail or are slow.
+            self.parent_based, self.keep_failed = sampler.startswith("parentbased_"), False
+            self.slow_s = trace_slow_s if "trace_slow_s" in explicit else math.inf
+            self.ratio = float(sampler.endswith("always_on"))
+            if sampler.endswith("traceidratio"):
+                self.ratio = self._number("OTEL_TRACES_SAMPLER_ARG", 1.0, low=0, high=1)
+
+        self.interval_s = metrics_interval_s
+        if "metrics_interval_s" not in explicit:
+            self.interval_s = self._number("OTEL_METRIC_EXPORT_INTERVAL", metrics_interval_s * 1e3) / 1e3
+        self.span_queue = int(self._number("OTEL_BSP_MAX_QUEUE_SIZE", SPAN_QUEUE))
+        self.span_batch = min(self.span_queue, int(self._number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512)))
+        self.span_delay_ms = self._number("OTEL_BSP_SCHEDULE_DELAY", 1_000)
+
+    def _target(self, signal: str, exporters: set[str]) -> OtlpTarget | None:
+        def option(suffix: str) -> str:
+            specific = f"OTEL_EXPORTER_OTLP_{signal}_{suffix}"
+            return specific if specific in self._environ else f"OTEL_EXPORTER_OTLP_{suffix}"
+
+        if exporters and "otlp" not in exporters:
+            return None
+        protocol = self._choice(option("PROTOCOL"), "grpc", "http/protobuf", "http/json")
+        if protocol == "http/json":
+            self.warnings[option("PROTOCOL")] = "http/json is not supported; using http/protobuf"
+        http = protocol.startswith("http/")
+        variable, endpoint = "AMENDS_OTLP_ENDPOINT", self._endpoint
+        if endpoint is None:
+            variable = option("ENDPOINT")
+            endpoint = self._environ.get(variable, f"http://localhost:{4318 if http else 4317}" if exporters else "")
+        if not endpoint:
+            return None
+        if http and signal not in variable:  # only a per-signal URL is used as it is
+            endpoint = f"{endpoint.rstrip('/')}/v1/{signal.lower()}"
+        insecure = self._choice(option("INSECURE"), "true", "false") == "true"
+        return OtlpTarget(
+            endpoint=endpoint,
+            variable=variable,
+            http=http,
+            gzip=self._choice(option("COMPRESSION"), "gzip", "none") == "gzip",
+            insecure=endpoint.lower().startswith("http://") if "://" in endpoint else insecure,
+            # The specification says milliseconds. The Python SDK would read seconds.
+            timeout_s=self._number(option("TIMEOUT"), EXPORT_TIMEOUT_MS) / 1e3,
+        )
+
+    def _choice(self, name: str, *allowed: str) -> str:
+        value = self._environ.get(name, "").lower()
+        if value and value not in allowed:
+            self.warnings[name] = f"expected one of {', '.join(allowed)}; got {value!r}"
+            return ""
+        return value
+
+    def _choices(self, name: str, *allowed: str) -> set[str]:
+        """Read a comma-separated list, in which "none" is always allowed."""
+        values = {part.strip() for part in self._environ.get(name, "").lower().split(",")} - {""}
+        if unknown := values - {*allowed, "none"}:
+            self.warnings[name] = f"expected {', '.join(allowed)} or none; got {', '.join(sorted(unknown))!r}"
+        return values - unknown
+
+    def _number(self, name: str, default: float, *, low: int = 1, high: int = 2**31 - 1) -> float:
+        if name in self._environ:
+            with suppress(ValueError):
+                if low <= (value := float(self._environ[name])) <= high:
+                    return value
+            self.warnings[name] = f"expected a number from {low} to {high}; got {self._environ[name]!r}"
+        return default
+
+
+def is_loopback(host: str) -> bool:
+    if host.lower() == "localhost":
+        return True
+    try:
+        return ipaddress.ip_address(host.strip("[]")).is_loopback
+    except ValueError:
+        return False
