@@ -1,10 +1,10 @@
-# One place for every command of the project. Everything it makes stays inside this checkout.
+# Every command of the project. All output stays inside this checkout.
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 MAKEFLAGS += --no-print-directory
 SHELL := /bin/sh
 
-# The first of these that is Python 3.11 to 3.13 (the versions that the lock file knows wheels for), else plain python3.
+# The first Python from 3.11 to 3.13 (the versions that the lock files cover), or else python3.
 PYTHON ?= $(shell for python in python3 python3.13 python3.12 python3.11; do \
 	$$python -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' 2>/dev/null && echo $$python && exit; \
 	done; echo python3)
@@ -14,11 +14,15 @@ PROTO_VENV := .venv-proto
 LOCK_VENV := .venv-lock
 DOCS_VENV := .venv-docs
 RUN := $(VENV)/bin
-# Tests at once; ARGS goes to pytest as it is.
+# The number of parallel test processes. ARGS is passed to the target's command.
 WORKERS ?= 3
 ARGS ?=
+PYTEST = $(RUN)/python -m pytest -n $(WORKERS) --dist worksteal
 
-# Caches of the tools, kept inside the checkout too.
+# Tests start hundreds of Python processes. Without cached bytecode, each one compiles the source again.
+unexport PYTHONDONTWRITEBYTECODE
+
+# Keep the tools' caches inside the checkout.
 export BUF_CACHE_DIR := $(CURDIR)/$(VENV)/cache/buf
 export PYRIGHT_PYTHON_CACHE_DIR := $(CURDIR)/$(VENV)/cache/pyright
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
@@ -30,47 +34,55 @@ help: ## Show this help
 	@awk -F ':.*## ' '/^[a-z][a-z-]*:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: demo
-demo: $(VENV)/.ready ## Start the coordinator and the shop, run four orders, check the books
+demo: $(VENV)/.ready ## Run four orders through the example shop and audit the results
 	@$(RUN)/python -m shop.demo $(ARGS)
 
 .PHONY: test
-test: $(VENV)/.ready ## Run the tests; ARGS="-m timeline" or ARGS="tests/unit -k name" chooses
-	@$(RUN)/python -m pytest -n $(WORKERS) $(ARGS)
+test: $(VENV)/.ready ## Run all but the slow tests; ARGS="-m timeline", "-k name" or a path selects from all tests
+	@$(PYTEST) --skip-slow $(ARGS)
+
+.PHONY: test-fast
+test-fast: $(VENV)/.ready ## Run the quick unit and model tests
+	@$(PYTEST) --skip-slow $(if $(filter -m% -k%,$(ARGS)),,-o testpaths="tests/unit tests/model") $(ARGS)
+
+.PHONY: test-all
+test-all: $(VENV)/.ready ## Run every test
+	@$(PYTEST) $(ARGS)
 
 .PHONY: conformance
-conformance: $(VENV)/.ready ## The suites of every port, the barrier and the outbox on all combinations of database and session
-	@EVERY_RIG=1 $(RUN)/python -m pytest -n $(WORKERS) tests/conformance $(ARGS)
+conformance: $(VENV)/.ready ## Test the ledger, barrier and outbox on every database and session type
+	@$(PYTEST) tests/conformance $(ARGS)
 
 .PHONY: check
-check: check-style check-types check-imports check-protos check-fresh check-tidy ## Everything that can be judged without running sagas
+check: check-style check-types check-imports check-protos check-fresh check-tidy ## Run all static checks
 	@echo "check: all good"
 
 .PHONY: check-style
-check-style: $(VENV)/.ready ## ruff: rules and format
+check-style: $(VENV)/.ready ## Check lint rules and formatting (ruff)
 	@$(RUN)/ruff check --quiet
-	@$(RUN)/ruff format --check --quiet || { echo "ruff format: some files are not formatted, 'make format' does it"; exit 1; }
+	@$(RUN)/ruff format --check --quiet || { echo "ruff format: some files are not formatted; run 'make format'"; exit 1; }
 
 .PHONY: check-types
-check-types: $(VENV)/.ready ## mypy and pyright, both strict
+check-types: $(VENV)/.ready ## Check types (strict mypy and pyright)
 	@$(RUN)/mypy
 	@$(RUN)/pyright
 
 .PHONY: check-imports
-check-imports: $(VENV)/.ready ## import-linter: who may import whom
+check-imports: $(VENV)/.ready ## Check import layers and cycles (import-linter)
 	@$(RUN)/lint-imports --no-logo --cache-dir $(VENV)/cache/import-linter
 
 .PHONY: check-protos
-check-protos: $(VENV)/.ready ## buf: rules and comments of the protos
+check-protos: $(VENV)/.ready ## Lint the protos (buf)
 	@if find proto participants tests/protos -name '*.proto' 2>/dev/null | grep -q .; then $(RUN)/buf lint; fi
 
 .PHONY: check-fresh
-check-fresh: $(VENV)/.ready $(PROTO_VENV)/.ready ## Are the generated code and the drawn pages what the sources give?
+check-fresh: $(VENV)/.ready $(PROTO_VENV)/.ready ## Check that generated code and docs are up to date
 	@$(PROTO_VENV)/bin/python tools/generate.py --check
 	@for tool in tools/draw_*.py; do $(RUN)/python $$tool --check || exit 1; done
 
 .PHONY: check-tidy
-check-tidy: $(VENV)/.ready ## Sizes, docstrings, purity of the core
-	@$(RUN)/python -m pytest -q tests/static/test_tidy.py
+check-tidy: $(VENV)/.ready ## Check project rules and the SDK's typing examples (tests/static)
+	@$(RUN)/python -m pytest -q tests/static
 
 .PHONY: docs
 docs: $(DOCS_VENV)/.ready ## Build the manual into build/docs; any warning fails the build
@@ -88,27 +100,27 @@ proto-go: $(PROTO_VENV)/.ready ## Generate the Go code of participants/go from t
 grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/guides/grpcurl.md use (needs Go)
 
 .PHONY: go-participant
-go-participant: $(VENV)/.ready ## Build the participant in Go as its tests do (needs Go)
+go-participant: $(VENV)/.ready ## Build the Go participant for its tests (needs Go)
 	@$(RUN)/python -c 'from tests.e2e.participants.go_points import built; print(built())'
 
 .PHONY: nats-server
 nats-server: .tools/bin/nats-server ## Build the NATS server that the outbox's tests use (needs Go)
 
 .PHONY: trace-demo
-trace-demo: $(VENV)/.ready ## Three orders of the shop as traces: one goes through, one is undone, one survives a kill
+trace-demo: $(VENV)/.ready ## Show the traces of a committed, a compensated and a recovered order
 	@$(RUN)/python -m tests.integration.telemetry.demo $(ARGS)
 
 .PHONY: explore
-explore: $(VENV)/.ready ## Explore the core: every interleaving of small sagas (some minutes on two cores)
+explore: $(VENV)/.ready ## Model-check the core on every scenario (slow)
 	@$(RUN)/python -m tests.model.explore $(ARGS)
 
 .PHONY: fault-matrix
-fault-matrix: $(VENV)/.ready ## Every fault at every call of the shop's orders and the bank's transfers (three minutes)
+fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the shop and bank sagas
 	@$(RUN)/python -m amends.testing tests.support.faults.shop_world:ORDER tests.support.faults.bank_world:TRANSFER \
 		--workers $(WORKERS) $(ARGS)
 
 .PHONY: bench
-bench: $(VENV)/.ready ## Measure; prints key=value lines
+bench: $(VENV)/.ready ## Measure throughput and latency
 	@$(RUN)/python -m benchmarks.bench $(ARGS)
 
 .PHONY: bench-list
@@ -120,28 +132,28 @@ bench-barrier: $(VENV)/.ready ## Measure the barrier: one call with and without 
 	@$(RUN)/python -m benchmarks.bench_barrier $(ARGS)
 
 .PHONY: bench-telemetry
-bench-telemetry: $(VENV)/.ready ## Measure what telemetry costs, with a good backend and with bad ones
+bench-telemetry: $(VENV)/.ready ## Measure telemetry overhead with healthy and failing backends
 	@$(RUN)/python -m benchmarks.bench_telemetry $(ARGS)
 
 .PHONY: format
-format: $(VENV)/.ready ## Format the code and repair what ruff can
+format: $(VENV)/.ready ## Format the code and apply ruff's fixes
 	@$(RUN)/ruff check --quiet --fix-only
 	@$(RUN)/ruff format --quiet
 
 .PHONY: lock
-lock: $(LOCK_VENV)/.ready ## Resolve the dependencies anew (needs PyPI; all Python versions at once)
+lock: $(LOCK_VENV)/.ready ## Update the lock files for all supported Python versions (needs PyPI)
 	@$(LOCK_VENV)/bin/python tools/lock.py $(ARGS)
 
 .PHONY: clean
-clean: ## Remove everything that the targets made, environments included
+clean: ## Remove all build output, caches and virtual environments
 	@rm -rf $(VENV) $(PROTO_VENV) $(LOCK_VENV) $(DOCS_VENV) .pytest_tmp .pytest_cache .mypy_cache .ruff_cache .hypothesis .bench .go .tools build dist var
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 GRPCURL_VERSION := v1.9.3
 NATS_VERSION := v2.15.2
 
-# What Go fetches and makes for them stays inside this checkout, unless GOCACHE and GOMODCACHE say where it is.
-GO_INSTALL = @command -v go >/dev/null || { echo "$(@F) is built by Go, and there is none here: install it, or $(@F) itself" >&2; exit 1; }; \
+# Go's caches stay inside this checkout unless GOCACHE and GOMODCACHE are set.
+GO_INSTALL = @command -v go >/dev/null || { echo "Building $(@F) needs Go. Install Go or $(@F)." >&2; exit 1; }; \
 	GOBIN=$(CURDIR)/.tools/bin CGO_ENABLED=0 GOFLAGS="-modcacherw" GOCACHE=$${GOCACHE:-$(CURDIR)/.go/cache} \
 	GOMODCACHE=$${GOMODCACHE:-$(CURDIR)/.go/modules} go install
 
@@ -151,24 +163,24 @@ GO_INSTALL = @command -v go >/dev/null || { echo "$(@F) is built by Go, and ther
 .tools/bin/grpcurl:
 	$(GO_INSTALL) -tags=grpcnotrace -ldflags="-s -w -X main.version=$(GRPCURL_VERSION)" github.com/fullstorydev/grpcurl/cmd/grpcurl@$(GRPCURL_VERSION)
 
-# Asked before anything of ours is read by a Python that could not read it.
-define right-python
+# Check the version first, because an older Python cannot parse the tools.
+define check-python
 @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || \
-	{ echo "amends needs Python 3.11 or newer, but $(PYTHON) is older or missing: install one, or name it: make PYTHON=python3.12" >&2; exit 1; }
+	{ echo "amends needs Python 3.11 or newer, but $(PYTHON) is older or missing: install it or select it with make PYTHON=python3.12" >&2; exit 1; }
 endef
 
 $(VENV)/.ready: locks/dev.txt pyproject.toml tools/environment.py
-	$(right-python)
+	$(check-python)
 	@$(PYTHON) tools/environment.py $(VENV) --lock locks/dev.txt --project
 
 $(PROTO_VENV)/.ready: locks/proto.txt tools/environment.py
-	$(right-python)
+	$(check-python)
 	@$(PYTHON) tools/environment.py $(PROTO_VENV) --lock locks/proto.txt
 
 $(LOCK_VENV)/.ready: locks/lock.txt tools/environment.py
-	$(right-python)
+	$(check-python)
 	@$(PYTHON) tools/environment.py $(LOCK_VENV) --lock locks/lock.txt
 
 $(DOCS_VENV)/.ready: locks/docs.txt tools/environment.py
-	$(right-python)
+	$(check-python)
 	@$(PYTHON) tools/environment.py $(DOCS_VENV) --lock locks/docs.txt

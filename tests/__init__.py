@@ -1,1 +1,1 @@
-"""The tests; docs/invariants.md says which promise each of them guards."""
+"""The test suites. They share code only through `tests.support`."""

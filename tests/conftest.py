@@ -1,34 +1,51 @@
-"""What every test shares: where temporary files go, how Hypothesis behaves on a busy machine, and a real PostgreSQL."""
+"""Shared configuration: test selection, temporary files, Hypothesis and PostgreSQL."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support.postgres import NOT_TESTED, LedgerDatabases, PostgresServer, find_package
+from tests.support.processes import CHECKOUT
 
-# Where the project is installed its entry point names it too; pytest loads it once.
+# The installed project also registers this plugin by entry point. pytest loads it once.
 pytest_plugins = ("amends.testing.plugin",)
 
-CHECKOUT = Path(__file__).resolve().parent.parent
+SLOW_SUITES = ("tests/static/", "tests/e2e/benchmarks/", "tests/e2e/compatibility/", "tests/e2e/docs/")
+"""Every test in these folders is marked `slow`."""
 
-# pytest's numbered temporary folders stay inside the checkout, so that clones on one machine don't share anything.
+# Temporary folders stay inside the checkout, so clones on one machine share nothing.
 _temporary = CHECKOUT / ".pytest_tmp"
 _temporary.mkdir(exist_ok=True)
 os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(_temporary))
 
-# No deadline per example: a slow machine is not a wrong answer. A failure prints the blob that replays it.
+# Examples have no deadline, because the machine may be busy. A failure prints the blob that replays it.
 settings.register_profile("amends", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("amends")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--skip-slow", action="store_true", help="deselect slow tests, unless -m, -k, --lf or a path is given"
+    )
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.nodeid.startswith(SLOW_SUITES):
+            item.add_marker(pytest.mark.slow)
+    selected = any(config.getoption(name, None) for name in ("markexpr", "keyword", "lf", "file_or_dir"))
+    if config.getoption("skip_slow") and not selected:
+        config.option.markexpr = "not slow"
+
+
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[PostgresServer]:
-    """A PostgreSQL of this test run, begun by the first test that asks for it and ended with the last one."""
+    """A PostgreSQL server for this worker, started on first use."""
     package = find_package()
     if package is None:
         pytest.skip(NOT_TESTED)
@@ -39,13 +56,13 @@ def postgres() -> Iterator[PostgresServer]:
 
 @pytest.fixture(scope="session")
 def ledger_databases(postgres: PostgresServer) -> LedgerDatabases:
-    """Where tests get a database with an empty ledger from."""
+    """A pool of databases with empty ledgers."""
     return LedgerDatabases(postgres)
 
 
 @pytest.fixture
 def postgres_ledger(ledger_databases: LedgerDatabases) -> Iterator[str]:
-    """The URL of an empty ledger on PostgreSQL, which the test may fill, but whose tables it leaves as they are."""
+    """The URL of an empty PostgreSQL ledger. The test may change rows, but not the schema."""
     name = ledger_databases.take()
     yield ledger_databases.server.url(name)
     ledger_databases.give_back(name)
@@ -53,14 +70,14 @@ def postgres_ledger(ledger_databases: LedgerDatabases) -> Iterator[str]:
 
 @pytest.fixture
 def postgres_database(postgres: PostgresServer) -> Iterator[str]:
-    """The URL of a database without any table, which the test may do anything to."""
+    """The URL of an empty database that is dropped after the test."""
     name = postgres.create_database()
     yield postgres.url(name)
     postgres.drop_database(name)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Say how many states of the core the slice of the exploration saw (tests/model/test_explore.py)."""
+    """Report how many states the model checker visited."""
     reports: list[pytest.TestReport] = terminalreporter.getreports("passed")
     counts = [count for report in reports for name, count in report.user_properties if name == "explored_states"]
     if counts:

@@ -1,7 +1,6 @@
-"""Holds the rules of size, purity and wording that no linter of ours knows, and proves that each can fail.
+"""Project rules that no linter checks.
 
-A check is a function from a source text to its findings. `test_checkout_is_tidy` runs all of them over the checkout;
-below it every check is shown a planted fault.
+A check maps a file's text to its findings. Each check runs on the checkout and on a planted violation.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ import re
 import tokenize
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -32,10 +32,12 @@ NAMED_HOST = re.compile(r"\w://")
 IMPURE_MODULES = {"asyncio", "random", "secrets", "time", "uuid", "os", "threading", "subprocess", "socket"}
 IMPURE_CALLS = {"now", "utcnow", "today", "open", "input", "print"}
 
+parse = cache(ast.parse)
+
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One rule: which files it looks at, and what it finds in the text of one."""
+    """A rule and the files that it applies to."""
 
     name: str
     applies: Callable[[str], bool]
@@ -43,49 +45,45 @@ class Check:
 
 
 def is_code(path: str) -> bool:
-    """Python that people write."""
     return path.endswith(".py")
 
 
 ON_VIRTUAL_TIME = "tests/unit/testing/"
-"""Tests in whose runs a pause takes no time; and they see to it that it doesn't."""
+"""These tests run on virtual time, where sleeping is instant."""
 
 
 def is_test(path: str) -> bool:
-    """Tests, but for the module whose job is to wait for a condition, and those on virtual time."""
+    """Whether a file is test code that must not sleep."""
     exempt = path == "tests/support/waiting.py" or path.startswith(ON_VIRTUAL_TIME)
     return is_code(path) and path.startswith("tests/") and not exempt
 
 
 def is_core(path: str) -> bool:
-    """The pure decisions."""
     return is_code(path) and path.startswith("coordinator/amends_coordinator/core/")
 
 
 def is_main(path: str) -> bool:
-    """The coordinator's entry point."""
     return path == "coordinator/amends_coordinator/__main__.py"
 
 
-REHEARSES = frozenset(
+EMBEDS_COORDINATOR = frozenset(
     f"sdk/amends/testing/_runtime/{name}.py" for name in ("answers", "fault_hooks", "participants", "rehearsal")
 )
-"""What starts a coordinator in its own process, and is loaded by nobody else (tests/unit/testing/test_names.py)."""
+"""These modules embed a coordinator and are themselves imported lazily."""
 
 
 def is_sdk(path: str) -> bool:
     """The SDK, which must work where the coordinator is not installed."""
-    return is_code(path) and path.startswith("sdk/") and path not in REHEARSES
+    return is_code(path) and path.startswith("sdk/") and path not in EMBEDS_COORDINATOR
 
 
 def is_lock(path: str) -> bool:
-    """The lock files."""
     return path.startswith("locks/") and path.endswith(".txt")
 
 
 def long_functions(source: str) -> Iterator[str]:
     """Functions over the limit, decorators not counted."""
-    for node in ast.walk(ast.parse(source)):
+    for node in ast.walk(parse(source)):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
             if lines > LONGEST_FUNCTION_LINES:
@@ -100,21 +98,20 @@ def long_file(source: str) -> Iterator[str]:
 
 
 def missing_docstring(source: str) -> Iterator[str]:
-    """A module that does not say what its job is."""
-    if not ast.get_docstring(ast.parse(source)):
+    if not ast.get_docstring(parse(source)):
         yield "line 1: no docstring that states the module's single job"
 
 
 def leftovers(source: str) -> Iterator[str]:
-    """Notes to oneself, in comments and in strings alike."""
+    """Unfinished-work markers, in comments or strings."""
     for number, line in enumerate(source.splitlines(), start=1):
         if LEFTOVER.search(line):
-            yield f"line {number}: a note to oneself is no comment"
+            yield f"line {number}: unfinished-work marker"
 
 
 def sleeps(source: str) -> Iterator[str]:
     """Pauses in tests: time.sleep, and asyncio.sleep of anything but zero."""
-    tree = ast.parse(source)
+    tree = parse(source)
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and node.module in {"time", "asyncio"}:
             if any(name.name == "sleep" for name in node.names):
@@ -134,8 +131,8 @@ def _is_sleep(call: ast.Call) -> bool:
 
 
 def impurities(source: str) -> Iterator[str]:
-    """What a pure decision may not do: await, look at a clock, roll dice, touch the world."""
-    for node in ast.walk(ast.parse(source)):
+    """Awaits, clocks, randomness and I/O."""
+    for node in ast.walk(parse(source)):
         match node:
             case ast.AsyncFunctionDef() | ast.Await() | ast.AsyncFor() | ast.AsyncWith():
                 yield f"line {node.lineno}: the core never awaits"
@@ -144,7 +141,7 @@ def impurities(source: str) -> Iterator[str]:
             case ast.ImportFrom(module=str(module)) if _is_impure(module):
                 yield _impure(node.lineno, module)
             case ast.Call(func=ast.Attribute(attr=name) | ast.Name(id=name)) if name in IMPURE_CALLS:
-                yield f"line {node.lineno}: {name}() looks at the world; it comes in with the event"
+                yield f"line {node.lineno}: {name}() is impure; pass its result in with the event"
             case _:
                 pass
 
@@ -161,11 +158,11 @@ def eager_coordinator(source: str) -> Iterator[str]:
     """Imports of the coordinator that happen when a module is loaded: the SDK must load without it."""
     lazy = {
         inner
-        for node in ast.walk(ast.parse(source))
+        for node in ast.walk(parse(source))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) or _is_for_checkers(node)
         for inner in (child.lineno for child in ast.walk(node) if isinstance(child, ast.Import | ast.ImportFrom))
     }
-    for node in ast.walk(ast.parse(source)):
+    for node in ast.walk(parse(source)):
         names = [name.name for name in node.names] if isinstance(node, ast.Import) else []
         if isinstance(node, ast.ImportFrom) and node.module:
             names = [node.module]
@@ -180,8 +177,8 @@ def _is_for_checkers(node: ast.AST) -> bool:
 
 
 def entry_point_imports(source: str) -> Iterator[str]:
-    """What `python -m amends_coordinator` imports of ours beside bootstrap."""
-    for node in ast.walk(ast.parse(source)):
+    """Project imports in the entry point, other than bootstrap."""
+    for node in ast.walk(parse(source)):
         names = [name.name for name in node.names] if isinstance(node, ast.Import) else []
         if isinstance(node, ast.ImportFrom):
             names = [f"{node.module}.{name.name}" for name in node.names]
@@ -191,14 +188,14 @@ def entry_point_imports(source: str) -> Iterator[str]:
 
 
 def machine_paths(source: str) -> Iterator[str]:
-    """Paths that exist on one person's machine only."""
+    """Machine-specific absolute paths."""
     for number, line in enumerate(source.splitlines(), start=1):
         if MACHINE_PATH.search(line):
             yield f"line {number}: a path of one machine"
 
 
 def named_hosts(source: str) -> Iterator[str]:
-    """A registry's address in a lock file: it must install from whatever index a machine is set up for."""
+    """URLs in a lock file, which must install from any configured index."""
     for number, line in enumerate(source.splitlines(), start=1):
         if NAMED_HOST.search(line):
             yield f"line {number}: names a host"
@@ -234,7 +231,7 @@ CHECKS = (
 
 
 def texts() -> Iterator[Path]:
-    """Every text of the checkout that people write."""
+    """Yield the checkout's text files, except generated code."""
     yield from (path for path in CHECKOUT.iterdir() if path.is_file() and _is_text(path))
     for folder in TEXT_FOLDERS:
         for path in sorted((CHECKOUT / folder).rglob("*")):
@@ -305,11 +302,10 @@ PLANTED = [
 
 @pytest.mark.parametrize(("find", "bad", "good"), PLANTED)
 def test_each_check_can_fail(find: Callable[[str], Iterator[str]], bad: str, good: str) -> None:
-    """A planted fault is found, and its repaired twin is not: a rule that cannot fail guards nothing."""
+    """Each check finds its planted violation and accepts the corrected text."""
     assert list(find(bad))
     assert not list(find(good))
 
 
-def test_every_check_is_proven() -> None:
-    """No rule without a planted fault."""
+def test_every_check_has_a_planted_violation() -> None:
     assert {check.find for check in CHECKS} == {find for find, _, _ in PLANTED}

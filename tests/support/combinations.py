@@ -1,14 +1,10 @@
-"""Which combinations of database and session a suite runs on: some with every test run, all with `make conformance`."""
+"""Splits a suite's database and session combinations between `make test` and `make test-all`."""
 
-from __future__ import annotations
+from collections.abc import Sequence
 
-import os
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+import pytest
 
 
-def combinations(every: Sequence[str], *, short: Sequence[str]) -> Sequence[str]:
-    """All of them where EVERY_RIG=1 asks for them, else the short choice: it has each database, and each kind once."""
-    return every if os.environ.get("EVERY_RIG") == "1" else short
+def combinations(every: Sequence[str], *, short: Sequence[str]) -> list:
+    """Return fixture parameters. Those not in `short`, which covers each database and session type, are slow."""
+    return [name if name in short else pytest.param(name, marks=pytest.mark.slow) for name in every]

@@ -9,11 +9,10 @@ from tests.support.waiting import eventually
 
 
 async def closed(engine: Engine | AsyncEngine) -> None:
-    """Close an engine once nobody has a connection of it any more.
+    """Dispose of an engine once all its connections are checked in.
 
-    A handler that outlives its server, and whoever is cancelled while it closes a session, gives its connection back
-    a little later. A disposed engine would take it and never close it, and the warning about that would fail whichever
-    test runs when it is collected.
+    A handler that outlives its server, or a cancelled session, returns its connection late. A disposed engine would
+    never close it, and the ResourceWarning would fail an unrelated test.
     """
     pool = engine.pool
     assert isinstance(pool, QueuePool)

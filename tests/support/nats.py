@@ -13,12 +13,12 @@ from pathlib import Path
 from tests.support.waiting import eventually_blocking
 
 BUILT = Path(__file__).parents[2] / ".tools" / "bin" / "nats-server"
-NOT_TESTED = "NATS JetStream was not tested: there is no nats-server; `make nats-server` builds one where Go is"
+NOT_TESTED = "nats-server is not installed; install it, or build it with `make nats-server` (needs Go)"
 STOP_BOUND_S = 10
 
 
 def find_server() -> Path | None:
-    """The binary, or None where there is none."""
+    """Return the path of nats-server, if it is installed."""
     found = shutil.which("nats-server")
     if found is not None:
         return Path(found)
@@ -26,12 +26,7 @@ def find_server() -> Path | None:
 
 
 class NatsServer:
-    """One server with its streams: made, it runs.
-
-    Args:
-        binary: what `find_server` found.
-        folder: empty; for its streams.
-    """
+    """Starts a server that stores its streams in the empty `folder`."""
 
     def __init__(self, binary: Path, folder: Path) -> None:
         self._binary, self._folder = binary, folder
@@ -41,27 +36,27 @@ class NatsServer:
 
     @property
     def url(self) -> str:
-        """Where it listens, also after it was started again."""
+        """The server's URL, which a restart keeps."""
         return f"nats://127.0.0.1:{self._port}"
 
     def start(self) -> None:
         """Start the server, on the port that it had before, and wait until it takes connections."""
-        places = ["-a", "127.0.0.1", "-p", str(self._port), "--ports_file_dir", str(self._folder)]
-        with (self._folder / "said.log").open("ab") as said:
+        options = ["-a", "127.0.0.1", "-p", str(self._port), "--ports_file_dir", str(self._folder)]
+        with (self._folder / "nats.log").open("ab") as log:
             self._process = subprocess.Popen(
-                [str(self._binary), "-js", "-sd", str(self._folder / "streams"), *places],
+                [str(self._binary), "-js", "-sd", str(self._folder / "streams"), *options],
                 stdin=subprocess.DEVNULL,
-                stdout=said,
-                stderr=said,
+                stdout=log,
+                stderr=log,
             )
         ports = self._folder / f"{self._binary.name}_{self._process.pid}.ports"
         eventually_blocking(lambda: _complete(ports) or not self._runs, what="the server listens")
-        assert self._runs, (self._folder / "said.log").read_text()
+        assert self._runs, (self._folder / "nats.log").read_text()
         address: str = json.loads(ports.read_text())["nats"][0]
         self._port = int(address.rpartition(":")[2])
 
     def kill(self) -> None:
-        """End the server as a crash does; what it has stored stays."""
+        """Kill the server and keep its data."""
         assert self._process is not None
         self._process.kill()
         self._process.wait(STOP_BOUND_S)

@@ -1,6 +1,6 @@
-"""Waits for a condition with a bound: the one place where tests may pause, because a condition can only be asked again.
+"""Polls for a condition with a timeout. Tests may sleep nowhere else.
 
-Where the code under test offers an event, a future or a signal, wait for that instead.
+If the code under test offers an event or a future, wait for that instead.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ PAUSE_S = 0.01
 
 
 async def eventually(condition: Callable[[], bool], *, what: str, bound_s: float = 10.0) -> None:
-    """Return once `condition()` is true; fail with `what` was expected when `bound_s` seconds are over."""
+    """Wait until `condition()` is true. Fail after `bound_s` seconds, naming `what` was expected."""
     end = time.monotonic() + bound_s
     while not condition():
         if time.monotonic() > end:
-            raise AssertionError(f"after {bound_s} s still not so: {what}")
+            raise AssertionError(f"timed out after {bound_s} s waiting until: {what}")
         await asyncio.sleep(PAUSE_S)
 
 
 def eventually_blocking(condition: Callable[[], bool], *, what: str, bound_s: float = 10.0) -> None:
-    """The same for tests without a loop, such as those that watch another process."""
+    """Like `eventually`, for tests without an event loop."""
     end = time.monotonic() + bound_s
     while not condition():
         if time.monotonic() > end:
-            raise AssertionError(f"after {bound_s} s still not so: {what}")
+            raise AssertionError(f"timed out after {bound_s} s waiting until: {what}")
         time.sleep(PAUSE_S)
 
 
 async def pause() -> None:
-    """A moment, for a condition that has to be asked with `await`; the caller keeps the bound."""
+    """Sleep for one polling interval. The caller enforces the timeout."""
     await asyncio.sleep(PAUSE_S)
