@@ -1,4 +1,4 @@
-"""For services that take part in sagas: the server, the current step, and the ways to say no."""
+"""Serve saga steps: the participant server, the current step's context, and rejections."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""What can go wrong with setting up and running a participant. Refusals of a step are in `refusals`.
-
-What a handler raises to answer no, and what it meets when it asks for a step outside of one."""
+"""Setup errors, and the exceptions that a handler raises to refuse a step."""
 
 from __future__ import annotations
 
@@ -13,21 +11,21 @@ from amends.errors import AmendsError
 
 
 class InvalidParticipantError(AmendsError):
-    """The participant can't be served as it is written. The text says which line to change; nothing was started."""
+    """An argument or servicer is invalid. Nothing was started; the message says what to change."""
 
 
 class CannotListenError(AmendsError):
-    """The address can't be listened on, most often because another process does. Choose another port, or 0."""
+    """The server cannot bind its address, usually because the port is in use. Choose another port, or 0."""
 
 
 class NotStartedError(AmendsError):
-    """Asked for something that only a started participant has. Await `start()` first, or use `async with`."""
+    """The participant is not started. Await `start()` first, or use `async with`."""
 
 
 class DescriptorConflictError(AmendsError):
-    """Another participant announces the same type or file with other content; see the text for which one.
+    """Another participant registered an incompatible version of a protobuf type, which the message names.
 
-    Nothing reaches this participant until that is settled: rename the package of one of them, or give both one file.
+    This participant receives no calls until you make the two compatible or rename one package.
     """
 
 
@@ -43,30 +41,30 @@ REFUSAL_CODES = frozenset(
         grpc.StatusCode.ALREADY_EXISTS,
     }
 )
-"""The codes that gRPC libraries never make themselves: only these prove that a participant said no (S4)."""
+"""The status codes that prove a rejection, because gRPC libraries never generate them."""
 
 
 class NotDone(BaseException):
-    """A handler says that nothing was done for this call. Raise one of its kinds: `Rejected` or `TryLater`.
+    """Base class of `Rejected` and `TryLater`: the handler did nothing for this call.
 
-    Like `asyncio.CancelledError` and pytest's outcomes it is no `Exception`: it is no failure that code in between
-    could know how to handle, and an `except Exception` there must not turn a no into a success. What cleans up
-    (`finally`, `with`) runs as ever.
+    Like `asyncio.CancelledError`, it does not derive from `Exception`, so `except Exception` cannot turn a refusal into
+    a success. `finally` and `with` blocks still run.
     """
 
 
 class Rejected(NotDone):
-    """A clear, final no: nothing was done for this call, and repeating it would not help.
+    """Reject the call: the handler did nothing, and a retry would not help.
 
-    Raise it before anything is done, or where raising it undoes what was done (inside the transaction). The saga rolls
-    back if the step is compensatable or the pivot. On a lookup, raise it with `code=NOT_FOUND` for "not done (yet)".
+    Raise it before any side effect, or inside a transaction that rolls back. Rejecting a compensatable or pivot step
+    rolls the saga back. In a lookup, `code=NOT_FOUND` means that the action has not run.
 
     Args:
-        message: for people; sent to the coordinator and shown with the saga. Cut after 1,024 bytes of UTF-8.
-        reason: for programs, in UPPER_SNAKE_CASE, such as "CARD_DECLINED"; sent as `google.rpc.ErrorInfo.reason`.
-        code: one of `REFUSAL_CODES`. Any other would not be read as a no, so it is a `ValueError`.
-        sealed: the promise that this key will never run from now on, whatever arrives: only for participants that
-            keep a durable mark of it by hand. The barrier writes that mark, and seals by itself.
+        message: Text shown with the saga. Truncated to 1,024 bytes after percent-encoding, which triples each non-ASCII
+            byte.
+        reason: A machine-readable reason such as "CARD_DECLINED", sent as `google.rpc.ErrorInfo.reason`.
+        code: One of `REFUSAL_CODES`. Any other code raises `ValueError`.
+        sealed: Promises that this key will never run. Set it only if you record that durably. `barrier.transaction`
+            does both for you.
     """
 
     def __init__(
@@ -80,54 +78,54 @@ class Rejected(NotDone):
         if code not in REFUSAL_CODES:
             allowed = ", ".join(sorted(known.name for known in REFUSAL_CODES))
             raise ValueError(
-                f"{code!r} is no clear refusal, because gRPC itself makes it or because it says something else: "
-                f"use one of {allowed}; for 'not now', raise TryLater"
+                f"{code!r} is not a rejection code: use a grpc.StatusCode from {allowed}, or raise TryLater for a "
+                "temporary failure"
             )
         super().__init__(message)
-        # A caller without a type checker may hand on an exception as it is, and this has to arrive as a no.
+        # Untyped callers may pass an exception as the message. It must still arrive as a rejection.
         self.message, self.reason, self.code, self.sealed = str(message), str(reason), code, sealed
 
 
 class TryLater(NotDone):
-    """Not now: nothing was done for this call, and repeating it later can help. Counts as not sent.
+    """Ask for a retry: the handler did nothing, and the attempt counts as not sent.
 
-    Raise it only before anything was done: the coordinator takes it as proof that the call did not begin.
+    Raise it only before any side effect. The coordinator takes it as proof that the call did not start.
 
     Args:
-        message: for people. Cut after 1,024 bytes of UTF-8.
-        retry_after: when repeating makes sense (`google.rpc.RetryInfo`), obeyed up to the step's longest back-off; None
-            leaves it to the step's back-off. A negative time counts as none at all.
+        message: Text shown with the saga, truncated as for `Rejected`.
+        retry_after: The requested delay (`google.rpc.RetryInfo`), capped by the step's maximum backoff. None uses the
+            step's backoff. A negative delay counts as zero.
     """
 
     def __init__(self, message: str, retry_after: timedelta | None = None) -> None:
-        # A caller without a type checker may take it for seconds.
+        # Untyped callers may pass seconds.
         if not isinstance(retry_after, timedelta | None):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise TypeError(f"retry_after={retry_after!r} is no timedelta")
+            raise TypeError(f"retry_after must be a timedelta, got {retry_after!r}")
         super().__init__(message)
         self.message, self.retry_after = str(message), retry_after
 
 
 class NotInStep(AmendsError):
-    """Asked for the current step where there is none, or after it was answered. The text says what to do instead."""
+    """There is no current step, or its handler has returned. The message says what to do instead."""
 
 
-def refusal_in(fault: BaseException) -> BaseException:
-    """The refusal that a group of exceptions comes down to, as `asyncio.TaskGroup` makes them; else the fault itself.
+def refusal_in(error: BaseException) -> BaseException:
+    """Unwrap the refusal from an exception group, or return the exception unchanged.
 
-    It is one only where every task that ended badly refused: what else went wrong beside it may have done something, so
-    that nothing is proven. Of several refusals a `Rejected` counts, and of these the first.
+    A group counts only if all its members are refusals, since any other failed task may have had an effect. The first
+    `Rejected` takes precedence.
     """
-    leaves = list(_leaves(fault))
+    leaves = list(_leaves(error))
     refusals = [leaf for leaf in leaves if isinstance(leaf, NotDone)]
     if len(refusals) < len(leaves):
-        return fault
+        return error
     return next((refusal for refusal in refusals if isinstance(refusal, Rejected)), refusals[0])
 
 
-def _leaves(fault: BaseException) -> Iterator[BaseException]:
-    if not isinstance(fault, BaseExceptionGroup):
-        yield fault
+def _leaves(error: BaseException) -> Iterator[BaseException]:
+    if not isinstance(error, BaseExceptionGroup):
+        yield error
         return
-    group = cast("BaseExceptionGroup[BaseException]", fault)
+    group = cast("BaseExceptionGroup[BaseException]", error)
     for each in group.exceptions:
         yield from _leaves(each)

@@ -40,7 +40,7 @@ def test_valid_files_have_no_errors(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("tls", "said"),
+    ("tls", "expected"),
     [
         (TlsOptions(ca_file="shop.key"), "shop.key in the secrets directory contains no PEM CA certificates"),
         (TlsOptions(client_certificate_file="shop.pem", client_key_file="stranger.key"), "shop.pem and stranger.key"),

@@ -104,7 +104,7 @@ async def test_without_its_secret_nothing_is_sent(tmp_path: Path) -> None:
         for tls, token_file, expected in (
             (TlsOptions(ca_file="gone.pem"), "", "gone.pem in the coordinator's secrets directory (No such file"),
             (TlsOptions(ca_file="ca.pem"), "", "ca.pem in the secrets directory contains no PEM CA certificates"),
-            (TlsOptions(ca_file="../ca.pem"), "", "without any folder"),
+            (TlsOptions(ca_file="../ca.pem"), "", "without a directory"),
             (TlsOptions(), "empty", "empty in the secrets directory must hold one token"),
         ):
             directory = OneStatic(StaticConnection(target=address, tls=tls, token_file=token_file))

@@ -15,13 +15,13 @@ from tests.support.participant.calls import Inventory, ReserveContext
 
 
 async def reserve(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
-    """Says that it began, and ends when it is told to by a line of input."""
+    """Print that the call started, then wait for a line on stdin."""
     say("reserving")
     await asyncio.to_thread(until_told)
     return ReserveResponse(reservation_id="r-1")
 
 
-class HalfPlainInventory(Inventory):
+class MixedInventory(Inventory):
     """Reserves on the loop and releases in a thread."""
 
     def Release(  # type: ignore[override] # the stubs that are generated here know asynchronous handlers only
@@ -36,12 +36,11 @@ class HalfPlainInventory(Inventory):
 
 
 def until_told() -> None:
-    """Waits for a line "go on" that nobody else has taken: what Python buffers of input is not for several threads."""
+    """Read one "go on" line unbuffered, because several threads share stdin."""
     os.read(sys.stdin.fileno(), len("go on\n"))
 
 
 def say(word: str) -> None:
-    """A line of output, at once."""
     sys.stdout.write(f"{word}\n")
     sys.stdout.flush()
 
@@ -49,7 +48,7 @@ def say(word: str) -> None:
 async def serve(coordinator: str) -> None:
     """Serves until it is told to stop."""
     server = ParticipantServer("inventory", coordinator=coordinator)
-    server.add(HalfPlainInventory(reserve))
+    server.add(MixedInventory(reserve))
     await server.serve()
 
 

@@ -1,4 +1,4 @@
-"""How a handler ends, seen from a channel that knows nothing of the SDK: codes, texts and trailers."""
+"""The status codes, messages and trailers that a plain gRPC client receives from a handler."""
 
 from __future__ import annotations
 
@@ -35,8 +35,6 @@ SECRET = "4111-1111-1111-1111"
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What came back."""
-
     code: grpc.StatusCode
     text: str
     trailers: Mapping[str, str | bytes]
@@ -51,7 +49,6 @@ class Answer:
 
 @asynccontextmanager
 async def serving(behaviour: Behaviour, *, capacity: int = 0) -> AsyncGenerator[grpc.aio.Channel]:
-    """A channel to an inventory that reserves like this."""
     async with serving_servicer(Inventory(behaviour), capacity=capacity) as channel:
         yield channel
 
@@ -60,13 +57,12 @@ async def serving(behaviour: Behaviour, *, capacity: int = 0) -> AsyncGenerator[
 async def serving_servicer(
     servicer: InventoryServiceServicer, *, capacity: int = 0, threads: int = 16
 ) -> AsyncGenerator[grpc.aio.Channel]:
-    """A channel to a participant that serves it."""
     server = ParticipantServer(
         "inventory", coordinator=NO_COORDINATOR, capacity=capacity, stop_grace_s=0, threads=threads
     )
     server.add(servicer)
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
-        await channel.channel_ready()  # a short deadline is for the call alone
+        await channel.channel_ready()  # keeps connection time out of short deadlines
         yield channel
 
 
@@ -88,7 +84,7 @@ async def reserve(
 
 
 async def answer_of(behaviour: Behaviour, metadata: tuple[tuple[str, str], ...] | None = None) -> Answer:
-    """What one call of a step that behaves like this is answered."""
+    """Call a handler once and return its reply."""
     async with serving(behaviour) as channel:
         return await reserve(channel, as_step() if metadata is None else metadata)
 
@@ -97,8 +93,8 @@ def _pairs(metadata: grpc.aio.Metadata | None) -> list[tuple[str, str | bytes]]:
     return [(key, value) for key, value in metadata or ()]
 
 
-async def test_success_has_no_trailers_of_ours() -> None:
-    """S4: an ordinary answer is an ordinary answer."""
+async def test_success_has_no_amends_trailers() -> None:
+    """S4."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         assert current_step().key == "order-1/reserve/action"
@@ -109,8 +105,8 @@ async def test_success_has_no_trailers_of_ours() -> None:
     assert answer.trailers == {}
 
 
-async def test_rejected() -> None:
-    """S4: a clear no arrives as one, with its reason."""
+async def test_rejection_carries_its_reason() -> None:
+    """S4."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         context.set_trailing_metadata((("shop-shelf", "7"),))
@@ -125,18 +121,18 @@ async def test_rejected() -> None:
     assert answer.trailers["shop-shelf"] == "7"
 
 
-async def test_a_long_refusal_is_still_a_refusal() -> None:
-    """S4: a text that is too long for gRPC is cut, instead of making a no an unknown."""
+async def test_long_rejection_is_truncated() -> None:
+    """S4."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         raise Rejected("ü" * 100_000, reason="R" * 100_000)
 
     answer = await answer_of(behaviour)
-    assert (answer.code, answer.text) == (grpc.StatusCode.FAILED_PRECONDITION, "ü" * 512)
+    assert (answer.code, answer.text) == (grpc.StatusCode.FAILED_PRECONDITION, "ü" * 170)
 
 
-async def test_try_later() -> None:
-    """S4: "not now" proves that nothing began, and says when to come again."""
+async def test_try_later_reports_not_executed_and_delay() -> None:
+    """S4."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         raise TryLater("stocktaking", timedelta(seconds=3))
@@ -149,8 +145,8 @@ async def test_try_later() -> None:
     assert info.retry_delay.ToTimedelta() == timedelta(seconds=3)
 
 
-async def test_abort_saga_succeeds_and_says_so() -> None:
-    """S10: the step is done, and the wish to roll back comes along, cut between two characters."""
+async def test_abort_saga_succeeds_with_truncated_reason() -> None:
+    """S10."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         context.set_trailing_metadata((("shop-shelf", "7"),))
@@ -162,8 +158,8 @@ async def test_abort_saga_succeeds_and_says_so() -> None:
     assert answer.trailers == {"shop-shelf": "7", "amends-abort-bin": ("a" + "ß" * 255).encode()}
 
 
-async def test_abort_saga_counts_only_when_the_handler_returns() -> None:
-    """S4: a refusal after abort_saga is a refusal."""
+async def test_rejection_overrides_abort_saga() -> None:
+    """S4."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         current_step().abort_saga("not needed")
@@ -174,8 +170,8 @@ async def test_abort_saga_counts_only_when_the_handler_returns() -> None:
     assert "amends-abort-bin" not in answer.trailers
 
 
-async def test_an_unexpected_exception_keeps_its_text_to_itself(caplog: pytest.LogCaptureFixture) -> None:
-    """S4: what proves nothing is UNKNOWN; the text stays here, with its traceback and the key, and never leaves."""
+async def test_unexpected_exception_is_logged_and_masked(caplog: pytest.LogCaptureFixture) -> None:
+    """S4."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         raise ValueError(f"card {SECRET}")
@@ -198,8 +194,10 @@ async def test_an_unexpected_exception_keeps_its_text_to_itself(caplog: pytest.L
         (ReleaseResponse(), "returned ReleaseResponse instead of shop.inventory.v1.ReserveResponse"),
     ],
 )
-async def test_a_wrong_return_value_is_told(returned: object, told: str, caplog: pytest.LogCaptureFixture) -> None:
-    """S4: gRPC would send nothing at all as OK; what was done is unknown, and the log says where to look."""
+async def test_wrong_return_value_is_internal_error(
+    returned: object, told: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """S4: gRPC alone would send OK without a message."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         return cast("ReserveResponse", returned)
@@ -210,8 +208,7 @@ async def test_a_wrong_return_value_is_told(returned: object, told: str, caplog:
     assert re.search(r"Inventory\.Reserve \(.+calls\.py:\d+\)", said), "it names the line to mend"
 
 
-async def test_a_method_that_only_the_callers_proto_has() -> None:
-    """A wiring fault, in words: the generated code here is older than the saga's, or a name is misspelt."""
+async def test_unknown_method_lists_known_methods() -> None:
     async with serving(reserve_at_once) as channel:
         method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/{SERVICE}/Refund")
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -220,8 +217,8 @@ async def test_a_method_that_only_the_callers_proto_has() -> None:
     assert f"participant inventory has no {SERVICE}/Refund, only Reserve, Release: " in (caught.value.details() or "")
 
 
-async def test_grpcs_own_ways_pass_through() -> None:
-    """S4: a handler may abort or set a code as in any gRPC server, also if it swallows its own abort."""
+async def test_context_abort_and_set_code_pass_through() -> None:
+    """S4: even if the handler catches its own abort."""
 
     async def aborts(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         await context.abort(grpc.StatusCode.ABORTED, "once more", (("shop-shelf", "7"),))
@@ -243,7 +240,7 @@ async def test_grpcs_own_ways_pass_through() -> None:
 
 
 async def test_a_deadline_cancels_the_handler() -> None:
-    """S4: a handler whose time is over is cancelled, and may clean up; the caller learns nothing of it."""
+    """S4."""
     cancelled = asyncio.Event()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -264,8 +261,8 @@ async def test_a_deadline_cancels_the_handler() -> None:
     assert answer.code is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
-async def test_calls_that_no_coordinator_made_have_no_step() -> None:
-    """S2: direct callers are served as ever, also with an idempotency key of their own; only the step is missing."""
+async def test_ordinary_call_has_no_step() -> None:
+    """S2: even with its own idempotency key."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         if request.sku == "step":
@@ -282,15 +279,15 @@ async def test_calls_that_no_coordinator_made_have_no_step() -> None:
             assert (answer.code, "raised NotInStep" in answer.text) == (grpc.StatusCode.UNKNOWN, True)
 
 
-async def test_a_step_that_cannot_be_read_is_not_run(caplog: pytest.LogCaptureFixture) -> None:
-    """S2: a handler never runs with a guessed key; the answer is that of a wiring fault, and says what is wrong."""
+async def test_malformed_step_is_not_run(caplog: pytest.LogCaptureFixture) -> None:
+    """S2."""
     runs: list[str] = []
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         runs.append(request.sku)
         return ReserveResponse()
 
-    without_key = tuple(pair for pair in as_step() if pair[0] != "idempotency-key")  # a proxy took it out
+    without_key = tuple(pair for pair in as_step() if pair[0] != "idempotency-key")  # stripped by a proxy
     for metadata, problem in (
         (as_step(amends_attempt="first"), "incomplete or malformed"),
         (without_key, "idempotency-key is missing"),
@@ -301,8 +298,8 @@ async def test_a_step_that_cannot_be_read_is_not_run(caplog: pytest.LogCaptureFi
     assert any("incomplete or malformed" in record.getMessage() for record in caplog.records)
 
 
-async def test_a_full_participant_says_that_it_did_not_begin() -> None:
-    """L2: what is over the capacity is not run, and proves it; a place that is free again is used."""
+async def test_call_over_capacity_is_not_executed() -> None:
+    """L2."""
     begun, go_on = asyncio.Event(), asyncio.Event()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -317,12 +314,12 @@ async def test_a_full_participant_says_that_it_did_not_begin() -> None:
         go_on.set()
         after = [(await first).code, (await reserve(channel, as_step("order-2"))).code]
     assert (full.code, full.trailers["amends-executed"]) == (grpc.StatusCode.UNAVAILABLE, "no")
-    assert full.text == "inventory is full: 1 at once is all it takes"
+    assert full.text == "inventory is full (capacity 1)"
     assert after == [grpc.StatusCode.OK, grpc.StatusCode.OK]
 
 
-async def test_the_callers_trace_goes_on_in_the_handler() -> None:
-    """S2: spans that a handler makes hang under the attempt's, and nothing is left behind for the next call."""
+async def test_trace_context_is_current_only_during_the_call() -> None:
+    """S2."""
     seen: list[tuple[str, str, str]] = []
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:

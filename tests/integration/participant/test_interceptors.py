@@ -1,4 +1,4 @@
-"""A team's own interceptors stand before the steps: they let through, count and refuse as in any gRPC server."""
+"""Application interceptors work on a ParticipantServer as on any gRPC server."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ OK, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN
 
 
 class Authenticating(grpc.aio.ServerInterceptor):
-    """Lets those through who know the word, and whoever asks for health."""
+    """Requires a password, except for health checks."""
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -54,7 +54,7 @@ class Authenticating(grpc.aio.ServerInterceptor):
 
 
 class Counting(grpc.aio.ServerInterceptor):
-    """Notes what passes: the saga, the request, and how it ended."""
+    """Records each call's saga, request and status."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[str, str, str]] = []
@@ -70,7 +70,7 @@ class Counting(grpc.aio.ServerInterceptor):
 
         async def counted(request: Message, context: Context) -> Message:
             with pytest.raises(NotInStep):
-                current_step()  # begins behind the interceptors
+                current_step()  # not set in interceptors
             end = "aborted"
             try:
                 response = await inner(request, context)
@@ -107,14 +107,14 @@ class Failing(grpc.aio.ServerInterceptor):
 
 
 class Rewritten(NamedTuple):
-    """A call's details with other metadata than it came with."""
+    """Call details with replaced metadata."""
 
     method: str
     invocation_metadata: grpc.aio.Metadata
 
 
-class Tenanting(grpc.aio.ServerInterceptor):
-    """Writes more into a call's metadata than came with it, in gRPC's own type."""
+class AddingTenant(grpc.aio.ServerInterceptor):
+    """Adds a header, using gRPC's Metadata type."""
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -127,27 +127,26 @@ class Tenanting(grpc.aio.ServerInterceptor):
 async def intercepted(
     *interceptors: grpc.aio.ServerInterceptor, behaviour: Behaviour = reserve_at_once
 ) -> AsyncGenerator[grpc.aio.Channel]:
-    """A channel to an inventory behind them."""
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, stop_grace_s=0, interceptors=interceptors)
     server.add(Inventory(behaviour))
     async with server, grpc.aio.insecure_channel(server.address) as channel:
         yield channel
 
 
-async def test_an_interceptor_may_hand_on_other_metadata() -> None:
-    """S2: the step is the one that the details tell of, whatever gRPC's type for them is."""
+async def test_interceptor_may_replace_metadata() -> None:
+    """S2."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         return ReserveResponse(reservation_id=current_step().key)
 
-    async with intercepted(Tenanting(), behaviour=behaviour) as channel:
+    async with intercepted(AddingTenant(), behaviour=behaviour) as channel:
         answer = await reserve(channel, as_step())
     assert answer.code is OK
     assert ReserveResponse.FromString(answer.response).reservation_id == dict(as_step())["idempotency-key"]
 
 
 async def test_interceptors_see_every_call_as_in_any_server() -> None:
-    """S2: the first is the outermost; they see messages; what is denied has neither run nor used its key."""
+    """S2: the first is outermost, they see messages, and a denied call does not use its key."""
     ran: list[str] = []
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -175,10 +174,8 @@ async def test_interceptors_see_every_call_as_in_any_server() -> None:
 
 
 @pytest.mark.parametrize("around", [False, True], ids=["before the call", "around the handler"])
-async def test_what_an_interceptor_raises_keeps_its_text_to_itself(
-    around: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    """S4: gRPC would send the text of it, and of a refusal nothing; here it is what a handler's would be."""
+async def test_interceptor_exception_is_masked(around: bool, caplog: pytest.LogCaptureFixture) -> None:
+    """S4."""
     with caplog.at_level(logging.INFO, "amends.participant"):
         async with intercepted(Failing(lambda: ValueError(f"card {SECRET}"), around=around)) as channel:
             answer = await reserve(channel, as_step(), timeout_s=5)
@@ -190,8 +187,8 @@ async def test_what_an_interceptor_raises_keeps_its_text_to_itself(
     assert any(record.exc_info and SECRET in str(record.exc_info[1]) for record in caplog.records)
 
 
-async def test_a_handler_that_something_of_its_own_cancels_is_answered_for() -> None:
-    """S4: gRPC would say nothing, and the caller would wait for its deadline; nothing is proven, and told at once."""
+async def test_cancelled_subtask_fails_the_call() -> None:
+    """S4: gRPC alone would leave the caller waiting for its deadline."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         waiting = asyncio.get_running_loop().create_future()
@@ -205,8 +202,6 @@ async def test_a_handler_that_something_of_its_own_cancels_is_answered_for() -> 
 
 
 class Talking(ServerReflectionServicer):  # type: ignore[misc] # grpcio-reflection ships no types
-    """A stream that ends as it is told to."""
-
     def __init__(self, fault: BaseException) -> None:
         self._fault = fault
 
@@ -218,8 +213,8 @@ class Talking(ServerReflectionServicer):  # type: ignore[misc] # grpcio-reflecti
             raise self._fault
 
 
-async def test_streams_refuse_and_fail_like_everything_else() -> None:
-    """S4: a stream is no step, but what it raises is answered for, and its text stays here."""
+async def test_stream_exceptions_are_masked_and_rejections_sent() -> None:
+    """S4."""
     ends: list[tuple[grpc.StatusCode, str]] = []
     for fault in (Rejected("not for you"), ValueError(f"card {SECRET}")):
         server = ParticipantServer("talk", coordinator=NO_COORDINATOR, stop_grace_s=0)

@@ -1,4 +1,4 @@
-"""What a participant remembers of keys, seen from a channel that knows nothing of the SDK."""
+"""A participant's in-memory tracking of idempotency keys."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ABORTED, OK = grpc.StatusCode.ABORTED, grpc.StatusCode.OK
 
 
 async def test_f06_another_request_under_a_key_does_not_run() -> None:
-    """F06, S2: refused as unknown; the key's own request may come again, also where the call was refused."""
+    """F06, S2: the original request may still be repeated."""
     bodies: list[str] = []
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -35,13 +35,13 @@ async def test_f06_another_request_under_a_key_does_not_run() -> None:
         elsewhere = await reserve(channel, as_step(amends_ledger="staging"), sku="ninety-nine")
         plain = await reserve(channel, (), sku="ninety-nine")
     assert [answer.code for answer in (first, other, again, elsewhere, plain)] == [OK, ABORTED, OK, OK, OK]
-    assert "came with another request before" in other.text
+    assert "was used for another request" in other.text
     assert "amends-executed" not in other.trailers, "it proves nothing about the call that ran"
     assert bodies == ["ten", "ten", "ninety-nine", "ninety-nine"]
 
 
 async def test_f06_fifty_mixed_calls_at_once_run_one_body_at_a_time() -> None:
-    """F06, S2: whichever request comes first owns the key; copies of it never run beside it."""
+    """F06, S2: the first request owns the key."""
     running: Counter[str] = Counter()
     most = 0
 
@@ -63,8 +63,8 @@ async def test_f06_fifty_mixed_calls_at_once_run_one_body_at_a_time() -> None:
     assert len(served) == 1
 
 
-async def test_a_copy_waits_for_the_call_that_runs() -> None:
-    """S2, S5: the handler of an attempt that nobody waits for any more still runs; the next begins after its end."""
+async def test_duplicate_waits_for_cancelled_handler_to_finish() -> None:
+    """S2, S5."""
     began, goes_on, events = asyncio.Event(), asyncio.Event(), list[str]()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -75,7 +75,7 @@ async def test_a_copy_waits_for_the_call_that_runs() -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            await goes_on.wait()  # cleans up, and takes its time for it
+            await goes_on.wait()  # slow cleanup
             events.append("the first ends")
         raise AssertionError
 
@@ -94,7 +94,7 @@ async def test_a_copy_waits_for_the_call_that_runs() -> None:
 
 
 async def test_a_request_that_does_not_parse_does_not_run() -> None:
-    """S4: the two ends speak different protos: nothing ran, and the answer says so."""
+    """S4."""
     async with serving(not_to_be_called) as channel:
         method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/{RESERVE}")
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -104,42 +104,37 @@ async def test_a_request_that_does_not_parse_does_not_run() -> None:
 
 
 async def not_to_be_called(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
-    """Fails."""
     raise AssertionError(request)
 
 
 def step(saga_id: str, *, remaining_s: float | None = None) -> StepContext:
-    """The step of a saga."""
     return StepContext.from_metadata(as_step(saga_id), time_remaining=lambda: remaining_s)
 
 
 def undo(saga_id: str, *, remaining_s: float | None = None) -> StepContext:
-    """What undoes it."""
     key = step(saga_id).key
     about = as_step(saga_id, idempotency_key=f"{key}/undo", amends_action_key=key)
     return StepContext.from_metadata(about, time_remaining=lambda: remaining_s)
 
 
 def begin(memory: KeyMemory, step: StepContext, request: bytes = b"ten", method: str = RESERVE) -> None:
-    """Begin in a thread, after what is in the way."""
     while (other := memory.begin(step, method, request)) is not None:
         wait_in_thread(other, step)
 
 
 async def begin_on_loop(memory: KeyMemory, step: StepContext, request: bytes = b"ten", method: str = RESERVE) -> None:
-    """Begin on the loop, after what is in the way."""
     while (other := memory.begin(step, method, request)) is not None:
         await wait_on_loop(other, step)
 
 
-async def test_the_memory_is_bounded_and_running_calls_never_fall_out_of_it() -> None:
-    """F06: the keys that came last are remembered longest; ended ones beyond the bound are forgotten."""
+async def test_key_memory_evicts_oldest_finished_keys() -> None:
+    """F06."""
     memory = KeyMemory(limit=2)
     await begin_on_loop(memory, step("runs"))
     for saga_id in ("a", "b", "c"):
         await begin_on_loop(memory, step(saga_id))
         memory.end(step(saga_id))
-    await begin_on_loop(memory, step("a"), b"ninety-nine")  # forgotten: nobody can tell any more
+    await begin_on_loop(memory, step("a"), b"ninety-nine")  # evicted
     for saga_id in ("runs", "b", "c"):
         with pytest.raises(KeyInUseError, match="another request"):
             await begin_on_loop(memory, step(saga_id), b"ninety-nine")
@@ -152,11 +147,11 @@ async def test_the_memory_is_bounded_and_running_calls_never_fall_out_of_it() ->
 
 
 @pytest.mark.parametrize("known_as", [hash, tuple])
-def test_f06_a_key_is_known_by_its_number_or_where_that_is_short_by_itself(
+def test_f06_keys_are_tracked_with_any_hash_width(
     known_as: Callable[[tuple[str, str]], Hashable], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """F06: one request per key also on a Python whose hashes have 32 bits, where two of many keys may share one."""
-    monkeypatch.setattr(context, "_known_as", known_as)
+    """F06: 32-bit hashes can collide."""
+    monkeypatch.setattr(context, "_key_id", known_as)
     memory = KeyMemory()
     first = step("order-1")
     assert isinstance(first.ledger_key, int if known_as is hash else tuple)
@@ -168,8 +163,8 @@ def test_f06_a_key_is_known_by_its_number_or_where_that_is_short_by_itself(
         begin(memory, step("order-1"), b"eleven")
 
 
-def test_a_copy_in_a_thread_waits_and_gives_up_at_its_deadline() -> None:
-    """S2, S5: the same for calls that have a thread of their own, and for the undo of an action that runs."""
+def test_threaded_duplicate_waits_until_its_deadline() -> None:
+    """S2, S5: so does the compensation of a running action."""
     memory = KeyMemory()
     begin(memory, step("order-1"))
     with pytest.raises(KeyInUseError, match="is running"):

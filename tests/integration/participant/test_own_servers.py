@@ -1,4 +1,4 @@
-"""Servers that a team runs itself: the pieces of `ParticipantServer`, for asyncio and for threads."""
+"""Step interceptors and announcers on an application's own asyncio or sync server."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ from amends import (
 )
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer, add_InventoryServiceServicer_to_server
-from tests.integration.participant.test_announcing import CONFLICT
 from tests.integration.participant.test_answers import Answer, answer_of, reserve
-from tests.integration.participant.test_plain_handlers import (
+from tests.integration.participant.test_registration import CONFLICT
+from tests.integration.participant.test_sync_handlers import (
     ENDS,
     GRPCS_WAYS,
     LONG_S,
     OK,
     TRACEPARENT,
     End,
-    NotingGuard,
+    RecordingGuard,
     answer_of_plain,
     fail,
     given_up,
@@ -48,8 +48,8 @@ from tests.support.participant.calls import (
     SERVICE,
     Inventory,
     PlainBehaviour,
-    PlainInventory,
     ReserveContext,
+    SyncInventory,
     as_step,
 )
 from tests.support.participant.registry import Registry, serving_registry
@@ -61,7 +61,6 @@ ABORTED = grpc.StatusCode.ABORTED
 async def own_aio_server(
     servicer: InventoryServiceServicer, interceptor: StepInterceptor | None = None
 ) -> AsyncGenerator[grpc.aio.Channel]:
-    """A channel to an asyncio server as gRPC's own examples make one, with the interceptor."""
     server = grpc.aio.server(interceptors=[interceptor or StepInterceptor("inventory")])
     add_InventoryServiceServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")
@@ -77,11 +76,10 @@ async def own_aio_server(
 async def own_sync_server(
     behaviour: PlainBehaviour, interceptor: SyncStepInterceptor | None = None
 ) -> AsyncGenerator[grpc.aio.Channel]:
-    """A channel to a synchronous server as gRPC's own examples make one, with the interceptor."""
     with ThreadPoolExecutor(8) as threads:
         server = grpc.server(threads, interceptors=[interceptor or SyncStepInterceptor("inventory")])
-        # The stubs that are generated here know asynchronous servers only.
-        add_InventoryServiceServicer_to_server(PlainInventory(behaviour), server)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+        # The generated stubs describe only asyncio servers.
+        add_InventoryServiceServicer_to_server(SyncInventory(behaviour), server)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         try:
@@ -93,7 +91,7 @@ async def own_sync_server(
 
 @pytest.mark.parametrize("end", ENDS, ids=lambda end: end.__name__)
 async def test_own_servers_answer_as_participant_server_does(end: End) -> None:
-    """S4: what proves something, and what nothing, depends neither on the server nor on how a handler is written."""
+    """S4."""
 
     async def asynchronous(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         context.set_trailing_metadata((("shop-shelf", "7"),))
@@ -106,7 +104,7 @@ async def test_own_servers_answer_as_participant_server_does(end: End) -> None:
     metadata = as_step(traceparent=TRACEPARENT)
     async with own_aio_server(Inventory(asynchronous)) as channel:
         on_loop = await reserve(channel, metadata)
-    async with own_aio_server(PlainInventory(plain)) as channel:
+    async with own_aio_server(SyncInventory(plain)) as channel:
         in_thread = await reserve(channel, metadata)
     async with own_sync_server(plain) as channel:
         synchronous = await reserve(channel, metadata)
@@ -114,17 +112,15 @@ async def test_own_servers_answer_as_participant_server_does(end: End) -> None:
     assert synchronous == await answer_of_plain(plain)
 
 
-async def test_grpcs_own_ways_pass_through_a_synchronous_server() -> None:
-    """S4: a handler may abort or set a code as ever, also if it swallows its own abort."""
+async def test_context_abort_and_set_code_pass_through_sync_server() -> None:
+    """S4."""
     for behaviour in GRPCS_WAYS:
         async with own_sync_server(behaviour) as channel:
             assert await reserve(channel, as_step()) == Answer(ABORTED, "once more", {})
 
 
-async def test_a_call_without_a_deadline_is_a_step_like_others() -> None:
-    """S2: somebody calls by hand, with a coordinator's metadata. What waits for time to be over waits for no such time:
-    a copy for the first call's end, a barrier for its row.
-    """
+async def test_step_without_deadline_can_wait() -> None:
+    """S2: the sync server's huge time_remaining must not be used as a timeout."""
     begun, go_on = threading.Event(), threading.Event()
     engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
     barrier.TABLES.create_all(engine)
@@ -135,7 +131,7 @@ async def test_a_call_without_a_deadline_is_a_step_like_others() -> None:
         with barrier.transaction(sessionmaker(engine)):
             return ReserveResponse(reservation_id=f"{current_step().time_remaining()}")
 
-    for serving in (own_sync_server(behaviour), own_aio_server(PlainInventory(behaviour))):
+    for serving in (own_sync_server(behaviour), own_aio_server(SyncInventory(behaviour))):
         begun.clear()
         go_on.clear()
         async with serving as channel:
@@ -153,7 +149,7 @@ EndThrough = Callable[[grpc.ServicerContext], None]
 
 
 def ended(end: EndThrough, kind: str) -> tuple[grpc.StatusCode, str | None]:
-    """How a method of a synchronous server that no proto describes ends, if its handler ends like this."""
+    """Call a sync server's method that has no descriptor, and return the status."""
 
     def answer(request: bytes, context: grpc.ServicerContext) -> bytes:
         end(context)
@@ -183,16 +179,16 @@ def ended(end: EndThrough, kind: str) -> tuple[grpc.StatusCode, str | None]:
 
 
 @pytest.mark.parametrize("kind", ["Once", "Often"])
-def test_what_is_no_step_of_a_synchronous_server_refuses_and_fails_like_everything_else(kind: str) -> None:
-    """S4: streams, and methods that no proto describes: what they raise is answered for, and a text stays here."""
+def test_sync_server_masks_exceptions_of_non_steps(kind: str) -> None:
+    """S4."""
     assert ended(lambda _: refuse(), kind) == (grpc.StatusCode.OUT_OF_RANGE, "sold out")
     assert ended(lambda context: context.abort(ABORTED, "once more"), kind) == (ABORTED, "once more")
     code, text = ended(lambda _: fail(), kind)
     assert (code, "secret" in (text or "")) == (grpc.StatusCode.UNKNOWN, False)
 
 
-async def test_a_synchronous_server_gives_each_key_one_handler_at_a_time() -> None:
-    """S2, F06: a copy waits for the call that runs; another request under its key never runs; a full server says so."""
+async def test_sync_server_enforces_keys_and_capacity() -> None:
+    """S2, F06."""
     began, goes_on, ran = threading.Event(), threading.Event(), list[str]()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
@@ -213,12 +209,12 @@ async def test_a_synchronous_server_gives_each_key_one_handler_at_a_time() -> No
         assert ((await first).code, other.code) == (OK, ABORTED)
         assert await asyncio.to_thread(interceptor.wait_idle, LONG_S)
     assert copy.code in {ABORTED, grpc.StatusCode.DEADLINE_EXCEEDED}
-    assert ran[:2] == ["1 begins", "1 ends"]  # whoever gave up in that very moment may still run after it
+    assert ran[:2] == ["1 begins", "1 ends"]  # a call cancelled at that moment may still run afterwards
 
 
-async def test_a_guard_decides_in_the_thread_of_a_synchronous_server() -> None:
-    """S4: commit and rollback come where the handler ran, and their verdict is sent."""
-    guard, threads = NotingGuard(None), list[int]()
+async def test_guard_runs_in_sync_server_thread() -> None:
+    """S4."""
+    guard, threads = RecordingGuard(None), list[int]()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         current_step().state.guard = guard
@@ -234,8 +230,8 @@ async def test_a_guard_decides_in_the_thread_of_a_synchronous_server() -> None:
     assert guard.asked == [("returned", threads[0]), ("Rejected", threads[1])]
 
 
-async def test_an_own_server_can_wait_for_its_threads() -> None:
-    """S5: what gRPC's stop() knows nothing of is waited for, within a bound."""
+async def test_wait_idle_covers_handler_threads() -> None:
+    """S5."""
     began, goes_on = threading.Event(), threading.Event()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
@@ -244,7 +240,7 @@ async def test_an_own_server_can_wait_for_its_threads() -> None:
         return ReserveResponse()
 
     interceptor = StepInterceptor("inventory")
-    async with own_aio_server(PlainInventory(behaviour), interceptor) as channel:
+    async with own_aio_server(SyncInventory(behaviour), interceptor) as channel:
         call = asyncio.create_task(reserve(channel, as_step()))
         assert await asyncio.to_thread(began.wait, LONG_S)
         await given_up(call)
@@ -253,8 +249,8 @@ async def test_an_own_server_can_wait_for_its_threads() -> None:
     assert await interceptor.wait_idle(LONG_S)
 
 
-async def test_an_announcer_announces_what_another_server_serves() -> None:
-    """L1: from start to stop the coordinator knows the instance, by its servicers or by names."""
+async def test_announcer_registers_servicers_or_service_names() -> None:
+    """L1."""
     registry = Registry()
     async with serving_registry(registry) as port:
         for number, what in enumerate(({"servicers": [Inventory()]}, {"services": [SERVICE]})):
@@ -276,8 +272,8 @@ async def test_an_announcer_announces_what_another_server_serves() -> None:
                 await announcer.announced()
 
 
-async def test_an_announcer_of_a_program_without_a_loop() -> None:
-    """L1: the same from a thread of its own, and a conflict is told to whoever waits."""
+async def test_sync_announcer_registers_and_reports_conflicts() -> None:
+    """L1."""
     registry = Registry()
 
     def program(coordinator: str) -> str:
@@ -301,17 +297,17 @@ async def test_an_announcer_of_a_program_without_a_loop() -> None:
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        ({"name": "Payments"}, "'Payments' is no name of a participant"),
-        ({"coordinator": "localhost"}, "write host:port"),
-        ({"address": "0.0.0.0:7101"}, "no address that a coordinator can call"),
-        ({"address": "payments"}, "no address that a coordinator can call"),
+        ({"name": "Payments"}, "invalid participant name 'Payments'"),
+        ({"coordinator": "localhost"}, "expected HOST:PORT"),
+        ({"address": "0.0.0.0:7101"}, "invalid address="),
+        ({"address": "payments"}, "invalid address="),
         ({"capacity": -1}, "capacity=-1"),
         ({"services": []}, "serves nothing"),
         ({"services": ["shop.v1.Nothing"]}, "no imported _pb2 module describes the service shop.v1.Nothing"),
     ],
 )
-def test_arguments_that_cannot_work_are_refused(arguments: dict[str, object], sentence: str) -> None:
-    """L2: what could never be reached is refused before it is announced."""
+def test_invalid_announcer_arguments(arguments: dict[str, object], sentence: str) -> None:
+    """L2."""
     usual: dict[str, object] = {
         "name": "inventory",
         "coordinator": NO_COORDINATOR,
@@ -322,8 +318,8 @@ def test_arguments_that_cannot_work_are_refused(arguments: dict[str, object], se
         Announcer(**{**usual, **arguments})  # type: ignore[arg-type] # pyright: ignore[reportArgumentType] # wrong on purpose
 
 
-def test_descriptors_may_come_along() -> None:
-    """L1: a server without generated code announces the files that describe it."""
+def test_announcer_accepts_explicit_descriptors() -> None:
+    """L1."""
     files = descriptor_pb2.FileDescriptorSet(file=[descriptor_pb2.FileDescriptorProto(name="far.proto")])
     with SyncAnnouncer(
         Announcer(

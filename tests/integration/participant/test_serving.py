@@ -1,4 +1,4 @@
-"""Starting and stopping: ports, health, calls in hand, signals."""
+"""Startup and shutdown: ports, health, running calls and signals."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from tests.support.participant.calls import (
     NO_COORDINATOR,
     SERVICE,
     Inventory,
-    PlainInventory,
     ReserveContext,
+    SyncInventory,
     as_step,
 )
 from tests.support.participant.registry import Registry, serving_registry
 
 
 async def health_of(channel: grpc.aio.Channel, service: str) -> str:
-    """What the standard health service says, by name."""
+    """Return a service's health status."""
     check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/grpc.health.v1.Health/Check")
     answer = await check(health_pb2.HealthCheckRequest(service=service).SerializeToString(), timeout=10)
     status = health_pb2.HealthCheckResponse.FromString(answer).status
@@ -38,7 +38,7 @@ async def health_of(channel: grpc.aio.Channel, service: str) -> str:
 
 
 async def test_health_is_served_for_the_process_and_each_service() -> None:
-    """L1: whoever balances or supervises sees that it serves."""
+    """L1."""
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR)
     server.add(Inventory())
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
@@ -48,21 +48,21 @@ async def test_health_is_served_for_the_process_and_each_service() -> None:
         assert caught.value.code() is grpc.StatusCode.NOT_FOUND
 
 
-async def test_a_taken_port_is_a_clear_error() -> None:
-    """L2: two processes never share a port in silence, and the second says which port and what to do."""
+async def test_port_in_use_is_an_error() -> None:
+    """L2."""
     first = ParticipantServer("inventory", coordinator=NO_COORDINATOR)
     first.add(Inventory())
     async with first:
         second = ParticipantServer("inventory", coordinator=NO_COORDINATOR, port=first.port)
         second.add(Inventory())
-        with pytest.raises(CannotListenError, match=rf"can't listen on 127\.0\.0\.1:{first.port}: another process"):
+        with pytest.raises(CannotListenError, match=rf"can't listen on 127\.0\.0\.1:{first.port}: the port is in use"):
             await second.serve()
         with pytest.raises(NotStartedError):
             _ = second.port
 
 
-async def test_what_needs_a_start_or_comes_too_late_is_told() -> None:
-    """L2: misuse is a sentence, not an odd state."""
+async def test_lifecycle_misuse_is_an_error() -> None:
+    """L2."""
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR)
     with pytest.raises(NotStartedError, match=r"await start\(\) first"):
         _ = server.port
@@ -71,16 +71,16 @@ async def test_what_needs_a_start_or_comes_too_late_is_told() -> None:
     server.add(Inventory())
     await server.stop()
     async with server:
-        with pytest.raises(InvalidParticipantError, match="runs already"):
+        with pytest.raises(InvalidParticipantError, match="running"):
             server.add(Inventory())
-        with pytest.raises(InvalidParticipantError, match="runs already"):
+        with pytest.raises(InvalidParticipantError, match="running"):
             await server.start()
         await server.stop()
         await server.stop()
 
 
-async def test_a_stop_finishes_the_calls_in_hand() -> None:
-    """S4: a call that began gets its answer although the participant stops; only then is it taken out."""
+async def test_stop_finishes_running_calls_before_deregistering() -> None:
+    """S4."""
     begun, go_on, registry = asyncio.Event(), asyncio.Event(), Registry()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -107,7 +107,7 @@ async def test_a_stop_finishes_the_calls_in_hand() -> None:
 
 
 async def test_calls_that_outlast_the_grace_are_cancelled_and_clean_up() -> None:
-    """S4: a stop is bounded, and what it cuts off may roll back before the process goes on."""
+    """S4."""
     begun, cleaned_up = asyncio.Event(), asyncio.Event()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -132,8 +132,8 @@ async def test_calls_that_outlast_the_grace_are_cancelled_and_clean_up() -> None
                 await call
 
 
-async def test_a_thread_that_outlasts_the_grace_does_not_hold_up_the_stop(caplog: pytest.LogCaptureFixture) -> None:
-    """L1: a stop is bounded although a thread can't be stopped, and says what it leaves behind."""
+async def test_stuck_thread_does_not_block_stop(caplog: pytest.LogCaptureFixture) -> None:
+    """L1."""
     begun, go_on = threading.Event(), threading.Event()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
@@ -142,7 +142,7 @@ async def test_a_thread_that_outlasts_the_grace_does_not_hold_up_the_stop(caplog
         return ReserveResponse()
 
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, stop_grace_s=0)
-    server.add(PlainInventory(behaviour))
+    server.add(SyncInventory(behaviour))
     async with asyncio.timeout(20):
         await server.start()
         async with grpc.aio.insecure_channel(server.address) as channel:
@@ -177,7 +177,7 @@ async def participant_process(coordinator: str) -> AsyncGenerator[asyncio.subpro
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
 async def test_a_signal_ends_a_process_cleanly(number: signal.Signals) -> None:
-    """L1: told to stop, a process finishes its calls, takes itself out, says nothing bad and exits with 0."""
+    """L1: it finishes its calls, deregisters, logs no error and exits with 0."""
     registry = Registry()
     async with (
         asyncio.timeout(60),
@@ -206,7 +206,7 @@ async def test_a_signal_ends_a_process_cleanly(number: signal.Signals) -> None:
 
 
 async def _watched(channel: grpc.aio.Channel) -> AsyncGenerator[str]:
-    """What health says about the service, until the stream ends."""
+    """Watch the service's health until the stream ends."""
     watch: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream("/grpc.health.v1.Health/Watch")
     async for answer in watch(health_pb2.HealthCheckRequest(service=SERVICE).SerializeToString(), timeout=30):
         status = health_pb2.HealthCheckResponse.FromString(answer).status
@@ -224,7 +224,6 @@ async def _release(channel: grpc.aio.Channel) -> ReleaseResponse:
 
 
 def assert_unavailable(error: grpc.aio.AioRpcError) -> None:
-    """Nobody listens any more."""
     assert error.code() is grpc.StatusCode.UNAVAILABLE
 
 

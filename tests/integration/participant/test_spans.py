@@ -1,4 +1,4 @@
-"""A participant's own span: below the coordinator's attempt, current in the handler, with what was answered."""
+"""The participant's server span and trace context."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING
 
 import grpc
 import pytest
-from opentelemetry import trace
+from opentelemetry import propagate, trace
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 
-from amends import Rejected
+from amends import Rejected, current_step
 from amends.participant._dispatch import tracing
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from tests.integration.participant.test_answers import answer_of, reserve, serving_servicer
-from tests.support.participant.calls import RESERVE, Behaviour, PlainInventory, ReserveContext, as_step
+from tests.support.participant.calls import RESERVE, Behaviour, ReserveContext, SyncInventory, as_step
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
@@ -30,7 +30,6 @@ TRACED = as_step(traceparent=f"00-{TRACE_ID}-{ATTEMPT_ID}-01")
 
 @pytest.fixture
 def exported(monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
-    """Where finished spans go."""
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(tracing, "_tracer", provider.get_tracer("test"))
@@ -38,13 +37,11 @@ def exported(monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
 
 
 def the_span(exported: InMemorySpanExporter) -> ReadableSpan:
-    """The only one."""
     (span,) = exported.get_finished_spans()
     return span
 
 
-async def test_the_span_hangs_under_the_attempt_and_is_current(exported: InMemorySpanExporter) -> None:
-    """What a handler does is seen below its call, and its call below the saga's attempt."""
+async def test_span_is_current_and_child_of_the_attempt(exported: InMemorySpanExporter) -> None:
     current: list[int] = []
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -75,10 +72,9 @@ async def _fails(request: ReserveRequest, context: ReserveContext) -> ReserveRes
 @pytest.mark.parametrize(
     ("behaviour", "code", "is_error"), [(_refuses, "FAILED_PRECONDITION", False), (_fails, "UNKNOWN", True)]
 )
-async def test_a_clear_no_is_no_error_of_the_participant(
+async def test_only_unexpected_exceptions_mark_the_span_as_error(
     exported: InMemorySpanExporter, behaviour: Behaviour, code: str, *, is_error: bool
 ) -> None:
-    """A fault of the handler is; its text stays in the participant's log."""
     await answer_of(behaviour, TRACED)
     span = the_span(exported)
     assert span.attributes is not None
@@ -87,15 +83,14 @@ async def test_a_clear_no_is_no_error_of_the_participant(
     assert "4111" not in span.to_json()
 
 
-async def test_a_plain_handler_has_its_span_in_its_thread(exported: InMemorySpanExporter) -> None:
-    """Whatever a thread does is below the call, too."""
+async def test_span_is_current_in_sync_handler(exported: InMemorySpanExporter) -> None:
     current: list[int] = []
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         current.append(trace.get_current_span().get_span_context().span_id)
         return ReserveResponse(reservation_id=request.sku)
 
-    async with serving_servicer(PlainInventory(behaviour)) as channel:
+    async with serving_servicer(SyncInventory(behaviour)) as channel:
         await reserve(channel, TRACED)
     span = the_span(exported)
     assert span.context is not None
@@ -103,17 +98,15 @@ async def test_a_plain_handler_has_its_span_in_its_thread(exported: InMemorySpan
 
 
 class Failing(SpanProcessor):
-    """A span processor with a fault of its own, at a span's beginning or at its end."""
+    """A span processor that raises on start or on end."""
 
     def __init__(self, method: str) -> None:
         self._method = method
 
     def on_start(self, span: Span, parent_context: Context | None = None) -> None:
-        """See the class."""
         self._fail("on_start")
 
     def on_end(self, span: ReadableSpan) -> None:
-        """See the class."""
         self._fail("on_end")
 
     def _fail(self, method: str) -> None:
@@ -122,8 +115,7 @@ class Failing(SpanProcessor):
 
 
 @pytest.mark.parametrize("method", ["on_start", "on_end"])
-async def test_a_fault_of_the_telemetry_costs_no_call(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
-    """What the handler did is answered, whatever becomes of its span."""
+async def test_failing_span_processor_does_not_fail_the_call(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     provider = TracerProvider()
     provider.add_span_processor(Failing(method))
     monkeypatch.setattr(tracing, "_tracer", provider.get_tracer("test"))
@@ -135,10 +127,28 @@ async def test_a_fault_of_the_telemetry_costs_no_call(monkeypatch: pytest.Monkey
 
 
 async def test_no_trace_no_span(exported: InMemorySpanExporter) -> None:
-    """A call that nobody traces costs no span."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         return ReserveResponse()
 
     await answer_of(behaviour)
     assert not exported.get_finished_spans()
+
+
+@pytest.mark.parametrize("traced", [True, False])
+async def test_baggage_and_tracestate_reach_downstream_calls(traced):
+    """The process has no OpenTelemetry SDK, and baggage needs no traceparent."""
+    sent = {"baggage": "tenant=acme"}
+    if traced:
+        sent |= {"traceparent": f"00-{TRACE_ID}-{ATTEMPT_ID}-01", "tracestate": "vendor=1"}
+    seen = []
+
+    def handler(request, context):
+        propagate.inject(headers := {})
+        seen.append((headers, current_step().baggage))
+        return ReserveResponse()
+
+    async with serving_servicer(SyncInventory(handler)) as channel:
+        await reserve(channel, as_step(**sent))
+        await reserve(channel, as_step("order-2"))
+    assert seen == [(sent, "tenant=acme"), ({}, None)]

@@ -1,4 +1,4 @@
-"""An inventory whose handlers do what a test tells them, and the metadata that a coordinator would send."""
+"""A scriptable inventory servicer, and a step's metadata."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer
 SERVICE = "shop.inventory.v1.InventoryService"
 RESERVE = f"{SERVICE}/Reserve"
 
-# Nothing listens there; a participant serves all the same while it looks for its coordinator.
+# A participant serves even while its coordinator is unreachable.
 NO_COORDINATOR = "127.0.0.1:1"
 
 ReserveContext = grpc.aio.ServicerContext[ReserveRequest, Awaitable[ReserveResponse]]
@@ -25,7 +25,7 @@ async def reserve_at_once(request: ReserveRequest, context: ReserveContext) -> R
 
 
 class Inventory(InventoryServiceServicer):
-    """Reserves as it is told and releases at once."""
+    """Delegates `Reserve` to a test's function."""
 
     def __init__(self, reserve: Behaviour = reserve_at_once) -> None:
         self._reserve = reserve
@@ -42,8 +42,8 @@ class Inventory(InventoryServiceServicer):
 PlainBehaviour = Callable[[ReserveRequest, grpc.ServicerContext], ReserveResponse]
 
 
-class PlainInventory(Inventory):
-    """The same with a plain `Reserve`, which runs in a thread, beside its asynchronous `Release`."""
+class SyncInventory(Inventory):
+    """An inventory with a sync `Reserve`."""
 
     def __init__(self, reserve: PlainBehaviour) -> None:
         super().__init__()
@@ -58,7 +58,7 @@ class PlainInventory(Inventory):
 
 
 def as_step(saga_id: str = "order-1", **others: str) -> tuple[tuple[str, str], ...]:
-    """What a coordinator sends with the action of step "reserve"; others are added, with "-" for "_"."""
+    """Return the metadata of the action "reserve". Keyword arguments add headers, with "_" replaced by "-"."""
     metadata = {
         "idempotency-key": f"{saga_id}/reserve/action",
         "amends-key-uuid": "8a6e0804-2bd0-5672-b79d-d97027f9071a",

@@ -1,4 +1,4 @@
-"""A registry in a few lines that stands in for the coordinator: it keeps what participants announce."""
+"""A fake registry service."""
 
 from __future__ import annotations
 
@@ -25,12 +25,7 @@ LONG = timedelta(seconds=30)
 
 
 class Registry(RegistryServiceServicer):
-    """Accepts every announcement, or refuses all of them.
-
-    Attributes:
-        registered, deregistered: what came, in order.
-        refusal: what announcements are answered with instead of being accepted.
-    """
+    """Records requests in `registered` and `deregistered`. Set `refusal` to fail every registration."""
 
     def __init__(self, *, lease: timedelta = LONG) -> None:
         self.registered: asyncio.Queue[RegisterParticipantRequest] = asyncio.Queue()
@@ -72,14 +67,14 @@ class Registry(RegistryServiceServicer):
             return await self.registered.get()
 
     async def next_deregistered(self) -> DeregisterParticipantRequest:
-        """The next instance taken out, within ten seconds."""
+        """The next deregistration, within ten seconds."""
         async with asyncio.timeout(10):
             return await self.deregistered.get()
 
 
 @asynccontextmanager
 async def serving_registry(registry: Registry, *, port: int = 0) -> AsyncGenerator[int]:
-    """Serves the registry for the block; its port."""
+    """Serve the registry and yield its port."""
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
     add_RegistryServiceServicer_to_server(registry, server)
     bound = server.add_insecure_port(f"127.0.0.1:{port}")

@@ -1,4 +1,4 @@
-"""What a call's metadata becomes, and where the current step can be had."""
+"""StepContext and current_step()."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from amends.participant import ActionTarget, Direction, NotInStep, StepContext, StepKind, current_step, step_context
-from amends.participant.context import StoredAction, cut_utf8
+from amends.participant._dispatch.wire import cut_utf8
+from amends.participant.context import StoredAction
 from timeline.v1 import timeline_pb2
 
 COMPENSATION = {
@@ -36,7 +37,7 @@ ACTION = {key: value for key, value in COMPENSATION.items() if "action" not in k
 
 
 def test_metadata_becomes_a_step() -> None:
-    """S2: a handler sees the key, and the key that its action was called with, as the coordinator sent them."""
+    """S2."""
     step = StepContext.from_metadata(COMPENSATION.items(), time_remaining=lambda: 1.5)
     assert step == StepContext.from_metadata(COMPENSATION.items())
     assert (step.saga_id, step.step, step.ledger, step.attempt) == ("order-1", "reserve", "staging", 3)
@@ -53,14 +54,14 @@ def test_metadata_becomes_a_step() -> None:
 
 
 def test_an_action_has_no_action_key() -> None:
-    """S2: what only compensations and lookups carry is None on an action."""
+    """S2."""
     step = StepContext.from_metadata(ACTION.items())
     assert (step.action_key, step.action_key_uuid, step.action_target) == (None, None, None)
     assert (step.traceparent, step.tracestate, step.time_remaining()) == (None, None, None)
 
 
-def test_a_step_shows_what_it_is_and_nothing_else_that_came_with_the_call() -> None:
-    """L2: a token that came along stands in no log that a step is written to."""
+def test_repr_omits_unrelated_metadata() -> None:
+    """L2: tokens must not reach logs."""
     metadata = {**ACTION, "authorization": "Bearer s3cret"}
     step = StepContext.from_metadata(metadata.items())
     assert step == StepContext.from_metadata(ACTION.items())
@@ -72,7 +73,7 @@ def test_a_step_shows_what_it_is_and_nothing_else_that_came_with_the_call() -> N
 
 @pytest.mark.parametrize("missing", ["amends-step", "amends-kind", "amends-direction", "amends-attempt"])
 def test_missing_metadata_is_named(missing: str) -> None:
-    """L2: a call that can't be understood is refused with what is missing, not run with a guess."""
+    """L2."""
     with pytest.raises(NotInStep, match=f"{missing} is missing"):
         StepContext.from_metadata((key, value) for key, value in ACTION.items() if key != missing)
 
@@ -89,26 +90,26 @@ def test_missing_metadata_is_named(missing: str) -> None:
     ],
 )
 def test_malformed_metadata_is_refused(key: str, value: str) -> None:
-    """L2: the same for a value that means nothing."""
+    """L2."""
     with pytest.raises(NotInStep, match="incomplete or malformed"):
         StepContext.from_metadata({**ACTION, key: value}.items())
 
 
-def test_somebody_elses_idempotency_key_makes_no_step() -> None:
-    """S2: a key without a saga is another caller's business."""
+def test_idempotency_key_without_saga_id_is_not_a_step() -> None:
+    """S2."""
     with pytest.raises(NotInStep, match="not a step of a saga"):
         StepContext.from_metadata([("idempotency-key", "abc"), ("some-bin", b"\0")])
 
 
-def test_bytes_in_the_place_of_a_text_count_as_missing() -> None:
-    """L2: whoever hands metadata over by hand hears which of it is no text."""
+def test_bytes_value_counts_as_missing() -> None:
+    """L2."""
     metadata: dict[str, str | bytes] = {**ACTION, "amends-ledger": b"staging"}
     with pytest.raises(NotInStep, match="amends-ledger is missing"):
         StepContext.from_metadata(metadata.items())
 
 
-async def test_current_step_is_seen_by_everything_the_handler_awaits() -> None:
-    """S2: tasks and threads of the handler use the key of their own call, side by side with others."""
+async def test_current_step_propagates_to_tasks_and_threads() -> None:
+    """S2."""
 
     async def handler(saga: str) -> list[str]:
         metadata = {**ACTION, "amends-saga-id": saga, "idempotency-key": f"{saga}/reserve/action"}
@@ -123,8 +124,8 @@ async def test_current_step_is_seen_by_everything_the_handler_awaits() -> None:
         current_step()
 
 
-def test_abort_is_refused_once_the_step_was_answered() -> None:
-    """S11: an abort that nobody would hear of is an error, not silence."""
+def test_abort_saga_after_return_raises() -> None:
+    """S11."""
     with step_context(StepContext.from_metadata(ACTION.items())) as step:
         step.abort_saga("first")
         step.abort_saga("second")
@@ -134,8 +135,8 @@ def test_abort_is_refused_once_the_step_was_answered() -> None:
 
 
 @given(text=st.text(st.characters(codec=None)), limit=st.integers(0, 40))
-def test_cut_text_is_whole_characters_within_the_limit(text: str, limit: int) -> None:
-    """L2: whatever a handler says, lone surrogates too, becomes UTF-8 of bounded length, cut between characters."""
+def test_cut_utf8_keeps_whole_characters(text: str, limit: int) -> None:
+    """L2."""
     cut = cut_utf8(text, limit)
     whole = text.encode("utf-8", "replace")
     assert len(cut) <= limit
@@ -145,8 +146,8 @@ def test_cut_text_is_whole_characters_within_the_limit(text: str, limit: int) ->
     cut.decode("utf-8")
 
 
-def test_what_the_action_answered_is_given_to_its_compensation() -> None:
-    """S4: as the message it was; and where this process does not know it, the text says what to import."""
+def test_action_response_is_parsed_or_names_missing_import() -> None:
+    """S4."""
     step = StepContext.from_metadata(COMPENSATION.items())
     assert step.action_response is None
     answered = timeline_pb2.DoResponse(effect_id="e-1")

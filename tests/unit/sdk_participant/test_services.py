@@ -1,4 +1,4 @@
-"""What is read from a servicer, and the sentences that mend one which can't be served."""
+"""Servicer inspection and ParticipantServer's arguments."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ class PickyInventory(Inventory):
 
 
 def test_service_and_responses_are_found_through_the_generated_base() -> None:
-    """S1: what is announced is what the generated code serves, for subclasses of subclasses too."""
+    """S1."""
     for servicer in (Inventory(), PickyInventory()):
         (service,) = read_servicer(servicer)
         assert service.name == SERVICE
 
 
 def test_descriptors_are_complete_and_in_order() -> None:
-    """S1: a coordinator that never saw these files can load them in the order they come, annotations too."""
+    """S1."""
     pool = descriptor_pool.DescriptorPool()
     for file in descriptors_of(read_servicer(Inventory())).file:
         pool.AddSerializedFile(file.SerializeToString())
@@ -67,7 +67,7 @@ class NoInventory:
 
 
 class HalfInventory(InventoryServiceServicer):
-    """Forgot one method, which a type checker would have said; some have none."""
+    """Lacks one method."""
 
     async def Reserve(
         self, request: ReserveRequest, context: grpc.aio.ServicerContext[ReserveRequest, Awaitable[ReserveResponse]]
@@ -76,8 +76,6 @@ class HalfInventory(InventoryServiceServicer):
 
 
 class PlainStream(HealthServicer):  # type: ignore[misc] # grpcio-health-checking ships no types
-    """A stream in a plain function would hold a thread for as long as it lasts."""
-
     async def Check(self, request: object, context: object) -> None: ...
 
     async def List(self, request: object, context: object) -> None: ...
@@ -85,8 +83,8 @@ class PlainStream(HealthServicer):  # type: ignore[misc] # grpcio-health-checkin
     def Watch(self, request: object, context: object) -> None: ...
 
 
-def test_a_servicer_that_cannot_be_served_is_told_why() -> None:
-    """L2: a mistake in a servicer is found when it is added, with a sentence that mends it."""
+def test_invalid_servicer_is_rejected() -> None:
+    """L2."""
     half = HalfInventory()  # type: ignore[abstract] # pyright: ignore[reportAbstractUsage] # the planted mistake
     for servicer, sentence in (
         (Inventory, r"Inventory is a class: give add\(\) an instance"),
@@ -96,15 +94,15 @@ def test_a_servicer_that_cannot_be_served_is_told_why() -> None:
             NoInventory(),
             r"class NoInventory\(shop\.inventory\.v1\.inventory_pb2_grpc\.InventoryServiceServicer\)",
         ),
-        (half, rf"HalfInventory leaves out Release of {SERVICE}: write `async def Release"),
-        (PlainStream(), r"PlainStream\.Watch \(.+test_services\.py:\d+\) is a plain function, which only unary"),
+        (half, rf"HalfInventory does not implement Release of {SERVICE}: write `async def Release"),
+        (PlainStream(), r"PlainStream\.Watch \(.+test_services\.py:\d+\) is sync, but streaming"),
     ):
         with pytest.raises(InvalidParticipantError, match=sentence):
             ParticipantServer("inventory", coordinator="localhost:7070").add(servicer)
 
 
 def test_a_service_is_added_once() -> None:
-    """L2: the second servicer of a service would never be called."""
+    """L2."""
     server = ParticipantServer("inventory", coordinator="localhost:7070")
     server.add(Inventory())
     with pytest.raises(InvalidParticipantError, match=f"{SERVICE} was added already"):
@@ -115,29 +113,32 @@ def test_two_services_can_be_served_by_one_class() -> None:
     """S1: every generated base class counts."""
 
     class Nothing(InventoryServiceServicer, OrdersServiceServicer):
-        """Leaves out everything."""
+        """Implements no method."""
 
     nothing = Nothing()  # type: ignore[abstract] # pyright: ignore[reportAbstractUsage] # the planted mistake
-    with pytest.raises(InvalidParticipantError, match="leaves out Reserve, Release"):
+    with pytest.raises(InvalidParticipantError, match="does not implement Reserve, Release"):
         read_servicer(nothing)
 
 
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        ({"name": "Payments"}, "'Payments' is no name of a participant"),
-        ({"coordinator": ""}, "is no address of a coordinator"),
-        ({"coordinator": "localhost"}, "write host:port"),
-        ({"port": 70_000}, "port=70000 must be 0 to 65535"),
+        ({"name": "Payments"}, "invalid participant name 'Payments'"),
+        ({"coordinator": ""}, "Invalid coordinator address"),
+        ({"coordinator": "localhost"}, "expected HOST:PORT"),
+        ({"port": 70_000}, "port=70000 must be at most 65535"),
         ({"capacity": -1}, "capacity=-1"),
-        ({"threads": 0}, "threads=0 at least 1"),
-        ({"interceptors": [SyncStepInterceptor("payments")]}, "SyncStepInterceptor is no grpc.aio.ServerInterceptor"),
-        ({"interceptors": [StepInterceptor("payments")]}, "makes steps by itself"),
-        ({"host": "0.0.0.0"}, "no address that a coordinator can call"),  # noqa: S104 - that it is refused is the test
+        ({"threads": 0}, "threads=0 must be at least 1"),
+        (
+            {"interceptors": [SyncStepInterceptor("payments")]},
+            "SyncStepInterceptor is not a grpc.aio.ServerInterceptor",
+        ),
+        ({"interceptors": [StepInterceptor("payments")]}, "needs no StepInterceptor"),
+        ({"host": "0.0.0.0"}, "cannot connect to host="),  # noqa: S104 - must be rejected
     ],
 )
-def test_arguments_that_cannot_work_are_refused(arguments: dict[str, object], sentence: str) -> None:
-    """L2: a participant that could never be reached is refused before it starts."""
+def test_invalid_server_arguments(arguments: dict[str, object], sentence: str) -> None:
+    """L2."""
     usual: dict[str, object] = {"name": "payments", "coordinator": "localhost:7070"}
     with pytest.raises(InvalidParticipantError, match=sentence):
         ParticipantServer(**{**usual, **arguments})  # type: ignore[arg-type] # pyright: ignore[reportArgumentType] # wrong on purpose

@@ -1,4 +1,4 @@
-"""What goes on after its caller is gone: it is waited for, however often that is called off."""
+"""Cancelled calls wait for their threads and commits."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import threading
 
 import pytest
 
-from amends.participant._dispatch.concurrency import HandlerThreads, at_once, until_ended
+from amends.participant._dispatch.concurrency import HandlerThreads, run_sync, wait_uninterrupted
 
 BOUND_S = 10
 
 
-async def test_work_is_waited_for_however_often_its_call_is_cancelled() -> None:
-    """S4, S5: a call counts as running until its commit, or its thread, has really ended."""
+async def test_wait_survives_repeated_cancellation() -> None:
+    """S4, S5."""
     work: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    waiting = asyncio.create_task(until_ended(work))
+    waiting = asyncio.create_task(wait_uninterrupted(work))
     for _ in range(3):
         await asyncio.sleep(0)
         waiting.cancel()
@@ -25,8 +25,8 @@ async def test_work_is_waited_for_however_often_its_call_is_cancelled() -> None:
     await waiting
 
 
-async def test_a_thread_is_waited_for_and_its_caller_stays_cancelled() -> None:
-    """S5: whoever cancelled the call is told so, once the thread has ended and not before."""
+async def test_cancellation_propagates_after_thread_ends() -> None:
+    """S5."""
     begun, goes_on, abandoned = threading.Event(), threading.Event(), list[bool]()
 
     async def course() -> str:
@@ -49,11 +49,11 @@ async def test_a_thread_is_waited_for_and_its_caller_stays_cancelled() -> None:
         await threads.run(course(), abandoned=lambda: None)
 
 
-async def test_what_would_have_to_wait_is_no_course_of_a_thread() -> None:
-    """L2: a mistake of ours is an error at once, and no thread that hangs."""
+async def test_run_sync_raises_if_coroutine_suspends() -> None:
+    """L2."""
 
     async def waits() -> None:
         await asyncio.sleep(0)
 
-    with pytest.raises(RuntimeError, match="where nothing can be waited for"):
-        at_once(waits())
+    with pytest.raises(RuntimeError, match="there is no event loop"):
+        run_sync(waits())

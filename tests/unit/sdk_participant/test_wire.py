@@ -1,8 +1,10 @@
-"""How refusals travel: their codes, their details, and that they always fit."""
+"""The encoding and size of error statuses."""
 
 from __future__ import annotations
 
+import string
 from datetime import timedelta
+from urllib.parse import quote
 
 import grpc
 import pytest
@@ -13,8 +15,7 @@ from hypothesis import strategies as st
 from amends.participant import REFUSAL_CODES, Rejected, TryLater
 from amends.participant._dispatch import wire
 
-# gRPC refuses to send more than 8 KiB of metadata; a handler's own trailers need some of it.
-ROOM_BYTES = 6 * 1024
+ROOM_BYTES = 3584
 
 
 def _name(code: grpc.StatusCode) -> str:
@@ -26,7 +27,6 @@ PROVING_NOTHING: list[grpc.StatusCode] = sorted(set(grpc.StatusCode) - REFUSAL_C
 
 
 def details(refusal: wire.Refusal) -> status_pb2.Status:
-    """The status that stands in a refusal's trailers."""
     sent = dict(refusal.trailers)["grpc-status-details-bin"]
     assert isinstance(sent, bytes)
     return status_pb2.Status.FromString(sent)
@@ -34,7 +34,7 @@ def details(refusal: wire.Refusal) -> status_pb2.Status:
 
 @pytest.mark.parametrize("code", REFUSING, ids=_name)
 def test_rejected_carries_code_and_reason(code: grpc.StatusCode) -> None:
-    """S4: a clear no is sent with a code that only a participant can send, and says why."""
+    """S4."""
     sent = wire.rejected(Rejected("card declined", reason="CARD_DECLINED", code=code), participant="payments")
     status = details(sent)
     info = error_details_pb2.ErrorInfo()
@@ -45,9 +45,9 @@ def test_rejected_carries_code_and_reason(code: grpc.StatusCode) -> None:
 
 
 @pytest.mark.parametrize("code", PROVING_NOTHING, ids=_name)
-def test_rejected_refuses_codes_that_prove_nothing(code: grpc.StatusCode) -> None:
-    """S4: a code that gRPC makes itself can't be used as a no."""
-    with pytest.raises(ValueError, match="no clear refusal") as caught:
+def test_rejected_accepts_only_rejection_codes(code: grpc.StatusCode) -> None:
+    """S4."""
+    with pytest.raises(ValueError, match="not a rejection code") as caught:
         Rejected("no", code=code)
     assert "FAILED_PRECONDITION" in str(caught.value)
 
@@ -55,9 +55,9 @@ def test_rejected_refuses_codes_that_prove_nothing(code: grpc.StatusCode) -> Non
 @pytest.mark.parametrize(
     ("retry_after", "sent_ms"), [(timedelta(milliseconds=1500), 1500), (timedelta(seconds=-3), 0), (timedelta(0), 0)]
 )
-def test_try_later_proves_that_nothing_began(retry_after: timedelta, sent_ms: int) -> None:
-    """S4: "not now" says that the call did not begin, and when to come again; a time in the past is now."""
-    sent = wire.not_now(TryLater("busy", retry_after))
+def test_try_later_reports_not_executed_and_delay(retry_after: timedelta, sent_ms: int) -> None:
+    """S4: a negative delay becomes zero."""
+    sent = wire.try_later(TryLater("busy", retry_after))
     info = error_details_pb2.RetryInfo()
     assert sent.code is grpc.StatusCode.UNAVAILABLE
     assert dict(sent.trailers)["amends-executed"] == "no"
@@ -67,24 +67,24 @@ def test_try_later_proves_that_nothing_began(retry_after: timedelta, sent_ms: in
 
 def test_try_later_without_a_time_leaves_it_to_the_back_off() -> None:
     """S4: no RetryInfo is sent where the handler names no time."""
-    assert wire.not_now(TryLater("busy")).trailers == (("amends-executed", "no"),)
+    assert wire.try_later(TryLater("busy")).trailers == (("amends-executed", "no"),)
 
 
 @given(
     message=st.text(st.characters(codec=None)), reason=st.text(st.characters(codec=None)), times=st.integers(1, 5000)
 )
 def test_any_text_fits(message: str, reason: str, times: int) -> None:
-    """L2: however long or odd its text, a refusal stays small enough to arrive, and a no stays a no."""
+    """L2: the encoded rejection stays below nginx's default header buffer."""
     sent = wire.rejected(Rejected(message * times, reason=reason * times), participant="payments")
-    percent_encoded = 3 * len(sent.text.encode("utf-8"))
+    percent_encoded = len(quote(sent.text, safe=" " + string.punctuation.replace("%", "")))
     trailers = sum(len(key) + len(value) * 4 // 3 + 4 for key, value in sent.trailers)
     assert percent_encoded + trailers < ROOM_BYTES
 
 
-def test_a_refusal_made_of_something_else_than_a_text_is_still_one() -> None:
-    """S4: whoever hands on an exception as it is has said no; what is no time span is told where it is written."""
+def test_untyped_arguments() -> None:
+    """S4: an exception works as a message; a number is not a delay."""
     caught = ValueError("no such card")
     sent = wire.rejected(Rejected(caught), participant="payments")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType] # wrong on purpose
     assert (sent.code, sent.text) == (grpc.StatusCode.FAILED_PRECONDITION, "no such card")
-    with pytest.raises(TypeError, match="retry_after=5 is no timedelta"):
+    with pytest.raises(TypeError, match="retry_after must be a timedelta, got 5"):
         TryLater("busy", 5)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType] # wrong on purpose

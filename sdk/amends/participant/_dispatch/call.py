@@ -1,52 +1,47 @@
-"""A unary method as it is served, and the requests that come for it.
-
-A call that has arrived, as a server hands it over to `step_calls`, and where it is carried out."""
+"""An incoming unary call: its method, its request, and the executor that runs its handler."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
+from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import DecodeError, Message
 
-GRPCS_OWN = "/grpc."
-"""How the paths of gRPC's own services begin, such as health and reflection: they are no steps."""
+from amends.participant._dispatch import wire
+from amends.participant._dispatch.concurrency import wait_on_loop
+from amends.participant._dispatch.guards import Verdict
+from amends.participant.context import SAGA_ID, StepContext
+
+if TYPE_CHECKING:
+    from amends.participant._dispatch.handler_contexts import HandlerContext
+GRPC_PREFIX = "/grpc."
+"""The path prefix of gRPC's standard services, such as health and reflection. They are never steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServedMethod:
-    """A unary method of a service.
-
-    Attributes:
-        name: "package.Service/Method".
-        behaviour: the team's handler.
-        plain: whether it is a `def`, which may block, and not an `async def`.
-        request, response: the classes of its messages.
-    """
+    """A unary method named "package.Service/Method", with its handler and message classes."""
 
     name: str
     behaviour: Callable[[Any, Any], object]  # Any: each handler's own request and context
-    plain: bool
+    sync: bool
     request: type[Message]
     response: type[Message]
 
 
 def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedMethod:
-    """The method of that path ("/package.Service/Method"), served by that handler.
-
-    Raises:
-        KeyError: no imported `_pb2` module describes it.
-    """
+    """Describe the method at "/package.Service/Method". Raises `KeyError` if no imported `_pb2` module defines it."""
     name = path.removeprefix("/")
     request, response = _messages(name)
     return ServedMethod(
         name=name,
         behaviour=behaviour,
-        plain=not inspect.iscoroutinefunction(inspect.unwrap(behaviour)),
+        sync=not inspect.iscoroutinefunction(inspect.unwrap(behaviour)),
         request=request,
         response=response,
     )
@@ -54,17 +49,16 @@ def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedM
 
 @lru_cache(maxsize=1024)
 def _messages(name: str) -> tuple[type[Message], type[Message]]:
-    """The classes of a method's request and response: looked up once, since it may be asked with every call."""
     method = descriptor_pool.Default().FindMethodByName(name.replace("/", "."))
     return message_factory.GetMessageClass(method.input_type), message_factory.GetMessageClass(method.output_type)
 
 
 class ReceivedRequest:
-    """The request of one call, as it came and as a message: whoever stands between gRPC and us reads the message.
+    """A request deserializer that keeps the raw bytes.
 
     Attributes:
-        sent: its bytes.
-        readable: whether they parse. If not, the message is an empty one, which the handler never sees.
+        sent: the bytes. A coordinator sends the same bytes on every attempt.
+        readable: whether they parse. If not, interceptors see an empty message and the handler does not run.
     """
 
     __slots__ = ("_method", "readable", "sent")
@@ -74,7 +68,7 @@ class ReceivedRequest:
         self.sent, self.readable = b"", False
 
     def read(self, sent: bytes) -> Message:
-        """What gRPC is told to parse the request with."""
+        """Parse the request."""
         self.sent = sent
         try:
             message = self._method.request.FromString(sent)
@@ -84,68 +78,36 @@ class ReceivedRequest:
         return message
 
 
-if TYPE_CHECKING:
-    from concurrent.futures import Future
+class Executor:
+    """Runs an async handler on the event loop. Subclasses run sync handlers in threads."""
 
-    from google.protobuf.message import Message
-
-    from amends.participant._dispatch.call import ReceivedRequest, ServedMethod
-    from amends.participant._dispatch.guards import Verdict
-    from amends.participant.context import StepContext
-
-Pairs: TypeAlias = Iterable[tuple[str, str | bytes]]
-
-
-class HandlerContext(Protocol):
-    """What is asked of the context that a handler was given: gRPC's asyncio one, or a `PlainContext`."""
-
-    def time_remaining(self) -> float | None:
-        """Seconds until the deadline."""
-        ...
-
-    def code(self) -> object:
-        """The code that the handler set or aborted with, as gRPC keeps it; nothing, or 0, if it did neither."""
-        ...
-
-    def details(self) -> str:
-        """The text that belongs to it."""
-        ...
-
-    def trailing_metadata(self) -> object:
-        """The trailers that the handler set; nothing if it set none."""
-        ...
-
-
-class Place(Protocol):
-    """Where a call is carried out: on an event loop, in one of its threads, or in a thread that it came in."""
-
-    @property
-    def context(self) -> HandlerContext:
-        """What the handler is given beside its request."""
-        ...
+    def __init__(self, context: HandlerContext) -> None:
+        self.context = context
 
     async def wait(self, other: Future[None], step: StepContext) -> None:
-        """Wait for a call that is in this one's way; see `key_memory.wait_on_loop`."""
-        ...
+        """Wait for a conflicting call to finish."""
+        await wait_on_loop(other, step)
 
-    def run(self, course: Coroutine[Any, Any, Verdict]) -> Awaitable[Verdict]:
-        """Run the handler's course to its end."""
-        ...
+    async def run(self, work: Coroutine[Any, Any, Verdict]) -> Verdict:
+        """Run the handler and its guard."""
+        return await work
 
 
 class Call(NamedTuple):
-    """A call that has arrived.
-
-    Attributes:
-        method: of what.
-        metadata: values by key; of repeated keys the last.
-        request: the request as it came. A coordinator sends the same bytes with every attempt.
-        message: the request as the handler gets it.
-        place: where it is carried out, and with which context.
-    """
+    """An incoming call. `message` is the request after interceptors have seen it."""
 
     method: ServedMethod
     metadata: Mapping[str, str | bytes]
     request: ReceivedRequest
     message: Message
-    place: Place
+    executor: Executor
+
+    def trailers(self, verdict: Verdict) -> tuple[str, wire.Trailers]:
+        """Return the status message and all trailers to send. Only saga steps have a size limit."""
+        text = ""
+        trailers: wire.Trailers = tuple(self.executor.context.trailing_metadata() or ())
+        if isinstance(verdict, wire.Refusal):
+            text, trailers = verdict.text, (*trailers, *verdict.trailers)
+        elif verdict.abort_reason is not None:
+            trailers = (*trailers, (wire.ABORT_TRAILER, verdict.abort_reason))
+        return wire.fit(text, trailers) if (text or trailers) and SAGA_ID in self.metadata else (text, trailers)

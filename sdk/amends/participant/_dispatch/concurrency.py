@@ -1,20 +1,4 @@
-"""Counts the calls that are being carried out, so that a full participant says so and a stopping one waits for them.
-
-gRPC's own `stop()` does not wait for a handler that still cleans up after its call was aborted (grpc/grpc#37239), and
-knows nothing of threads that go on after their callers are gone.
-
-Remembers which request came with which key: another request under a key must not run, and a copy of a call that is
-still being carried out waits for its end. So does a compensation or a lookup for the action that it is about.
-
-It is the process's own memory: a restart empties it, and the oldest keys fall out. It keeps two calls of one key from
-running side by side here and catches keys that are used twice by mistake; that the work of a key is done once is still
-the handler's part. With a barrier, a copy that has waited is answered from what the first one wrote down.
-
-Runs plain handlers in threads, so that they don't hold up the loop that all other calls share.
-
-A thread can't be stopped. A call whose caller is gone is over for everybody but its thread: it counts as in flight and
-its key as in use until the handler has ended by itself, and then nobody hears its answer.
-"""
+"""Concurrency control in a participant: counting calls, serializing calls with one key, and running sync handlers."""
 
 from __future__ import annotations
 
@@ -24,11 +8,17 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
+
+from amends.participant._dispatch.wire import log
+from amends.participant.context import StepContext
 
 
 class CallsInFlight:
-    """The calls of one server, on an event loop or in threads."""
+    """A thread-safe count of running calls, for the capacity check and for shutdown.
+
+    gRPC's `stop()` waits neither for a cancelled handler's cleanup (grpc/grpc#37239) nor for handler threads.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -37,16 +27,16 @@ class CallsInFlight:
 
     @property
     def count(self) -> int:
-        """How many there are now."""
+        """The number of running calls."""
         return self._count
 
     def begin(self) -> None:
-        """Counts one call more, until `end`."""
+        """Count a call until `end`."""
         with self._lock:
             self._count += 1
 
     def end(self) -> None:
-        """Counts one call less: to be said for every `begin`, however the call ends."""
+        """Stop counting a call, however it ended."""
         with self._lock:
             self._count -= 1
             if self._count > 0:
@@ -57,7 +47,7 @@ class CallsInFlight:
                 idle.set_result(None)
 
     async def wait_idle(self, timeout_s: float) -> bool:
-        """Waits until there is none, at most `timeout_s`; whether that was reached."""
+        """Wait until no call is running. Return False on timeout."""
         try:
             async with asyncio.timeout(timeout_s):
                 await asyncio.wrap_future(self._idle())
@@ -66,7 +56,7 @@ class CallsInFlight:
         return True
 
     def wait_idle_in_thread(self, timeout_s: float) -> bool:
-        """The same for a thread that may wait."""
+        """The blocking form of `wait_idle`."""
         try:
             self._idle().result(timeout_s)
         except TimeoutError:
@@ -74,7 +64,6 @@ class CallsInFlight:
         return True
 
     def _idle(self) -> Future[None]:
-        """Done when there is none."""
         idle: Future[None] = Future()
         with self._lock:
             if self._count > 0:
@@ -84,22 +73,19 @@ class CallsInFlight:
         return idle
 
 
-if TYPE_CHECKING:
-    from amends.participant.context import StepContext
-
 REMEMBERED_KEYS = 10_000
-"""How many keys are remembered of calls that have ended; about 1.5 MB."""
+"""How many keys of finished calls are kept. They take about 1.5 MB."""
 
 
 class KeyInUseError(Exception):
-    """This call must not run now: its key came with another request, or a copy of it is running."""
+    """The call must not run: its key was used for another request, or a duplicate is still running."""
 
 
 class KeyMemory:
-    """The keys of one server; for calls on an event loop and in threads.
+    """Tracks the idempotency keys of running calls and of the last `limit` finished ones. Thread-safe.
 
-    Args:
-        limit: how many keys are remembered of calls that have ended; those that run are always known.
+    A duplicate waits for the running call, and a compensation or lookup waits for its running action. Reusing a key for
+    another request is an error. The memory is per process, so deduplication remains the job of the handler or barrier.
     """
 
     def __init__(self, limit: int = REMEMBERED_KEYS) -> None:
@@ -110,44 +96,40 @@ class KeyMemory:
         self._ended: OrderedDict[Hashable, int] = OrderedDict()
 
     def begin(self, step: StepContext, method: str, request: bytes) -> Future[None] | None:
-        """Note that a call is carried out, until `end`; or, where another call is in its way, what is done when that
-        one has ended: wait for it (`wait_on_loop`, `wait_in_thread`) and begin again.
+        """Claim the step's key until `end`.
 
-        Args:
-            step: the call's step; its key is unique within its ledger.
-            method: "package.Service/Method".
-            request: the request as it came. A coordinator sends the same bytes with every attempt.
+        Returns:
+            None on success. If a conflicting call is running, a future to wait for before trying again.
 
         Raises:
-            KeyInUseError: it must not be carried out; the text says why. Then there is nothing to `end`.
+            KeyInUseError: the key was used with another method or request. Do not call `end`.
         """
         key = step.ledger_key
-        # As the key: numbers are kept instead of texts, since ten thousand of these would be cold memory at every call.
+        # Hashes keep ten thousand entries small enough to stay in the CPU cache.
         fingerprint = hash((method, request))
         with self._lock:
             known = self._running.get(key)
-            in_the_way = None if known is None else key
+            conflict = None if known is None else key
             if known is None:
                 known = self._ended.get(key)
             if known is not None and known != fingerprint:
                 raise KeyInUseError(
-                    f"key {step.key} of ledger {step.ledger!r} came with another request before, and this one was not "
-                    "carried out: a key stands for one request; if that ledger was made anew, give sagas new ids or "
-                    "restart this participant"
+                    f"key {step.key} of ledger {step.ledger!r} was used for another request, so this call did not "
+                    "run; if the ledger was recreated, use new saga ids or restart this participant"
                 )
-            if in_the_way is None and step.ledger_key_of_action in self._running:
-                in_the_way = step.ledger_key_of_action
-            if in_the_way is None:
+            if conflict is None and step.ledger_key_of_action in self._running:
+                conflict = step.ledger_key_of_action
+            if conflict is None:
                 self._running[key] = fingerprint
                 return None
             ended: Future[None] = Future()
-            self._waiting.setdefault(in_the_way, []).append(ended)
+            self._waiting.setdefault(conflict, []).append(ended)
             return ended
 
     def end(self, step: StepContext) -> None:
-        """Note that the call has ended, however it did.
+        """Release the step's key.
 
-        Which request owns the key of a call with a guard is written down; what came here first need not be the one.
+        A guarded call is not remembered: the database knows which request owns the key, and it may not be this one.
         """
         key = step.ledger_key
         with self._lock:
@@ -167,11 +149,7 @@ class KeyMemory:
 
 
 async def wait_on_loop(other: Future[None], step: StepContext) -> None:
-    """Wait for a call that is in this one's way, up to the own deadline.
-
-    Raises:
-        KeyInUseError: it has not ended.
-    """
+    """Wait for a conflicting call. Raises `KeyInUseError` at the step's deadline."""
     try:
         async with asyncio.timeout(step.time_remaining()):
             await asyncio.wrap_future(other)
@@ -180,7 +158,7 @@ async def wait_on_loop(other: Future[None], step: StepContext) -> None:
 
 
 def wait_in_thread(other: Future[None], step: StepContext) -> None:
-    """The same for a call that has a thread of its own, which waits."""
+    """The blocking form of `wait_on_loop`."""
     try:
         other.result(step.time_remaining())
     except TimeoutError:
@@ -189,8 +167,8 @@ def wait_in_thread(other: Future[None], step: StepContext) -> None:
 
 def _still_running(step: StepContext) -> KeyInUseError:
     return KeyInUseError(
-        f"a copy of this call, or the action that it is about, is running (key {step.key} of ledger {step.ledger!r}), "
-        "and this one was not carried out: ask again when it has ended"
+        f"a copy of this call or its action is running (key {step.key} of ledger {step.ledger!r}), "
+        "so this call did not run; retry later"
     )
 
 
@@ -198,65 +176,73 @@ T = TypeVar("T")
 
 
 class HandlerThreads:
-    """A number of threads; calls beyond it wait for one, in order. Use it on one loop.
+    """A thread pool that keeps sync handlers off the event loop. Use it from one loop.
 
-    Args:
-        count: how many there are at most; each is made when it is first needed.
+    A thread cannot be cancelled. A cancelled call stays in flight and holds its key until the handler returns.
     """
 
     def __init__(self, count: int) -> None:
         self._pool = ThreadPoolExecutor(count, thread_name_prefix="amends-handler")
 
-    async def run(self, course: Coroutine[Any, Any, T], *, abandoned: Callable[[], None]) -> T:
-        """What the coroutine returns, run to its end in a thread, in a copy of the context that this was called in.
+    async def run(self, work: Coroutine[Any, Any, T], *, abandoned: Callable[[], None]) -> T:
+        """Run a coroutine in a thread with a copy of the current context variables.
 
         Args:
-            course: awaits nothing but what is there at once (`at_once`).
-            abandoned: called on the loop where the caller of this is cancelled although the coroutine has begun.
+            work: a coroutine that never suspends; see `run_sync`.
+            abandoned: called on the loop if the caller is cancelled after `work` has started.
 
         Raises:
-            CancelledError: the caller was cancelled; the coroutine has ended by now, or never begun.
+            CancelledError: the caller was cancelled. By then `work` has finished or will never start.
         """
         try:
-            submitted = self._pool.submit(contextvars.copy_context().run, at_once, course)
+            submitted = self._pool.submit(contextvars.copy_context().run, run_sync, work)
         except RuntimeError:  # closed
-            course.close()
+            work.close()
             raise
         ended = asyncio.wrap_future(submitted)
         try:
             return await asyncio.shield(ended)
         except asyncio.CancelledError:
             if submitted.cancel():
-                course.close()
+                work.close()
                 raise
             abandoned()
-            await until_ended(ended)
+            await wait_uninterrupted(ended)
             if not ended.cancelled():
-                ended.exception()  # read, so that the loop does not report what nobody waited for
+                ended.exception()  # avoids "exception was never retrieved"
             raise
 
     def close(self) -> None:
-        """Take no more, and forget what waits. Threads that still run a handler end with it."""
+        """Drop queued work and accept no more. Running handlers continue."""
         self._pool.shutdown(wait=False, cancel_futures=True)
 
 
-def at_once(course: Coroutine[Any, Any, T]) -> T:
-    """What a coroutine returns that never has to wait, since all it awaits is there at once: no loop is needed then.
-
-    This is how the code that says how a call goes is written once, for handlers on a loop and in threads.
-    """
+def run_sync(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that never suspends, without an event loop, so sync and async handlers can share code."""
     try:
-        course.send(None)
+        work.send(None)
     except StopIteration as end:
         result: T = end.value
         return result
     finally:
-        course.close()
-    raise RuntimeError("this would have to wait for something, where nothing can be waited for")
+        work.close()
+    raise RuntimeError("the coroutine suspended, but there is no event loop")
 
 
-async def until_ended(work: asyncio.Future[T]) -> None:
-    """Waits for work whose caller is gone already, also where this is cancelled once more."""
+async def run_to_completion(work: Coroutine[Any, Any, T], *, name: str) -> T:
+    """Run `work` in a task that finishes even if the caller is cancelled, then propagate the cancellation."""
+    task = asyncio.create_task(work, name=name)
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await wait_uninterrupted(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.warning("%s failed after its call was cancelled: %s", name, error, exc_info=error)
+        raise
+
+
+async def wait_uninterrupted(work: asyncio.Future[T]) -> None:
+    """Wait for `work`, ignoring further cancellations."""
     while not work.done():
         try:
             await asyncio.wait([work])

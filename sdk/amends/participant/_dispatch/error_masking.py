@@ -1,8 +1,7 @@
-"""Keeps to itself what an exception says that leaves an interceptor or a stream, and sends refusals as such.
+"""Masks exceptions from interceptors and streams, and sends refusals with their proper status.
 
-gRPC's servers send the text of every exception to the caller, and no answer at all (the caller waits for its deadline)
-where something is raised that is none, as refusals are. How unary handlers end is dealt with in `step_calls`; this
-is for everything around them.
+By default a gRPC server sends an exception's text to the caller. For a `BaseException` such as `Rejected` it sends
+nothing, and the caller waits for its deadline. `step_calls` does the same job for unary handlers.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 import grpc
 
 from amends.participant._dispatch import wire
-from amends.participant._dispatch.step_calls import ENDS_MORE_THAN_A_CALL, log
+from amends.participant._dispatch.step_calls import PROPAGATED, log
 from amends.participant.errors import Rejected, TryLater, refusal_in
 
 if TYPE_CHECKING:
@@ -22,15 +21,11 @@ if TYPE_CHECKING:
     Handler: TypeAlias = grpc.RpcMethodHandler[Any, Any]
     Continuation: TypeAlias = Callable[[grpc.HandlerCallDetails], Awaitable[Handler | None]]
 
-PASSED_ON = (*ENDS_MORE_THAN_A_CALL, grpc.aio.BaseError)  # what gRPC raises itself is its own business
+UNMASKED = (*PROPAGATED, grpc.aio.BaseError)  # gRPC handles its own exceptions
 
 
 class ErrorMaskingInterceptor(grpc.aio.ServerInterceptor):
-    """Stands before all interceptors of a server.
-
-    Args:
-        participant: the domain of refusals.
-    """
+    """The outermost interceptor of a participant's server."""
 
     def __init__(self, participant: str) -> None:
         self._participant = participant
@@ -38,104 +33,103 @@ class ErrorMaskingInterceptor(grpc.aio.ServerInterceptor):
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
     ) -> Handler | None:
-        """The handler that the others agree on, or one that says that they could not."""
+        """Wrap the handler, or fail the call if an inner interceptor raises."""
         method = handler_call_details.method.removeprefix("/")
         try:
             handler = await continuation(handler_call_details)
-        except ENDS_MORE_THAN_A_CALL:
+        except PROPAGATED:
             raise
-        except BaseException as fault:  # noqa: BLE001 - not all that libraries raise to get out is an Exception
-            refusal = _refusal(fault, method, self._participant)
-            return grpc.unary_unary_rpc_method_handler(_Refusing(refusal).refuse)
-        return None if handler is None else discreet(handler, method, participant=self._participant)
+        except BaseException as error:  # noqa: BLE001 - libraries also raise BaseException subclasses
+            return failing_handler(_refusal(error, method, self._participant))
+        return None if handler is None else mask_errors(handler, method, participant=self._participant)
 
 
-class _Refusing:
-    """Answers every call with the same refusal."""
+def failing_handler(refusal: wire.Refusal) -> Handler:
+    """Return a handler that aborts with `refusal`."""
 
-    def __init__(self, refusal: wire.Refusal) -> None:
-        self._refusal = refusal
+    async def refuse(_: bytes, context: Context) -> None:
+        await context.abort(refusal.code, refusal.text, refusal.trailers)
 
-    async def refuse(self, _: bytes, context: Context) -> None:
-        await context.abort(self._refusal.code, self._refusal.text, self._refusal.trailers)
+    return grpc.unary_unary_rpc_method_handler(refuse)
 
 
-def discreet(handler: Handler, method: str, *, participant: str) -> Handler:
-    """The same handler, which keeps to itself what it raises. One that is a plain function is left as it is."""
+def mask_errors(handler: Handler, method: str, *, participant: str) -> Handler:
+    """Wrap an async handler to mask its exceptions. A sync handler is returned unchanged."""
     behaviour = _behaviour(handler)
 
-    async def send(fault: BaseException, context: Context) -> NoReturn:
-        refusal = _refusal(fault, method, participant)
-        await context.abort(refusal.code, refusal.text, (*_trailers(context), *refusal.trailers))
+    async def send(error: BaseException, context: Context) -> NoReturn:
+        refusal = _refusal(error, method, participant)
+        text, trailers = wire.fit(refusal.text, (*_trailers(context), *refusal.trailers))
+        context.set_trailing_metadata(trailers)
+        await context.abort(refusal.code, text, trailers)
 
     async def answer(request: object, context: Context) -> object:
         try:
             return await behaviour(request, context)
-        except PASSED_ON:
+        except UNMASKED:
             raise
-        except BaseException as fault:  # noqa: BLE001 - see above
-            await send(fault, context)
+        except BaseException as error:  # noqa: BLE001 - see above
+            await send(error, context)
 
     async def stream(request: object, context: Context) -> AsyncIterator[object]:
         try:
             async for response in behaviour(request, context):
                 yield response
-        except PASSED_ON:
+        except UNMASKED:
             raise
-        except BaseException as fault:  # noqa: BLE001 - see above
-            await send(fault, context)
+        except BaseException as error:  # noqa: BLE001 - see above
+            await send(error, context)
 
     if inspect.isasyncgenfunction(behaviour):
-        return _with(handler, stream)
-    return _with(handler, answer) if inspect.iscoroutinefunction(behaviour) else handler
+        return _replace_behaviour(handler, stream)
+    return _replace_behaviour(handler, answer) if inspect.iscoroutinefunction(behaviour) else handler
 
 
-def discreet_in_thread(handler: Handler, method: str, *, participant: str) -> Handler:
-    """The same for a handler of a synchronous server."""
+def mask_sync_errors(handler: Handler, method: str, *, participant: str) -> Handler:
+    """Wrap a sync server's handler to mask its exceptions."""
     behaviour = _behaviour(handler)
 
-    def send(fault: BaseException, context: grpc.ServicerContext) -> NoReturn:
-        if type(fault) is Exception and not fault.args:
-            raise fault  # so gRPC's own abort gets out
-        refusal = _refusal(fault, method, participant)
+    def send(error: BaseException, context: grpc.ServicerContext) -> NoReturn:
+        if type(error) is Exception and not error.args:
+            raise error  # context.abort() raises a bare Exception
+        refusal = _refusal(error, method, participant)
         context.set_trailing_metadata((*_trailers(context), *refusal.trailers))
         context.abort(refusal.code, refusal.text)
 
     def answer(request: object, context: grpc.ServicerContext) -> object:
         try:
             return behaviour(request, context)
-        except BaseException as fault:  # noqa: BLE001 - see above
-            send(fault, context)
+        except BaseException as error:  # noqa: BLE001 - see above
+            send(error, context)
 
     def stream(request: object, context: grpc.ServicerContext) -> Iterator[object]:
         try:
             yield from behaviour(request, context)
         except GeneratorExit:
             raise
-        except BaseException as fault:  # noqa: BLE001 - see above
-            send(fault, context)
+        except BaseException as error:  # noqa: BLE001 - see above
+            send(error, context)
 
-    return _with(handler, stream if handler.response_streaming else answer)
+    return _replace_behaviour(handler, stream if handler.response_streaming else answer)
 
 
 def _refusal(raised: BaseException, method: str, participant: str) -> wire.Refusal:
     match refusal_in(raised):
-        case Rejected() as no:
-            return wire.rejected(no, participant=participant)
+        case Rejected() as rejection:
+            return wire.rejected(rejection, participant=participant)
         case TryLater() as later:
-            return wire.not_now(later)
-        case fault:
-            log.error("a stream or an interceptor of %s raised %s", method, type(fault).__name__, exc_info=fault)
-            return wire.surroundings_raised(method, fault)
+            return wire.try_later(later)
+        case error:
+            log.error("a stream or an interceptor of %s raised %s", method, type(error).__name__, exc_info=error)
+            return wire.masked(f"a stream or an interceptor of {method}", error)
 
 
-def _behaviour(handler: Handler) -> Callable[..., Any]:  # Any: what it answers depends on its kind
+def _behaviour(handler: Handler) -> Callable[..., Any]:  # Any: the return type depends on the RPC type
     found = (handler.unary_unary, handler.unary_stream, handler.stream_unary, handler.stream_stream)
     return next(behaviour for behaviour in found if behaviour is not None)
 
 
-def _with(handler: Handler, behaviour: Callable[..., Any]) -> Handler:
-    """A handler of the same kind that behaves so."""
+def _replace_behaviour(handler: Handler, behaviour: Callable[..., Any]) -> Handler:
     make = {
         (False, False): grpc.unary_unary_rpc_method_handler,
         (False, True): grpc.unary_stream_rpc_method_handler,
@@ -150,5 +144,5 @@ def _with(handler: Handler, behaviour: Callable[..., Any]) -> Handler:
 
 
 def _trailers(context: Context | grpc.ServicerContext) -> wire.Trailers:
-    # The stubs say grpc.aio.Metadata, or a mapping; on a server it is what was set, or nothing.
+    # The stubs are wrong here: a server returns whatever was set, or None.
     return tuple(cast("wire.Trailers", context.trailing_metadata() or ()))

@@ -1,13 +1,11 @@
-"""What a handler may open around its work (`amends.barrier`), and how it decides with the wrapper how the call ends.
+"""The contract between the dispatcher and a guard, such as `barrier.transaction`.
 
-A guard is noted in the call's state when the handler opens it. Leaving its block ends nothing: what it guards becomes
-true only after the handler has returned, together with the response. So the wrapper tells the guard how the handler
-ended, and sends what the guard makes of it:
+A handler opens a guard, which stores itself in the call's state. Leaving the guard's block commits nothing, because the
+work must commit together with the response. After the handler ends:
 
-* a guard that was decided when it was opened (the key is known) has its `verdict` from then on, and that is sent,
-  whatever the handler did: nothing in user code can swallow it;
-* after a normal return, `returned` commits and gives the answer; where it raises, nothing is known (`UNKNOWN`);
-* after everything else, `raised` rolls back, and gives the refusal if it has written one down.
+* If the guard already has a `verdict` (the key was seen before), the dispatcher sends it, whatever the handler did.
+* After a normal return, `returned` commits. If that raises, the status is `UNKNOWN`.
+* Otherwise `raised` rolls back and may record a rejection.
 """
 
 from __future__ import annotations
@@ -24,12 +22,7 @@ if TYPE_CHECKING:
 
 
 class Answer(NamedTuple):
-    """The call succeeds.
-
-    Attributes:
-        response: the response's bytes.
-        abort_reason: UTF-8; the saga is to be rolled back all the same. None: it is not.
-    """
+    """A serialized response. `abort_reason` (UTF-8), if set, asks for the saga to be rolled back anyway."""
 
     response: bytes
     abort_reason: bytes | None = None
@@ -39,51 +32,32 @@ Verdict: TypeAlias = Answer | Refusal
 
 
 about_to_commit: ContextVar[Callable[[], None] | None] = ContextVar("amends_about_to_commit", default=None)
-"""Called just before a guard's `returned`. A rehearsal lets the process die there, by raising what is no `Exception`;
-then the guard's `raised` is called instead.
-"""
-
-
-def tell_about_to_commit() -> None:
-    """Say that a guard is about to make true what its handler did; raises what stands for the process's death."""
-    tell = about_to_commit.get()
-    if tell is not None:
-        tell()
+"""A hook called just before `Guard.returned`. A rehearsal raises from it to simulate a crash, and `raised` runs."""
 
 
 class Decided(BaseException):
-    """Leaves the handler: its guard has a verdict. No `Exception`, so that user code does not catch it by accident."""
+    """Exits the handler because its guard has a verdict. `except Exception` does not catch it."""
 
 
 class Guard(Protocol):
-    """A guard of a handler on the event loop. Each of its methods is called at most once, and never both."""
+    """The guard of an async handler. At most one of its methods is called, once, and it is never cancelled."""
 
     @property
     def verdict(self) -> Verdict | None:
-        """How the call was decided when the guard was opened; None: the handler decides."""
+        """The result decided on entry, or None if the handler runs."""
         ...
 
     async def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
-        """The handler returned `response`: make what it did true, and answer with it.
-
-        Runs to its end also when the caller is gone.
-
-        Raises:
-            Exception: it isn't known whether it became true.
-        """
+        """Commit the handler's work with its response. If this raises, the outcome is unknown."""
         ...
 
     async def raised(self, fault: BaseException) -> Verdict | None:
-        """The handler ended otherwise: undo what it did. A verdict where one was written down, None to answer as ever.
-
-        Raises:
-            Exception: what has become of it isn't known.
-        """
+        """Roll back. Return a verdict, or None to report the exception. If this raises, the outcome is unknown."""
         ...
 
 
 class SyncGuard(Protocol):
-    """The same for a handler in a thread."""
+    """The guard of a sync handler."""
 
     @property
     def verdict(self) -> Verdict | None:

@@ -1,7 +1,6 @@
-"""The context that a plain handler (`def`) is given: gRPC's synchronous one, wherever the call came from.
+"""The `grpc.ServicerContext` that sync handlers receive, on both sync and asyncio servers.
 
-What the handler says through it is noted, and sent once the handler has ended: so a plain handler in a thread of an
-asyncio server, and one of a synchronous server, are answered for by the same code.
+It buffers the status and trailers until the handler ends, so one code path sends the reply on both kinds of server.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import abc
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 import grpc
 
@@ -20,55 +19,20 @@ Metadata: TypeAlias = Sequence[tuple[str, str | bytes]]
 
 if TYPE_CHECKING:
     AioContext: TypeAlias = grpc.aio.ServicerContext[Any, Any]  # Any: it fits every method
+    HandlerContext: TypeAlias = "AioContext | BufferedContext"
 
 
-class CallOnTheWire(Protocol):
-    """What both of gRPC's contexts tell of a call, from any thread."""
+class BufferedContext(grpc.ServicerContext, abc.ABC):
+    """Buffers the status and trailers, and delegates the rest to thread-safe methods of gRPC's context."""
 
-    def invocation_metadata(self) -> Any:  # Any: the stubs of the two kinds disagree on it
-        """What the caller sent along."""
-        ...
-
-    def time_remaining(self) -> float | None:
-        """Seconds until the deadline."""
-        ...
-
-    def peer(self) -> str:
-        """The caller's address."""
-        ...
-
-    def peer_identities(self) -> Iterable[bytes] | None:
-        """Who the caller has proven to be."""
-        ...
-
-    def peer_identity_key(self) -> str | None:
-        """What it was proven with."""
-        ...
-
-    def auth_context(self) -> Mapping[str, Any]:  # Any: the stubs of the two kinds disagree on it
-        """All that is known of the connection's security."""
-        ...
-
-    def set_compression(self, compression: grpc.Compression) -> None:
-        """How the answer is compressed."""
-        ...
-
-    def disable_next_message_compression(self) -> None:
-        """That the answer isn't."""
-        ...
-
-
-class PlainContext(grpc.ServicerContext, abc.ABC):
-    """Notes what the handler says, and asks gRPC for the rest."""
-
-    def __init__(self, wire: CallOnTheWire) -> None:
-        self._wire = wire
+    def __init__(self, context: AioContext | grpc.ServicerContext) -> None:
+        self._context = context
         self._code: grpc.StatusCode | None = None
         self._details = ""
         self._trailers: Metadata = ()
 
     def abort(self, code: grpc.StatusCode, details: str) -> NoReturn:
-        """End the call with this code; whatever the handler does afterwards, that is what is sent."""
+        """Fail the call with this status, even if the handler catches the exception."""
         if code is grpc.StatusCode.OK:
             log.error("a handler aborted with the code OK, which is sent as UNKNOWN")
             code, details = grpc.StatusCode.UNKNOWN, ""
@@ -76,7 +40,6 @@ class PlainContext(grpc.ServicerContext, abc.ABC):
         raise grpc.aio.AbortError(details)
 
     def abort_with_status(self, status: grpc.Status) -> NoReturn:
-        """The same with trailers."""
         self.set_trailing_metadata(status.trailing_metadata or ())
         self.abort(status.code, status.details)
 
@@ -84,17 +47,15 @@ class PlainContext(grpc.ServicerContext, abc.ABC):
         self._code = code
 
     def code(self) -> grpc.StatusCode | None:
-        """What was set; None: nothing was."""
         return self._code
 
     def set_details(self, details: str) -> None:
         self._details = details
 
     def details(self) -> str:
-        """What was set."""
         return self._details
 
-    # The stubs know a mapping only, which gRPC doesn't take.
+    # The stubs declare a mapping, which gRPC does not accept.
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
         trailers = tuple(trailing_metadata)
         for pair in trailers:
@@ -102,45 +63,39 @@ class PlainContext(grpc.ServicerContext, abc.ABC):
                 case (str(), str() | bytes()):
                     pass
                 case _:
-                    raise TypeError(f"{pair!r} is no trailer: they are pairs of a text and a text or bytes")
+                    raise TypeError(f"invalid trailer {pair!r}: expected a (str, str or bytes) pair")
         self._trailers = trailers
 
     def trailing_metadata(self) -> Any:
-        """What was set."""
         return self._trailers
 
     def invocation_metadata(self) -> Any:
-        return self._wire.invocation_metadata()
+        return self._context.invocation_metadata()
 
     def time_remaining(self) -> float:
-        # The stubs know no call without a deadline; gRPC answers None or a very long time then.
-        return cast("float", self._wire.time_remaining())
+        return self._context.time_remaining()
 
     def peer(self) -> str:
-        return self._wire.peer()
+        return self._context.peer()
 
     def peer_identities(self) -> Iterable[bytes] | None:
-        return self._wire.peer_identities()
+        return self._context.peer_identities()
 
     def peer_identity_key(self) -> str | None:
-        return self._wire.peer_identity_key()
+        return self._context.peer_identity_key()
 
     def auth_context(self) -> Mapping[str, Any]:
-        return self._wire.auth_context()
+        return self._context.auth_context()
 
     def set_compression(self, compression: grpc.Compression) -> None:
-        self._wire.set_compression(compression)
+        self._context.set_compression(compression)
 
     def disable_next_message_compression(self) -> None:
-        self._wire.disable_next_message_compression()
+        self._context.disable_next_message_compression()
 
 
-class ContextInThread(PlainContext):
-    """Of a handler in a thread of an asyncio server. Make it on the server's loop.
-
-    Args:
-        context: gRPC's own.
-    """
+class ContextInThread(BufferedContext):
+    """The context of a sync handler on an asyncio server. Create it on the server's loop."""
 
     def __init__(self, context: AioContext) -> None:
         super().__init__(context)
@@ -152,12 +107,11 @@ class ContextInThread(PlainContext):
         return self._active
 
     def cancel(self) -> bool:
-        """End the call as one that was cancelled."""
         self._code = grpc.StatusCode.CANCELLED
         return self._active
 
     def add_callback(self, callback: Callable[[], None]) -> bool:
-        """Have something done, quickly, when the call has ended or the caller is gone. False: it is too late."""
+        """Register a non-blocking callback for the end of the call. Return False if it has already ended."""
         self._callbacks.append(callback)
         return self._active
 
@@ -166,22 +120,18 @@ class ContextInThread(PlainContext):
         asyncio.run_coroutine_threadsafe(sending, self._loop).result()
 
     def end(self) -> None:
-        """Nobody waits for the handler any more. Said on the loop, once or more often."""
+        """Mark the call as ended and run its callbacks. Call it on the loop; safe to repeat."""
         self._active = False
         callbacks, self._callbacks = self._callbacks, []
         for callback in callbacks:
             try:
                 callback()
             except Exception:
-                log.exception("a callback of a call that has ended failed")
+                log.exception("a callback registered with add_callback failed")
 
 
-class ContextOfSyncServer(PlainContext):
-    """Of a handler of a synchronous server.
-
-    Args:
-        context: gRPC's own.
-    """
+class SyncServerContext(BufferedContext):
+    """The context of a handler on a sync server."""
 
     def __init__(self, context: grpc.ServicerContext) -> None:
         super().__init__(context)

@@ -1,4 +1,4 @@
-"""Reads a servicer: which generated services it serves, with which handlers, and the descriptors that describe them."""
+"""Inspects a servicer to find its services, handlers and descriptors."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ class ServedService:
 
 
 def read_servicer(servicer: object) -> list[ServedService]:
-    """The services that an instance of a subclass of generated ...Servicer classes serves.
+    """Return the services that a servicer implements.
 
     Raises:
-        InvalidParticipantError: it serves none, leaves out one of their methods, or an annotation names none of them.
+        InvalidParticipantError: it has no generated base class, lacks a method, or has an invalid annotation.
     """
     if servicer is None:
         raise InvalidParticipantError("add() was given None: give it an instance of your servicer class")
@@ -59,12 +59,12 @@ def read_servicer(servicer: object) -> list[ServedService]:
 
 
 def descriptors_of(services: Iterable[ServedService]) -> descriptor_pb2.FileDescriptorSet:
-    """The files of the services with everything they depend on, each after what it depends on."""
+    """Return the services' files and their imports, dependencies first."""
     return files_of(service.descriptor for service in services)
 
 
 def files_of(services: Iterable[ServiceDescriptor]) -> descriptor_pb2.FileDescriptorSet:
-    """The same for services that are described only."""
+    """Like `descriptors_of`, for service descriptors."""
     files: dict[str, FileDescriptor] = {}
     for service in services:
         _collect(service.file, files)
@@ -77,7 +77,7 @@ Register = Callable[[object, object], None]
 
 
 class _Recorder:
-    """Takes a server's place while generated code registers a servicer, to learn the service's name and handlers."""
+    """A stand-in server that captures the handlers which generated code registers."""
 
     def __init__(self) -> None:
         self.handlers: list[grpc.ServiceRpcHandler] = []
@@ -86,11 +86,11 @@ class _Recorder:
         self.handlers.extend(handlers)
 
     def add_registered_method_handlers(self, service_name: str, handlers: Mapping[str, object]) -> None:
-        """The same handlers once more, for a server that is not asyncio's."""
+        """Ignore this second registration of the same handlers."""
 
 
 def _generated_bases(cls: type) -> Iterator[tuple[type, Register]]:
-    """The generated classes that a servicer derives from, each with the function that registers it at a server."""
+    """Yield each generated base class with its `add_..._to_server` function."""
     for base in inspect.getmro(cls):
         register = getattr(sys.modules.get(base.__module__), f"add_{base.__name__}_to_server", None)
         if callable(register) and getattr(register, "__module__", None) == base.__module__:
@@ -120,27 +120,23 @@ def _check_handlers(servicer: object, base: type, service: ServedService) -> Non
     missing = [str(method.name) for method in methods if _is_inherited(servicer, base, str(method.name))]
     if missing:
         raise InvalidParticipantError(
-            f"{owner} leaves out {', '.join(missing)} of {service.name}: write "
-            f"`async def {missing[0]}(self, request, context)`; to serve less, make a proto with less"
+            f"{owner} does not implement {', '.join(missing)} of {service.name}: write "
+            f"`async def {missing[0]}(self, request, context)`, or remove the method from the proto"
         )
 
 
 def check_streams(servicer: object, service: ServedService) -> None:
-    """Refuses streams in plain functions, each of which would hold a thread for as long as it lasts.
-
-    Raises:
-        InvalidParticipantError: the service has one; the text says which.
-    """
+    """Raise `InvalidParticipantError` for a sync streaming handler, which would hold a thread for the whole stream."""
     for method in service.descriptor.methods:
         if _is_stream(method) and not _is_asynchronous(servicer, method):
             raise InvalidParticipantError(
-                f"{place_of(getattr(servicer, str(method.name)))} is a plain function, which only unary methods may "
-                f"be: write `async def {method.name}(self, request, context)`"
+                f"{source_location(getattr(servicer, str(method.name)))} is sync, but streaming methods must be "
+                f"async: write `async def {method.name}(self, request, context)`"
             )
 
 
-def place_of(handler: Callable[..., object]) -> str:
-    """A handler's name with the file and line where it is written, such as "Theatre.Hold (theatre.py:11)"."""
+def source_location(handler: Callable[..., object]) -> str:
+    """Return a handler's name and source location, such as "Theatre.Hold (theatre.py:11)"."""
     function = inspect.unwrap(handler)
     name = getattr(function, "__qualname__", repr(function))
     code = getattr(function, "__code__", None)
@@ -150,7 +146,7 @@ def place_of(handler: Callable[..., object]) -> str:
 def _check_annotations(service: ServedService) -> None:
     copied = descriptor_pb2.ServiceDescriptorProto()
     service.descriptor.CopyToProto(copied)
-    # Parsed anew: in what was copied the annotations may be bytes that nobody has read.
+    # Reparse, because the copy may hold the annotations as unknown fields.
     described = descriptor_pb2.ServiceDescriptorProto.FromString(copied.SerializeToString())
     faults = [*unknown_methods(described, service.name)]
     if faults:
@@ -158,7 +154,7 @@ def _check_annotations(service: ServedService) -> None:
 
 
 def _base_for(servicer: object) -> str:
-    """The generated class that a servicer was most likely meant to derive from: one whose methods it has."""
+    """Suggest a generated base class whose methods the servicer has."""
     for name, module in sorted(sys.modules.items()):
         for base in vars(module).values() if name.endswith("_pb2_grpc") else ():
             if isinstance(base, type) and base.__name__.endswith("Servicer") and base.__module__ == name:

@@ -1,21 +1,20 @@
-"""Calls that come through gRPC's synchronous server, each in a thread: unary methods as steps (`step_calls`)."""
+"""Dispatches the calls of a sync `grpc.server`: unary methods run as steps, and streams pass through."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import grpc
 from google.protobuf.message import Message
 
 from amends.participant._dispatch import wire
-from amends.participant._dispatch.call import GRPCS_OWN, Call, Pairs, ReceivedRequest, ServedMethod, served_method
-from amends.participant._dispatch.concurrency import CallsInFlight, at_once, wait_in_thread
-from amends.participant._dispatch.error_masking import discreet_in_thread
-from amends.participant._dispatch.guards import Verdict
-from amends.participant._dispatch.handler_contexts import ContextOfSyncServer
+from amends.participant._dispatch.call import GRPC_PREFIX, Call, Executor, ReceivedRequest, ServedMethod, served_method
+from amends.participant._dispatch.concurrency import CallsInFlight, run_sync, wait_in_thread
+from amends.participant._dispatch.error_masking import mask_sync_errors
+from amends.participant._dispatch.handler_contexts import SyncServerContext
 from amends.participant._dispatch.step_calls import StepCalls
 from amends.participant.context import StepContext, by_key
 
@@ -26,17 +25,17 @@ if TYPE_CHECKING:
 
 
 class SyncStepInterceptor(grpc.ServerInterceptor):
-    """Makes steps of the unary methods of a synchronous server of yours, as `ParticipantServer` does with its own.
+    """Runs the unary methods of your own sync gRPC server as saga steps.
 
         server = grpc.server(ThreadPoolExecutor(16), interceptors=[Authenticate(), SyncStepInterceptor("payments")])
 
-    Put it last: interceptors after it take part in the handler's work. Services of gRPC's own, such as health, pass.
-    Announce what the server serves with a `SyncAnnouncer`.
+    Put it last, because later interceptors count as part of the handler. gRPC's standard services, such as health, pass
+    through. Register the server with a `SyncAnnouncer`.
 
     Args:
-        participant: the name that it is announced by, the domain of its refusals.
-        capacity: how many steps are carried out at once; 0 for any number. Announce as many as the server has threads,
-            or less: the others would wait for one, and their time runs.
+        participant: The participant's name. It is the `ErrorInfo.domain` of rejections.
+        capacity: The most concurrent steps; 0 means unlimited. Announce no more than the server has threads, or calls
+            spend their deadline waiting for one.
     """
 
     def __init__(self, participant: str, *, capacity: int = 0) -> None:
@@ -46,60 +45,40 @@ class SyncStepInterceptor(grpc.ServerInterceptor):
     def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
     ) -> Handler | None:
-        """The handler of one call."""
+        """Return the handler for one call."""
         handler = continuation(handler_call_details)
         path = handler_call_details.method
-        if handler is None or path.startswith(GRPCS_OWN):
+        if handler is None or path.startswith(GRPC_PREFIX):
             return handler
         if handler.unary_unary is not None:
-            with suppress(KeyError):  # no imported module describes the method, so it is no coordinator that calls it
+            with suppress(KeyError):  # a method without an imported descriptor is not a step
                 method = served_method(path, handler.unary_unary)
-                return self._handler_of(method, handler_call_details.invocation_metadata)
-        return discreet_in_thread(handler, path.removeprefix("/"), participant=self._calls.participant)
+                return self._handler_of(method, by_key(handler_call_details.invocation_metadata or ()))
+        return mask_sync_errors(handler, path.removeprefix("/"), participant=self._calls.participant)
 
     def wait_idle(self, timeout_s: float) -> bool:
-        """Wait until no handler runs, at most so long; whether that was reached."""
+        """Wait until no handler is running. Return False on timeout."""
         return self._in_flight.wait_idle_in_thread(timeout_s)
 
-    def _handler_of(self, method: ServedMethod, metadata: object) -> Handler:
+    def _handler_of(self, method: ServedMethod, metadata: dict[str, str | bytes]) -> Handler:
         request = ReceivedRequest(method)
-        said = by_key(cast("Pairs", metadata or ()))
 
         def answer(message: Message, context: grpc.ServicerContext) -> Message:
-            place = OwnThread(ContextOfSyncServer(context))
-            call = Call(method, said, request, message, place)
-            return _send(at_once(self._calls.answer(call)), method, said=place.context, context=context)
+            call = Call(method, metadata, request, message, _BlockingExecutor(SyncServerContext(context)))
+            verdict = run_sync(self._calls.answer(call))
+            text, trailers = call.trailers(verdict)
+            context.set_trailing_metadata(trailers)
+            if isinstance(verdict, wire.Refusal):
+                context.abort(verdict.code, text)
+            return method.response.FromString(verdict.response)
 
         return grpc.unary_unary_rpc_method_handler(
             answer, request_deserializer=request.read, response_serializer=method.response.SerializeToString
         )
 
 
-class OwnThread:
-    """Where all is carried out: in the thread that the call came in, which may wait."""
-
-    def __init__(self, context: ContextOfSyncServer) -> None:
-        self.context = context
+class _BlockingExecutor(Executor):
+    """Waits and runs in the server thread that received the call."""
 
     async def wait(self, other: Future[None], step: StepContext) -> None:
-        """See `Place`."""
         wait_in_thread(other, step)
-
-    def run(self, course: Coroutine[Any, Any, Verdict]) -> Coroutine[Any, Any, Verdict]:
-        """See `Place`."""
-        return course
-
-
-def _send(
-    verdict: Verdict, method: ServedMethod, *, said: ContextOfSyncServer, context: grpc.ServicerContext
-) -> Message:
-    """Answers with the trailers that the handler set, and ours."""
-    ours: wire.Trailers = ()
-    if isinstance(verdict, wire.Refusal):
-        ours = verdict.trailers
-    elif verdict.abort_reason is not None:
-        ours = ((wire.ABORT_TRAILER, verdict.abort_reason),)
-    context.set_trailing_metadata((*said.trailing_metadata(), *ours))
-    if isinstance(verdict, wire.Refusal):
-        context.abort(verdict.code, verdict.text)
-    return method.response.FromString(verdict.response)

@@ -1,8 +1,7 @@
-"""The participant's end of a call as a span: below the coordinator's attempt, and current while the handler runs.
+"""Continues the coordinator's trace context and baggage in a handler, inside a server span.
 
-Spans are made with OpenTelemetry's API: without an SDK set up in the process they cost nearly nothing and go nowhere. A
-call that carries no trace context gets none. The names are OpenTelemetry's semantic conventions for RPC as of release
-1.40; the attribute of the status code is still moving between its releases.
+Only the OpenTelemetry API is used, so spans cost almost nothing without an SDK. A call without `traceparent` gets no
+span. Attribute names follow the RPC semantic conventions 1.40, in which the status code attribute is not yet stable.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Self
 import grpc
 from opentelemetry import context as telemetry_context
 from opentelemetry import trace
+from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.trace import SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -34,7 +34,7 @@ STEP = "amends.step"
 DIRECTION = "amends.direction"
 ATTEMPT = "amends.attempt"
 
-SERVER_FAULTS = frozenset(
+ERROR_CODES = frozenset(
     {
         grpc.StatusCode.UNKNOWN,
         grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -44,9 +44,9 @@ SERVER_FAULTS = frozenset(
         grpc.StatusCode.DATA_LOSS,
     }
 )
-"""The codes by which a server says that something is wrong with itself; a clear no is none of them."""
+"""The status codes that mark a server span as an error. A rejection does not."""
 
-FAILED = "the span of %s failed; the call goes on"
+FAILED = "the span of %s failed; the call continues"
 
 log = logging.getLogger("amends.participant")
 
@@ -55,23 +55,20 @@ _tracer = trace.get_tracer("amends")
 
 
 class StepSpan:
-    """The span of one call, below the attempt that its metadata tells of; the current one for as long as it is entered.
-
-    Args:
-        method: "package.Service/Method".
-        step: the call's step.
-        traceparent: of the attempt.
-    """
+    """A context manager that makes a step's span and baggage current."""
 
     __slots__ = ("_context", "_method", "_span", "_token")
 
-    def __init__(self, method: str, step: StepContext, traceparent: str) -> None:
-        carrier = {"traceparent": traceparent}
-        if step.tracestate is not None:
-            carrier["tracestate"] = step.tracestate
-        above = _propagator.extract(carrier)
-        self._method, self._span = method, _begun(method, step, above)
-        self._context = above if self._span is None else trace.set_span_in_context(self._span, above)
+    def __init__(self, method: str, step: StepContext) -> None:
+        self._method, self._context = method, telemetry_context.get_current()
+        if step.traceparent:
+            self._context = _propagator.extract({"traceparent": step.traceparent, "tracestate": step.tracestate or ""})
+        if step.baggage:
+            self._context = W3CBaggagePropagator().extract({"baggage": step.baggage}, self._context)
+        self._span = _start(method, step, self._context) if step.traceparent else None
+        # Without an SDK the span can be invalid. It would then hide the remote context from downstream calls.
+        if self._span is not None and self._span.get_span_context().is_valid:
+            self._context = trace.set_span_in_context(self._span, self._context)
 
     def __enter__(self) -> Self:
         self._token = telemetry_context.attach(self._context)
@@ -83,22 +80,22 @@ class StepSpan:
             _end(self._method, self._span)
 
     def ended(self, verdict: Verdict) -> None:
-        """Note what is answered."""
+        """Record the call's status."""
         if self._span is None or not self._span.is_recording():
             return
         code = grpc.StatusCode.OK if isinstance(verdict, Answer) else verdict.code
         self._span.set_attribute(RPC_STATUS_CODE, code.name)
-        if code in SERVER_FAULTS:
+        if code in ERROR_CODES:
             self._span.set_attribute(ERROR_TYPE, code.name)
             self._span.set_status(Status(StatusCode.ERROR))
 
 
-# A sampler or a span processor of the author's may raise: no reason to fail the call, nor to lose what it did.
+# An exception from the application's sampler or span processor must not fail the call.
 
 
-def _begun(method: str, step: StepContext, above: Context) -> Span | None:
+def _start(method: str, step: StepContext, parent: Context) -> Span | None:
     try:
-        return _tracer.start_span(method, context=above, kind=SpanKind.SERVER, attributes=_attributes(method, step))
+        return _tracer.start_span(method, context=parent, kind=SpanKind.SERVER, attributes=_attributes(method, step))
     except Exception:
         log.exception(FAILED, method)
         return None

@@ -1,136 +1,142 @@
-"""How a refusal travels: its code, its text and its trailers, bounded so that they always arrive.
+"""Builds the status and trailers of a reply, small enough to pass a proxy.
 
-gRPC drops a call whose trailers are over 8 KiB and answers something else instead; a clear no would become an unknown
-outcome. A text may be percent-encoded to three times its size and stands in the details once more, hence its limit.
+By default nginx replaces a reply whose headers exceed 4 KiB with HTTP 502, and gRPC clients drop one above 8 KiB.
+Either would turn a rejection into an unknown outcome. The status message is sent twice: percent-encoded, and in base64
+inside the status details.
 """
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from datetime import timedelta
+from itertools import accumulate
+from typing import TypeAlias
 
 import grpc
-from google.protobuf import any_pb2, duration_pb2
 from google.protobuf.message import DecodeError, Message
+from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
-# googleapis-common-protos ships stubs but no py.typed, so mypy does not read them.
-from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]
-
-from amends.participant.context import cut_utf8
 from amends.participant.errors import Rejected, TryLater
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+log = logging.getLogger("amends.participant")
 
+TRAILERS_LIMIT_BYTES = 3584
+"""The limit for the encoded message and trailers. The rest of 4 KiB is for headers that gRPC and proxies add."""
 TEXT_LIMIT_BYTES = 1024
 REASON_LIMIT_BYTES = 256
+MAX_RETRY_DELAY = timedelta(days=365)  # timedelta.max does not fit a protobuf Duration
 
 EXECUTED_TRAILER = "amends-executed"
 SEALED_TRAILER = "amends-sealed"
 ABORT_TRAILER = "amends-abort-bin"
 DETAILS_TRAILER = "grpc-status-details-bin"
 
-Trailers = tuple[tuple[str, str | bytes], ...]
+Pair: TypeAlias = tuple[str, str | bytes]
+Trailers: TypeAlias = tuple[Pair, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Refusal:
-    """Everything that is sent when a call ends with another code than OK."""
+    """A status other than OK, with its trailers."""
 
     code: grpc.StatusCode
     text: str
     trailers: Trailers = ()
 
 
+def status(code: grpc.StatusCode, text: str, trailers: Trailers = (), detail: Message | None = None) -> Refusal:
+    """Build a status with a truncated message."""
+    text = _cut_message(text)
+    if detail is not None:
+        details = status_pb2.Status(code=code.value[0], message=text)
+        details.details.add().Pack(detail)
+        trailers = (*trailers, (DETAILS_TRAILER, details.SerializeToString()))
+    return Refusal(code=code, text=text, trailers=trailers)
+
+
 def rejected(refusal: Rejected, *, participant: str) -> Refusal:
-    """A clear no, with the participant's reason as `ErrorInfo`."""
-    text = _cut(refusal.message, TEXT_LIMIT_BYTES)
-    info = error_details_pb2.ErrorInfo(domain=participant, reason=_cut(refusal.reason, REASON_LIMIT_BYTES))
-    seal: Trailers = ((SEALED_TRAILER, "1"),) if refusal.sealed else ()
-    return Refusal(code=refusal.code, text=text, trailers=(*seal, _details(refusal.code, text, info)))
+    """Encode a rejection, with its reason in `ErrorInfo`."""
+    info = error_details_pb2.ErrorInfo(domain=participant, reason=cut_utf8(refusal.reason, REASON_LIMIT_BYTES).decode())
+    return status(refusal.code, refusal.message, ((SEALED_TRAILER, "1"),) if refusal.sealed else (), info)
 
 
-def not_now(refusal: TryLater) -> Refusal:
-    """Not begun, with proof of it, and when to try again as `RetryInfo`."""
-    text = _cut(refusal.message, TEXT_LIMIT_BYTES)
-    trailers: Trailers = ((EXECUTED_TRAILER, "no"),)
+def try_later(refusal: TryLater) -> Refusal:
+    """Encode a call that did not start, with its retry delay in `RetryInfo`."""
+    info = None
     if refusal.retry_after is not None:
-        delay = duration_pb2.Duration()
-        delay.FromTimedelta(max(refusal.retry_after, type(refusal.retry_after)()))
-        info = error_details_pb2.RetryInfo(retry_delay=delay)
-        trailers = (*trailers, _details(grpc.StatusCode.UNAVAILABLE, text, info))
-    return Refusal(code=grpc.StatusCode.UNAVAILABLE, text=text, trailers=trailers)
+        info = error_details_pb2.RetryInfo()
+        info.retry_delay.FromTimedelta(min(max(refusal.retry_after, timedelta()), MAX_RETRY_DELAY))
+    return status(grpc.StatusCode.UNAVAILABLE, refusal.message, ((EXECUTED_TRAILER, "no"),), info)
 
 
-def not_readable(problem: str) -> Refusal:
-    """The call's metadata or request can't be understood, so its handler was not run: a fault of the wiring."""
-    return Refusal(code=grpc.StatusCode.UNIMPLEMENTED, text=_cut(problem, TEXT_LIMIT_BYTES))
+def aborted(text: str) -> Refusal:
+    """Report an unknown outcome: this call changed nothing, but another call with its key may have."""
+    return status(grpc.StatusCode.ABORTED, text)
 
 
-def key_in_use(problem: str) -> Refusal:
-    """The handler was not run for this call, which proves nothing about the other one with its key."""
-    return Refusal(code=grpc.StatusCode.ABORTED, text=_cut(problem, TEXT_LIMIT_BYTES))
+def masked(source: str, error: BaseException) -> Refusal:
+    """Report an unexpected exception by type only. Its message stays in the participant's log."""
+    return status(grpc.StatusCode.UNKNOWN, f"{source} raised {type(error).__name__}; see the participant's log")
 
 
-def unknown_method(method: str, *, participant: str, known: Iterable[str]) -> Refusal:
-    """The service is served here, but not this method of it: the caller's proto is another one."""
-    names = ", ".join(path.rpartition("/")[2] for path in known)
-    text = (
-        f"participant {participant} has no {method}, only {names}: its generated code is older than the saga's, or the "
-        "name is misspelt; generate it again and start the participant anew"
-    )
-    return Refusal(code=grpc.StatusCode.UNIMPLEMENTED, text=_cut(text, TEXT_LIMIT_BYTES))
+def fit(text: str, trailers: Iterable[Pair]) -> tuple[str, Trailers]:
+    """Shrink a handler's own message and trailers if they exceed the limit, keeping what the coordinator reads."""
+    pairs, dropped = list(trailers), list[Pair]()
+    if _size(text, pairs) > TRAILERS_LIMIT_BYTES:
+        text = _cut_message(text)
+        pairs = [(key, _cut_details(value, text) if key == DETAILS_TRAILER else value) for key, value in pairs]
+    while _size(text, pairs) > TRAILERS_LIMIT_BYTES:
+        dropped.append(max(pairs, key=_drop_order))
+        pairs.remove(dropped[-1])
+    if dropped:
+        log.warning("dropped trailers to stay within %d bytes: %s", TRAILERS_LIMIT_BYTES, ", ".join(dict(dropped)))
+    return text, tuple(pairs)
 
 
-def handler_raised(method: str, fault: BaseException) -> Refusal:
-    """The handler ended in a way that proves nothing; what it said stays in the participant's log."""
-    text = f"the handler of {method} raised {type(fault).__name__}; see the participant's log"
-    return Refusal(code=grpc.StatusCode.UNKNOWN, text=text)
-
-
-def surroundings_raised(method: str, fault: BaseException) -> Refusal:
-    """The same of an interceptor, or of a stream."""
-    text = f"a stream or an interceptor of {method} raised {type(fault).__name__}; see the participant's log"
-    return Refusal(code=grpc.StatusCode.UNKNOWN, text=text)
-
-
-def wrong_response(method: str, *, expected: str, got: object) -> Refusal:
-    """The handler ran to its end and returned something else than its response: what it did stands."""
-    what = f"returned {type(got).__name__} instead of {expected}"
-    if got is None:
-        what = f"returned None instead of {expected}: did it forget to return?"
-    return Refusal(code=grpc.StatusCode.INTERNAL, text=f"the handler of {method} {what}")
-
-
-def unsendable_response(method: str, fault: BaseException) -> Refusal:
-    """The handler ran to its end, and its response can't be made bytes of: what it did stands."""
-    text = f"the handler of {method} returned a response that can't be sent ({type(fault).__name__}); see its log"
-    return Refusal(code=grpc.StatusCode.INTERNAL, text=text)
-
-
-def error_reason(refusal: grpc.aio.AioRpcError) -> str:
-    """The `ErrorInfo.reason` of an answer, "" if it has none or its details can't be read."""
-    details = next((value for key, value in refusal.trailing_metadata() or () if key == DETAILS_TRAILER), None)
-    if not isinstance(details, bytes):
-        return ""
-    try:
-        packed = status_pb2.Status.FromString(details).details
-        for detail in packed:
-            info = error_details_pb2.ErrorInfo()
-            if detail.Unpack(info):
-                return str(info.reason)
-    except DecodeError:
-        return ""
+def error_reason(error: grpc.aio.AioRpcError) -> str:
+    """Return the `ErrorInfo.reason` of an error, or "" if it has no readable one."""
+    details = next((value for key, value in error.trailing_metadata() or () if key == DETAILS_TRAILER), None)
+    info = error_details_pb2.ErrorInfo()
+    with suppress(DecodeError):
+        if isinstance(details, bytes) and any(
+            each.Unpack(info) for each in status_pb2.Status.FromString(details).details
+        ):
+            return str(info.reason)
     return ""
 
 
-def _details(code: grpc.StatusCode, text: str, detail: Message) -> tuple[str, bytes]:
-    packed = any_pb2.Any()
-    packed.Pack(detail)
-    number: int = code.value[0]
-    status = status_pb2.Status(code=number, message=text, details=[packed])
-    return (DETAILS_TRAILER, bytes(status.SerializeToString()))
+def cut_utf8(text: str, limit_bytes: int) -> bytes:
+    """Encode as UTF-8, truncated at a character boundary. Lone surrogates become question marks."""
+    return text.encode("utf-8", "replace")[:limit_bytes].decode("utf-8", "ignore").encode("utf-8")
 
 
-def _cut(text: str, limit_bytes: int) -> str:
-    return cut_utf8(text, limit_bytes).decode("utf-8")
+def _percent_encoded_sizes(text: str) -> Iterable[int]:
+    return (1 if 0x20 <= byte <= 0x7E and byte != ord("%") else 3 for byte in text.encode("utf-8", "replace"))
+
+
+def _cut_message(text: str) -> str:
+    totals = accumulate(_percent_encoded_sizes(text[:TEXT_LIMIT_BYTES]))
+    return cut_utf8(text, sum(total <= TEXT_LIMIT_BYTES for total in totals)).decode()
+
+
+def _cut_details(value: str | bytes, text: str) -> bytes:
+    try:
+        full = status_pb2.Status.FromString(value)
+    except (DecodeError, TypeError):
+        return b""
+    kept = [each for each in full.details if each.TypeName() in {"google.rpc.ErrorInfo", "google.rpc.RetryInfo"}]
+    return bytes(status_pb2.Status(code=full.code, message=text, details=kept).SerializeToString())
+
+
+def _size(text: str, trailers: Iterable[Pair]) -> int:
+    """Return an upper bound of the size on the wire: binary values are base64, and HPACK adds a few bytes per field."""
+    fields = sum(len(key) + len(value) * (4 if key.endswith("-bin") else 3) // 3 + 8 for key, value in trailers)
+    return fields + sum(_percent_encoded_sizes(text))
+
+
+def _drop_order(pair: Pair) -> tuple[bool, bool, int]:
+    """The handler's own trailers go first, largest first; then the status details."""
+    return not pair[0].startswith("amends-"), pair[0] != DETAILS_TRAILER, len(pair[1])

@@ -1,4 +1,4 @@
-"""Handlers that are plain functions: they run in threads, and nobody outside can tell them from asynchronous ones."""
+"""Sync handlers run in threads and reply exactly like async handlers."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tests.support.participant.calls import (
     NO_COORDINATOR,
     Inventory,
     PlainBehaviour,
-    PlainInventory,
     ReserveContext,
+    SyncInventory,
     as_step,
 )
 from tests.support.waiting import eventually
@@ -35,32 +35,28 @@ TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 LONG_S = 10
 
 
-class OddlyOver(BaseException):
-    """What some library raises to get out."""
+class LibraryExit(BaseException):
+    """A library's control-flow exception."""
 
 
 def refuse() -> NoReturn:
-    """Rejects."""
     raise Rejected("sold out", reason="SOLD_OUT", code=grpc.StatusCode.OUT_OF_RANGE)
 
 
 def later() -> NoReturn:
-    """Asks for patience."""
     raise TryLater("stocktaking", timedelta(seconds=3))
 
 
 def fail() -> NoReturn:
-    """Fails."""
     raise ValueError("a secret")
 
 
 def get_out() -> NoReturn:
-    """Gets out."""
-    raise OddlyOver("a secret")
+    raise LibraryExit("a secret")
 
 
 def swallow() -> ReserveResponse:
-    """Takes a refusal for a failure that it can deal with."""
+    """Wraps its rejection in `except Exception`."""
     try:
         refuse()
     except Exception:  # noqa: BLE001 - the planted mistake
@@ -68,13 +64,12 @@ def swallow() -> ReserveResponse:
 
 
 def abort_saga() -> ReserveResponse:
-    """Succeeds, and wants the saga to end."""
     current_step().abort_saga("too late anyway")
     return ReserveResponse(reservation_id=current_step().saga_id)
 
 
 def trace_of() -> ReserveResponse:
-    """Tells the trace that it hangs under."""
+    """Returns the current trace id."""
     return ReserveResponse(reservation_id=f"{trace.get_current_span().get_span_context().trace_id:032x}")
 
 
@@ -94,14 +89,14 @@ ENDS: list[End] = [refuse, later, fail, get_out, swallow, abort_saga, trace_of, 
 
 
 async def answer_of_plain(behaviour: PlainBehaviour) -> Answer:
-    """What one call of a step that behaves like this in a thread is answered."""
-    async with serving_servicer(PlainInventory(behaviour)) as channel:
+    """Call a sync handler once and return its reply."""
+    async with serving_servicer(SyncInventory(behaviour)) as channel:
         return await reserve(channel, as_step(traceparent=TRACEPARENT))
 
 
 @pytest.mark.parametrize("end", ENDS, ids=lambda end: end.__name__)
-async def test_a_plain_handler_is_answered_for_like_an_asynchronous_one(end: End) -> None:
-    """S4: what proves something, and what nothing, doesn't depend on how a handler is written."""
+async def test_sync_handler_replies_like_async_handler(end: End) -> None:
+    """S4."""
 
     async def asynchronous(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         context.set_trailing_metadata((("shop-shelf", "7"),))
@@ -118,8 +113,8 @@ async def test_a_plain_handler_is_answered_for_like_an_asynchronous_one(end: End
     assert ReserveResponse.FromString(answer.response).reservation_id != "made up"
 
 
-async def test_nothing_that_a_plain_handler_raises_ends_more_than_its_call() -> None:
-    """L2: in a thread neither a wish to exit nor a cancellation of something else is for anybody but the caller."""
+async def test_base_exception_in_thread_fails_only_its_call() -> None:
+    """L2."""
     ends: list[type[BaseException]] = [SystemExit, asyncio.CancelledError]
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
@@ -130,8 +125,8 @@ async def test_nothing_that_a_plain_handler_raises_ends_more_than_its_call() -> 
         assert (answer.code, f"raised {end.__name__}" in answer.text) == (grpc.StatusCode.UNKNOWN, True)
 
 
-async def test_a_handler_that_forgot_to_be_async_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    """S4: what it returned has to be awaited, and nobody does; the log says where and what to do."""
+async def test_sync_handler_returning_awaitable_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """S4."""
 
     async def later() -> ReserveResponse:
         raise AssertionError("not to be begun")
@@ -142,11 +137,11 @@ async def test_a_handler_that_forgot_to_be_async_is_told(caplog: pytest.LogCaptu
     answer = await answer_of_plain(behaviour)
     assert (answer.code, "raised TypeError" in answer.text) == (grpc.StatusCode.UNKNOWN, True)
     assert "PlainInventory.Reserve (" in caplog.text
-    assert "is no `async def`, but what it returned has to be awaited" in caplog.text
+    assert "is sync but returned an awaitable" in caplog.text
 
 
-async def test_trailers_that_are_none_are_refused_where_they_are_set() -> None:
-    """S4: later, when the answer is on its way, it would be too late for a word about it."""
+async def test_invalid_trailers_raise_when_set() -> None:
+    """S4."""
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         with pytest.raises(TypeError, match="pairs of a text and a text or bytes"):
@@ -157,12 +152,11 @@ async def test_trailers_that_are_none_are_refused_where_they_are_set() -> None:
 
 
 def aborts(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
-    """Aborts."""
     context.abort(ABORTED, "once more")
 
 
 def swallows(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
-    """Aborts, and takes that for a failure that it can deal with."""
+    """Catches its own abort."""
     try:
         context.abort(ABORTED, "once more")
     except Exception:  # noqa: BLE001 - the planted mistake
@@ -170,7 +164,6 @@ def swallows(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveR
 
 
 def sets(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
-    """Sets a code."""
     context.set_code(ABORTED)
     context.set_details("once more")
     return ReserveResponse()
@@ -179,14 +172,14 @@ def sets(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveRespo
 GRPCS_WAYS: list[PlainBehaviour] = [aborts, swallows, sets]
 
 
-async def test_grpcs_own_ways_pass_through_a_thread() -> None:
-    """S4: a handler may abort or set a code as in any gRPC server, also if it swallows its own abort."""
+async def test_context_abort_and_set_code_pass_through_thread() -> None:
+    """S4."""
     for behaviour in GRPCS_WAYS:
         assert await answer_of_plain(behaviour) == Answer(ABORTED, "once more", {})
 
 
-async def test_a_plain_handler_has_grpcs_synchronous_context() -> None:
-    """S4: what it asks of its context is answered by the call that came."""
+async def test_sync_handler_gets_sync_context() -> None:
+    """S4."""
     seen: list[object] = []
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
@@ -200,15 +193,15 @@ async def test_a_plain_handler_has_grpcs_synchronous_context() -> None:
         assert context.peer_identity_key() is None
         return ReserveResponse()
 
-    async with serving_servicer(PlainInventory(behaviour)) as channel:
+    async with serving_servicer(SyncInventory(behaviour)) as channel:
         call = InventoryServiceStub(channel).Reserve(ReserveRequest(), metadata=as_step(), timeout=LONG_S)
         await call
         assert (await call.initial_metadata())["shop-floor"] == "2"
     assert seen == ["reserve", True, "ipv4", True, [b"insecure"]]
 
 
-async def test_a_blocked_thread_holds_up_nobody_else() -> None:
-    """L2: other handlers go on, plain ones as far as there are threads; further ones wait for one, and run then."""
+async def test_blocked_thread_does_not_block_other_calls() -> None:
+    """L2."""
     at_once, released = threading.Semaphore(0), threading.Event()
     most, now = 0, 0
 
@@ -221,7 +214,7 @@ async def test_a_blocked_thread_holds_up_nobody_else() -> None:
         now -= 1
         return ReserveResponse(reservation_id=request.sku)
 
-    async with serving_servicer(PlainInventory(behaviour), threads=2) as channel:
+    async with serving_servicer(SyncInventory(behaviour), threads=2) as channel:
         calls = [asyncio.create_task(reserve(channel, as_step(f"order-{number}"))) for number in range(5)]
         for _ in range(2):
             assert await asyncio.to_thread(at_once.acquire, timeout=LONG_S)
@@ -241,8 +234,8 @@ async def _release(channel: grpc.aio.Channel) -> grpc.StatusCode:
     return await call.code()
 
 
-async def test_a_caller_that_gives_up_does_not_stop_a_thread() -> None:
-    """S2, S5: until its thread has ended a call is in flight and its key in use; nobody hears its answer."""
+async def test_cancelled_call_holds_slot_and_key_until_thread_ends() -> None:
+    """S2, S5."""
     began, goes_on, told = threading.Event(), threading.Event(), threading.Event()
     active: list[bool] = []
 
@@ -253,7 +246,7 @@ async def test_a_caller_that_gives_up_does_not_stop_a_thread() -> None:
         active.append(context.is_active())
         return ReserveResponse(reservation_id="r-1")
 
-    async with serving_servicer(PlainInventory(behaviour), capacity=1) as channel:
+    async with serving_servicer(SyncInventory(behaviour), capacity=1) as channel:
         first = asyncio.create_task(reserve(channel, as_step()))
         assert await asyncio.to_thread(began.wait, LONG_S)
         await given_up(first)
@@ -262,19 +255,18 @@ async def test_a_caller_that_gives_up_does_not_stop_a_thread() -> None:
         goes_on.set()
         await eventually(lambda: bool(active), what="the thread's end")
         again = await _until_it_is_taken(channel)
-    assert other.text == "inventory is full: 1 at once is all it takes"
+    assert other.text == "inventory is full (capacity 1)"
     assert (again.code, active) == (OK, [False, True])
 
 
 async def given_up(call: asyncio.Task[Answer]) -> None:
-    """Its caller waits no longer."""
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         await call
 
 
 async def _until_it_is_taken(channel: grpc.aio.Channel) -> Answer:
-    """The answer of a repeated call, as soon as there is room for it."""
+    """Retry the call until the participant has capacity."""
     async with asyncio.timeout(LONG_S):
         while True:
             answer = await reserve(channel, as_step(amends_attempt="2"))
@@ -282,8 +274,8 @@ async def _until_it_is_taken(channel: grpc.aio.Channel) -> Answer:
                 return answer
 
 
-async def test_a_call_that_nobody_waits_for_any_more_is_not_begun() -> None:
-    """S5: what its caller gave up while it waited for a thread never runs."""
+async def test_call_cancelled_while_queued_never_runs() -> None:
+    """S5."""
     began, goes_on, ran = threading.Event(), threading.Event(), list[str]()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
@@ -293,7 +285,7 @@ async def test_a_call_that_nobody_waits_for_any_more_is_not_begun() -> None:
         return ReserveResponse()
 
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, threads=1)
-    server.add(PlainInventory(behaviour))
+    server.add(SyncInventory(behaviour))
     async with server, grpc.aio.insecure_channel(server.address) as channel:
         first = asyncio.create_task(reserve(channel, as_step(), sku="first"))
         assert await asyncio.to_thread(began.wait, LONG_S)
@@ -308,8 +300,8 @@ async def test_a_call_that_nobody_waits_for_any_more_is_not_begun() -> None:
     assert ran == ["first", "next"]
 
 
-class NotingGuard:
-    """A guard that notes in which threads it is asked."""
+class RecordingGuard:
+    """Records the threads that call it."""
 
     def __init__(self, verdict: Verdict | None) -> None:
         self.verdict = verdict
@@ -324,9 +316,9 @@ class NotingGuard:
         return None
 
 
-async def test_a_guard_decides_in_the_handlers_own_thread() -> None:
-    """S4: what was begun in a thread is committed or rolled back there, and its verdict is sent."""
-    guard, threads = NotingGuard(None), set[int]()
+async def test_guard_runs_in_handler_thread() -> None:
+    """S4."""
+    guard, threads = RecordingGuard(None), set[int]()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         served = current_step().state.served
@@ -338,7 +330,7 @@ async def test_a_guard_decides_in_the_handlers_own_thread() -> None:
             refuse()
         return ReserveResponse(reservation_id="r-1")
 
-    async with serving_servicer(PlainInventory(behaviour), threads=1) as channel:
+    async with serving_servicer(SyncInventory(behaviour), threads=1) as channel:
         answers = [await reserve(channel, as_step(sku), sku=sku) for sku in ("yes", "no")]
     assert [answer.code for answer in answers] == [OK, grpc.StatusCode.OUT_OF_RANGE]
     assert answers[0].trailers == {"amends-abort-bin": b"why"}
@@ -346,8 +338,8 @@ async def test_a_guard_decides_in_the_handlers_own_thread() -> None:
     assert [(how, where in threads) for how, where in guard.asked] == [("returned", True), ("Rejected", True)]
 
 
-class SlowGuard(NotingGuard):
-    """One of a handler on the loop that takes its time to commit."""
+class SlowGuard(RecordingGuard):
+    """An async guard with a slow commit."""
 
     def __init__(self) -> None:
         super().__init__(None)
@@ -366,8 +358,8 @@ class SlowGuard(NotingGuard):
         return Committed(response=b"")
 
 
-async def test_a_commit_runs_to_its_end_although_the_caller_is_gone_and_the_server_stops() -> None:
-    """S4: half a commit is none, however often its call is cancelled; a stop waits for it."""
+async def test_commit_survives_cancellation_and_shutdown() -> None:
+    """S4."""
     guard = SlowGuard()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -387,11 +379,11 @@ async def test_a_commit_runs_to_its_end_although_the_caller_is_gone_and_the_serv
     assert guard.committed
 
 
-async def test_what_was_decided_at_entry_is_sent_whatever_the_handler_does() -> None:
-    """S4: a handler that swallows everything changes nothing."""
+async def test_handler_cannot_override_guard_verdict() -> None:
+    """S4."""
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
-        current_step().state.guard = NotingGuard(Refusal(code=ABORTED, text="a copy is running"))
+        current_step().state.guard = RecordingGuard(Refusal(code=ABORTED, text="a copy is running"))
         try:
             raise Decided
         except BaseException:  # noqa: BLE001 - the planted mistake
@@ -418,7 +410,7 @@ def say_no() -> NoReturn:
 async def test_a_refusal_in_a_task_group_is_a_refusal(
     ends: list[Callable[[], NoReturn]], code: grpc.StatusCode
 ) -> None:
-    """S4: a no of one task is the handler's, unless another failed and may have done something."""
+    """S4: unless another task failed and may have had an effect."""
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         async with asyncio.TaskGroup() as outer:

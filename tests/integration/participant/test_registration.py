@@ -1,4 +1,4 @@
-"""A participant is known to the coordinator as long as both are there, whichever comes first or goes away."""
+"""Registration survives any start order and coordinator restarts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ CONFLICT = (
 
 
 def inventory(registry_port: int, *, capacity: int = 0, advertise: str | None = None) -> ParticipantServer:
-    """A participant of the registry at that port."""
     coordinator = f"127.0.0.1:{registry_port}"
     server = ParticipantServer("inventory", coordinator=coordinator, capacity=capacity, advertise=advertise)
     server.add(Inventory())
@@ -35,8 +34,8 @@ async def free_port() -> int:
         return port
 
 
-async def test_announces_everything_and_takes_itself_out() -> None:
-    """L1: what the coordinator needs to call and to describe the services is announced; a stop takes it back."""
+async def test_registers_services_and_deregisters_on_stop() -> None:
+    """L1."""
     registry = Registry()
     async with serving_registry(registry) as port:
         async with inventory(port, capacity=7) as server:
@@ -53,7 +52,7 @@ async def test_announces_everything_and_takes_itself_out() -> None:
 
 
 async def test_every_start_is_a_new_instance() -> None:
-    """L1: a process that starts again is never taken for the one before."""
+    """L1."""
     registry = Registry()
     async with serving_registry(registry) as port:
         server = inventory(port)
@@ -69,14 +68,14 @@ async def test_every_start_is_a_new_instance() -> None:
     ("advertise", "told"), [("payments.example", "payments.example:{}"), ("10.0.0.7:99", "10.0.0.7:99")]
 )
 async def test_the_advertised_address_is_announced(advertise: str, told: str) -> None:
-    """L1: behind a name or a translated port the coordinator hears how to reach the participant."""
+    """L1."""
     registry = Registry()
     async with serving_registry(registry) as port, inventory(port, advertise=advertise) as server:
         assert (await registry.next_registered()).instance.address == told.format(server.port) == server.address
 
 
 async def test_renews_after_a_third_of_the_lease() -> None:
-    """L1: the lease never ends while the participant lives."""
+    """L1."""
     registry = Registry(lease=timedelta(milliseconds=300))
     async with serving_registry(registry) as port, inventory(port):
         first = await registry.next_registered()
@@ -87,8 +86,8 @@ async def test_renews_after_a_third_of_the_lease() -> None:
     assert took_s >= 0.25
 
 
-async def test_a_coordinator_that_comes_later_hears_of_it(caplog: pytest.LogCaptureFixture) -> None:
-    """L1: the order in which processes start does not matter; the log says so once, not once per try."""
+async def test_registers_with_a_coordinator_that_starts_later(caplog: pytest.LogCaptureFixture) -> None:
+    """L1: the failure is logged once, not per attempt."""
     port, registry = await free_port(), Registry()
     with caplog.at_level(logging.INFO, "amends.participant"):
         async with inventory(port) as server:
@@ -102,8 +101,8 @@ async def test_a_coordinator_that_comes_later_hears_of_it(caplog: pytest.LogCapt
     assert "is announced to" in lines[1]
 
 
-async def test_a_coordinator_that_restarts_hears_of_it_at_once(caplog: pytest.LogCaptureFixture) -> None:
-    """L1: a restart on the same port is noticed by the lost connection, long before a third of the lease is over."""
+async def test_lost_connection_triggers_early_renewal(caplog: pytest.LogCaptureFixture) -> None:
+    """L1."""
     before, after = Registry(), Registry()
     with caplog.at_level(logging.INFO, "amends.participant"):
         async with serving_registry(before) as port:
@@ -118,8 +117,8 @@ async def test_a_coordinator_that_restarts_hears_of_it_at_once(caplog: pytest.Lo
     assert len([record for record in caplog.records if "announced" in record.getMessage()]) <= 3
 
 
-async def test_a_refusal_is_tried_again_until_it_is_settled() -> None:
-    """L2: whatever else the coordinator refuses with, the participant goes on serving and asking."""
+async def test_failed_registration_is_retried() -> None:
+    """L2."""
     registry = Registry()
     registry.refusal = (grpc.StatusCode.UNAVAILABLE, "the ledger is away", "LEDGER_UNAVAILABLE")
     async with serving_registry(registry) as port, inventory(port) as server:
@@ -131,7 +130,7 @@ async def test_a_refusal_is_tried_again_until_it_is_settled() -> None:
 
 
 async def test_a_descriptor_conflict_ends_serving() -> None:
-    """L2: a participant that can never be reached says why and ends, instead of waiting for calls for ever."""
+    """L2."""
     registry = Registry()
     registry.refusal = CONFLICT
     async with serving_registry(registry) as port, asyncio.timeout(10):
