@@ -1,11 +1,4 @@
-"""The call that a barrier guards: what it needs of it, and the rows that it claims for it.
-
-What happens when a call comes to the barrier: its row is claimed, and the rules say how it goes on.
-
-Each function takes a `Connection` in a transaction that has not done anything yet, claims and reads, and leaves the
-transaction open: who called decides whether it is committed (see `LEAVES_MARK`).
-
-How a call is answered that the barrier has decided: from the row, or for good."""
+"""Claims a call's barrier rows and turns the matching rule into a reply. The caller owns the transaction."""
 
 from __future__ import annotations
 
@@ -17,49 +10,58 @@ from typing import TYPE_CHECKING
 import grpc
 
 from amends.barrier import statements
-from amends.barrier.errors import BarrierUseError, Unclear
-from amends.barrier.rules import Do, Found, Question, lookup_of, what_to_do
+from amends.barrier.errors import BarrierUseError, UndecidedError
+from amends.barrier.rules import Do, Found, Question, lookup_of, rule_for
 from amends.participant._dispatch import wire
 from amends.participant._dispatch.guards import Answer
-from amends.participant.context import ActionTarget, Direction, ServedCall, StepContext, current_step, cut_utf8
-from amends.participant.errors import NotInStep, Rejected
+from amends.participant.context import ActionTarget, Direction, ServedCall, StepContext
+from amends.participant.errors import Rejected
 
 if TYPE_CHECKING:
-    from amends.barrier.rules import Found
-    from amends.participant._dispatch.guards import Guard, SyncGuard
+    from sqlalchemy import Connection
+
+    from amends.barrier.statements import Row
+    from amends.participant._dispatch.guards import Verdict
+
+NEVER_PURGED = timedelta(minutes=10)
+"""Younger steps skip the horizon check. A purge keeps at least an hour; the difference allows for clock skew."""
+
+MUST_COMMIT = frozenset({Do.NOTHING, Do.ABSENT})
+"""These rules promise that the action never runs, so their rows must be durable before the reply."""
 
 
 @dataclass(frozen=True, slots=True)
 class GuardedCall:
-    """One call below a barrier."""
+    """A call guarded by a barrier."""
 
     step: StepContext
     served: ServedCall
 
     @property
     def request_hash(self) -> bytes:
-        """What tells the request from another one under its key."""
+        """Detects another request under the same key."""
         return sha256(self.served.method.encode() + b"\0" + self.served.request).digest()
 
     @property
     def step_time(self) -> datetime:
-        """When the action's first attempt was announced; now, where a caller by hand does not say."""
+        """The time of the action's first attempt. Defaults to now if the caller omitted the header."""
         return (self.step.step_time or datetime.now(UTC)).astimezone(UTC)
 
+    def reject(self, refusal: Rejected, *, sealed: bool) -> Verdict:
+        """Encode a rejection. The barrier, not the handler, decides whether it is sealed."""
+        copy = Rejected(refusal.message, reason=refusal.reason, code=refusal.code, sealed=sealed)
+        return wire.rejected(copy, participant=self.served.participant)
+
     def own_row(self, state: Found) -> dict[str, object]:
-        """The row of this call's own key."""
+        """Return the row for this call's key."""
         return {
             **self._row(self.step.key, self.step.direction, state),
             "method": self.served.method,
             "request_hash": self.request_hash,
         }
 
-    def action_mark(self, state: Found) -> dict[str, object]:
-        """A row for the action that this compensation or lookup is about, of which nothing is known.
-
-        Raises:
-            BarrierUseError: the call does not say which action that is.
-        """
+    def tombstone(self, state: Found) -> dict[str, object]:
+        """Return a tombstone row for the action of this compensation or lookup."""
         return {**self._row(self.action_key, Direction.ACTION, state), "method": ""}
 
     @property
@@ -67,8 +69,7 @@ class GuardedCall:
         """The key that the action was called with."""
         if self.step.action_key is None:
             raise BarrierUseError(
-                f"this {self.step.direction} carries no amends-action-key, so nobody can tell which action it is "
-                "about: its caller must send the metadata of a coordinator"
+                f"this {self.step.direction} carries no amends-action-key header to identify its action"
             )
         return self.step.action_key
 
@@ -84,245 +85,157 @@ class GuardedCall:
         }
 
 
-def guarded_call(guard: Guard | SyncGuard, name: str, *, threaded: bool) -> GuardedCall:
-    """The current call, whose end the guard decides from now on.
-
-    Args:
-        guard: noted in the call's state.
-        name: what the user wrote, such as "barrier.transaction".
-        threaded: whether the guard is a `SyncGuard`.
-
-    Raises:
-        BarrierUseError: there is none that a guard can decide.
-    """
-    try:
-        step = current_step()
-    except NotInStep:
-        raise BarrierUseError(
-            f"{name} works only inside the handler of a coordinator's call, because what it guards becomes true with "
-            "the handler's response: serve the servicer with ParticipantServer and call it through a saga; work of "
-            "your own needs no barrier"
-        ) from None
-    served = step.state.served
-    if served is None or step.state.answered:
-        raise BarrierUseError(
-            f"{name} was opened where nothing waits for its end: inside step_context(), or after the handler had "
-            "returned; open it in the handler that a ParticipantServer runs"
-        )
-    if step.state.guard is not None:
-        raise BarrierUseError(
-            f"{name} was opened although this call has a barrier already: one call is one transaction; put all of its "
-            "work into one block"
-        )
-    if served.threaded is not threaded:
-        raise BarrierUseError(
-            f"{name} was given a sessionmaker in an `async def` handler, which would block every other call: give it "
-            "an async_sessionmaker, or make the handler a plain `def`"
-            if threaded
-            else f"{name} was given an async_sessionmaker in a plain `def` handler: give it a sessionmaker, or make "
-            "the handler `async def`"
-        )
-    step.state.guard = guard
-    return GuardedCall(step, served)
-
-
-if TYPE_CHECKING:
-    from sqlalchemy import Connection
-
-    from amends.barrier.claims import GuardedCall
-    from amends.barrier.statements import Row
-
-SURELY_REMEMBERED = timedelta(minutes=10)
-"""Steps younger than this are never purged, so they don't ask for the horizon. A purge keeps an hour at least; what is
-between is how far the clocks of a participant's processes may be apart."""
-
-LEAVES_MARK = frozenset({Do.NOTHING, Do.ABSENT})
-"""After these the transaction is committed: they promise what only a durable row can keep."""
-
-
 @dataclass(frozen=True, slots=True)
-class Entered:
-    """What to do, and the row that says so; None where there was none."""
+class Claim:
+    """The rule that applies, and the existing row that selected it, if any."""
 
-    do: Do
+    rule: Do
     row: Row | None
 
 
-def enter_action(connection: Connection, call: GuardedCall) -> Entered:
-    """An action claims its row. `RUN`: it is this transaction's, in state `running`.
+def claim(connection: Connection, call: GuardedCall) -> Claim:
+    """Claim the call's rows at the start of a transaction. After `RUN`, the call's own row is `running`.
 
     Raises:
-        Unclear: another request came with its key, or the step is too old to know.
+        UndecidedError: the key was used for another request, or its row may have been purged.
     """
-    return _enter_own(connection, call, Question.ACTION)
+    if call.step.direction is Direction.ACTION:
+        return _claim_own(connection, call, Question.ACTION)
+    if call.step.direction is Direction.COMPENSATION:
+        return _claim_compensation(connection, call)
+    return _claim_lookup(connection, call)
 
 
-def enter_compensation(connection: Connection, call: GuardedCall) -> Entered:
-    """A compensation claims its own row, then the action's. `RUN`: its own is this transaction's, in state `running`,
-    and the answer's row is the action's. `NOTHING`: its own is `done` with an empty response.
-
-    Raises:
-        Unclear: as for an action.
-    """
-    own = _enter_own(connection, call, Question.UNDO)
-    if own.do is not Do.RUN or call.step.action_target is not ActionTarget.SAME:
+def _claim_compensation(connection: Connection, call: GuardedCall) -> Claim:
+    """Claim the compensation's row, then the action's. If the first claim succeeds, return the action's row."""
+    own = _claim_own(connection, call, Question.UNDO)
+    if own.rule is not Do.RUN or call.step.action_target is not ActionTarget.SAME:
         return own
-    action = statements.claim_or_read(connection, call.action_mark(Found.NULL))
+    action = statements.claim_or_read(connection, call.tombstone(Found.NULL))
     if action is None:
-        check_remembered(connection, call)  # once more: a purge may have taken it since the first claim
-    do = what_to_do(Question.UNDONE_ACTION, action.state if action is not None else Found.NEVER)
-    if do is Do.NOTHING:
+        check_not_purged(connection, call)  # again: a purge may have run since the first claim
+    rule = rule_for(Question.UNDONE_ACTION, action.state if action is not None else Found.NEVER)
+    if rule is Do.NOTHING:
         done = {"state": Found.DONE.value, "response": b""}
-        statements.finish(connection, call.step.ledger, call.step.key, was=Found.RUNNING, values=done)
-    return Entered(do, action)
+        statements.transition(connection, call.step.ledger, call.step.key, was=Found.RUNNING, values=done)
+    return Claim(rule, action)
 
 
-def enter_lookup(connection: Connection, call: GuardedCall) -> Entered:
-    """A lookup claims the action's row as a mark that it never ran; that of a retriable step only reads it.
-
-    Raises:
-        Unclear: the step is too old to know.
-    """
+def _claim_lookup(connection: Connection, call: GuardedCall) -> Claim:
+    """Insert a tombstone unless the action has a row. The lookup of a retriable step only reads."""
     question = lookup_of(call.step.kind)
     if question is Question.RETRIABLE_LOOKUP:
         row = statements.read(connection, call.step.ledger, call.action_key)
     else:
-        row = statements.claim_or_read(connection, call.action_mark(Found.NULL))
+        row = statements.claim_or_read(connection, call.tombstone(Found.NULL))
     if row is None:
-        check_remembered(connection, call)
-    return Entered(what_to_do(question, row.state if row is not None else Found.NEVER), row)
+        check_not_purged(connection, call)
+    return Claim(rule_for(question, row.state if row is not None else Found.NEVER), row)
 
 
-def check_remembered(connection: Connection, call: GuardedCall) -> None:
-    """Make sure that a row which was not there has not been purged. Asked after the claim: a purge moves the horizon
-    before it deletes.
+def check_not_purged(connection: Connection, call: GuardedCall) -> None:
+    """Raise `UndecidedError` if a missing row may have been purged.
 
-    Raises:
-        Unclear: it may have been.
+    Call it after the claim, because a purge advances the horizon before it deletes.
     """
-    if call.step_time > datetime.now(UTC) - SURELY_REMEMBERED:
+    if call.step_time > datetime.now(UTC) - NEVER_PURGED:
         return
     horizon = statements.forgotten_before(connection)
     if horizon is not None and call.step_time < horizon:
-        raise Unclear(
-            f"step {call.step.step} of saga {call.step.saga_id} is of {call.step_time.isoformat()}: too old to know "
-            f"what became of it, since the barrier was purged of everything before {horizon.isoformat()}; a person "
-            "must find out (amends deadletter)"
+        raise UndecidedError(
+            f"step {call.step.step} of saga {call.step.saga_id} ({call.step_time.isoformat()}) is too old to know its "
+            f"outcome: barrier rows before {horizon.isoformat()} were purged; resolve it with `amends deadletter`"
         )
 
 
-def _enter_own(connection: Connection, call: GuardedCall, question: Question) -> Entered:
+def _claim_own(connection: Connection, call: GuardedCall, question: Question) -> Claim:
     row = statements.claim_or_read(connection, call.own_row(Found.RUNNING))
     if row is None:
-        check_remembered(connection, call)
-        return Entered(what_to_do(question, Found.NEVER), None)
+        check_not_purged(connection, call)
+        return Claim(rule_for(question, Found.NEVER), None)
     if row.request_hash is not None and row.request_hash != call.request_hash:
-        raise Unclear(
-            f"key {call.step.key} of ledger {call.step.ledger!r} stands for another request ({row.method}), and this "
-            "one was not carried out: a key stands for one request; if that ledger was made anew, give sagas new ids"
+        raise UndecidedError(
+            f"key {call.step.key} of ledger {call.step.ledger!r} was used for another request ({row.method}), so this "
+            "call did not run; if the ledger was recreated, use new saga ids"
         )
-    return Entered(what_to_do(question, row.state), row)
+    return Claim(rule_for(question, row.state), row)
 
 
-if TYPE_CHECKING:
-    from amends.barrier.claims import Entered, GuardedCall
-    from amends.barrier.statements import Row
-    from amends.participant._dispatch.guards import Verdict
-
-
-def verdict_of(entered: Entered, call: GuardedCall) -> Verdict | None:
-    """The answer to a call, None where its body runs. `RESUME` is answered as for work inside the database, which never
-    leaves such a row: an effect must look at it first.
-    """
-    match entered.do:
+def verdict_of(claimed: Claim, call: GuardedCall) -> Verdict | None:
+    """Return the reply for a claim, or None if the block must run. An effect handles `RESUME` before calling this."""
+    match claimed.rule:
         case Do.RUN:
             return None
         case Do.REPEAT:
-            assert entered.row is not None, "only a row says what was answered"
-            return Answer(response=entered.row.response or b"", abort_reason=entered.row.abort_reason)
+            assert claimed.row is not None
+            return Answer(response=claimed.row.response or b"", abort_reason=claimed.row.abort_reason)
         case Do.NOTHING:
             return Answer(response=b"")
         case Do.REFUSE:
-            assert entered.row is not None, "only a row says what was refused"
-            return wire.rejected(refusal_of(entered.row), participant=call.served.participant)
+            assert claimed.row is not None
+            return call.reject(refusal_of(claimed.row), sealed=True)
         case Do.REFUSE_LATE | Do.ABSENT | Do.ABSENT_SO_FAR:
-            return wire.rejected(_ABSENT[entered.do](call), participant=call.served.participant)
-        case Do.RESUME if entered.row is not None and _is_looked_up(entered.row, call):
-            return _of_an_undone(entered.row, call)
+            text, reason, code = _NOT_RUN[claimed.rule]
+            refusal = Rejected(f"the action of step {call.step.step} {text}", reason=reason, code=code)
+            return call.reject(refusal, sealed=claimed.rule is not Do.ABSENT_SO_FAR)
+        case Do.RESUME if claimed.row is not None and is_lookup_of_undone(claimed.row, call):
+            return _undone_verdict(claimed.row, call)
         case Do.RESUME:
-            return wire.key_in_use(_begun(call))
+            return wire.aborted(
+                f"step {call.step.step} of saga {call.step.saga_id} started an effect outside the database, and only "
+                f"its provider knows the outcome: use barrier.effect in the {call.step.direction}"
+            )
         case Do.WAIT:
-            return wire.key_in_use(
-                f"a copy of this call is running (key {call.step.key} of ledger {call.step.ledger!r}), and this one "
-                "was not carried out: ask again when it has ended"
+            return wire.aborted(
+                f"a copy of this call is running (key {call.step.key} of ledger {call.step.ledger!r}); retry later"
             )
 
 
-def _is_looked_up(row: Row, call: GuardedCall) -> bool:
-    """Whether a lookup found an action whose compensation has begun."""
-    return call.step.direction is Direction.LOOKUP and row.state is Found.UNDONE
+def is_lookup_of_undone(row: Row | None, call: GuardedCall) -> bool:
+    """Return whether a lookup found an action whose compensation has started."""
+    return call.step.direction is Direction.LOOKUP and row is not None and row.state is Found.UNDONE
 
 
-def _of_an_undone(action: Row, call: GuardedCall) -> Verdict:
-    """What had become of it by then, where that was told."""
+def _undone_verdict(action: Row, call: GuardedCall) -> Verdict:
     if action.response is not None:
         return Answer(response=action.response, abort_reason=action.abort_reason)
-    return wire.key_in_use(
-        f"the compensation of step {call.step.step} of saga {call.step.saga_id} has begun, and what had become of the "
-        "action by then was never told"
+    return wire.aborted(
+        f"the compensation of step {call.step.step} of saga {call.step.saga_id} started before the action recorded "
+        "a result"
     )
 
 
 def refusal_of(row: Row) -> Rejected:
-    """The refusal that was written down, sealed."""
+    """Return the rejection stored in a row."""
     code = grpc.StatusCode[row.code or grpc.StatusCode.FAILED_PRECONDITION.name]
     return Rejected(row.message or "", reason=row.reason or "REJECTED", code=code, sealed=True)
 
 
-def kept(refusal: Rejected) -> Rejected:
-    """A refusal as it is written down and told: sealed, as long as what is sent, without what databases don't store."""
+def storable(refusal: Rejected) -> Rejected:
+    """Truncate a rejection and replace characters that a database cannot store."""
     return Rejected(
-        _storable(refusal.message, wire.TEXT_LIMIT_BYTES),
-        reason=_storable(refusal.reason, wire.REASON_LIMIT_BYTES),
+        _clean(refusal.message, wire.TEXT_LIMIT_BYTES),
+        reason=_clean(refusal.reason, wire.REASON_LIMIT_BYTES),
         code=refusal.code,
         sealed=True,
     )
 
 
 def columns_of(refusal: Rejected) -> dict[str, object]:
-    """The columns of its row that say what was refused."""
+    """Return the column values that store a rejection."""
     return {"code": refusal.code.name, "message": refusal.message, "reason": refusal.reason}
 
 
-def _storable(text: str, limit_bytes: int) -> str:
-    return cut_utf8(text.replace("\0", "\N{REPLACEMENT CHARACTER}"), limit_bytes).decode("utf-8")
+def _clean(text: str, limit_bytes: int) -> str:
+    return wire.cut_utf8(text.replace("\0", "\N{REPLACEMENT CHARACTER}"), limit_bytes).decode("utf-8")
 
 
-def _late(call: GuardedCall) -> Rejected:
-    return Rejected(
-        f"the action of step {call.step.step} came after its compensation or lookup, and was not carried out: it never "
-        "will be",
-        reason="HANGING_ACTION",
-        sealed=True,
-    )
-
-
-def _never(call: GuardedCall) -> Rejected:
-    text = f"the action of step {call.step.step} was not carried out, and never will be"
-    return Rejected(text, reason="NEVER", code=grpc.StatusCode.NOT_FOUND, sealed=True)
-
-
-def _not_yet(call: GuardedCall) -> Rejected:
-    text = f"the action of step {call.step.step} was not carried out yet"
-    return Rejected(text, reason="NOT_YET", code=grpc.StatusCode.NOT_FOUND)
-
-
-_ABSENT = {Do.REFUSE_LATE: _late, Do.ABSENT: _never, Do.ABSENT_SO_FAR: _not_yet}
-
-
-def _begun(call: GuardedCall) -> str:
-    instead = "barrier.effect" if call.step.direction is not Direction.LOOKUP else "barrier.effect in the lookup"
-    return (
-        f"an effect outside the database was begun for step {call.step.step} of saga {call.step.saga_id}, and only its "
-        f"provider knows what became of it: use {instead}, which can ask"
-    )
+_NOT_RUN = {
+    Do.REFUSE_LATE: (
+        "came after its compensation or lookup and will never run",
+        "HANGING_ACTION",
+        grpc.StatusCode.FAILED_PRECONDITION,
+    ),
+    Do.ABSENT: ("did not run and never will", "NEVER", grpc.StatusCode.NOT_FOUND),
+    Do.ABSENT_SO_FAR: ("has not run yet", "NOT_YET", grpc.StatusCode.NOT_FOUND),
+}

@@ -1,63 +1,76 @@
-"""What a barrier asks of the participant's database, and what the database's errors mean to it.
-
-How long a call waits for somebody else's row: until shortly before its deadline, so that its answer arrives."""
+"""Checks the participant's database connection, limits lock waits, and translates driver errors."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 from sqlalchemy import exc
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.orm import Session
 
 from amends.barrier import statements
-from amends.barrier.errors import BarrierUseError, Unclear
+from amends.barrier.claims import GuardedCall
+from amends.barrier.errors import BarrierUseError, UndecidedError
 from amends.barrier.statements import DIALECTS
 from amends.barrier.tables import BARRIER
+from amends.participant._dispatch.concurrency import run_to_completion
 from amends.participant.errors import TryLater
 
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    from collections.abc import Callable, Generator
 
     from sqlalchemy import Connection
-    from sqlalchemy.orm import Session
 
 log = logging.getLogger("amends.barrier")
 
 UNDEFINED_TABLE = "42P01"
-LOCK_NOT_AVAILABLE = "55P03"
+READ_ONLY_TRANSACTION = "25006"
+CONFLICTS = frozenset({"55P03", "40001", "40P01"})  # lock timeout, serialization failure, deadlock
+PREPARED_STATEMENT_ERRORS = frozenset({"42P05", "26000"})  # already exists, does not exist
 SQLITE_BUSY = 5
+
+REPLY_MARGIN_S = 0.1
+"""A lock wait ends this long before the deadline, so the reply arrives. It is at most a quarter of the time left."""
+
+
+def is_async(sessions: object) -> bool:
+    """Return whether a factory makes async sessions. Raises `BarrierUseError` if it is not a session factory."""
+    if isinstance(sessions, async_sessionmaker):
+        return True
+    session = sessions() if callable(sessions) else None  # covers sessionmaker(class_=AsyncSession); does not connect
+    if not isinstance(session, Session | AsyncSession):
+        raise BarrierUseError(
+            f"sessions must be async_sessionmaker(engine) or sessionmaker(engine), got {type(sessions).__name__}"
+        )
+    return isinstance(session, AsyncSession)
 
 
 def connection_of(session: Session) -> Connection:
-    """The connection of a session to the database that has the barrier's tables, in a transaction.
-
-    Raises:
-        BarrierUseError: the barrier can't keep its promise there.
-    """
+    """Return the session's connection for the barrier's tables. Raises `BarrierUseError` if it is unsupported."""
     if not session.in_transaction():
-        session.begin()  # said aloud, for sessions that don't begin by themselves
+        session.begin()  # for sessions with autobegin=False
     connection = session.connection(bind_arguments={"clause": BARRIER})
     if connection.dialect.name not in DIALECTS:
         raise BarrierUseError(
-            f"the barrier knows PostgreSQL and SQLite, and this session is bound to {connection.dialect.name}: keep "
-            "the rules by hand there (docs/barrier.md has them)"
+            f"the barrier supports PostgreSQL and SQLite, not {connection.dialect.name}; to implement it for another "
+            "database, see docs/reference/barrier-protocol.md"
         )
-    if _commits_by_itself(connection):
+    if _is_autocommit(connection):
         raise BarrierUseError(
-            "this session's connection is in AUTOCOMMIT, where nothing can be rolled back: give the barrier a "
-            "sessionmaker whose engine has no isolation_level AUTOCOMMIT"
+            "this session's connection is in AUTOCOMMIT and cannot roll back: change the engine's isolation_level"
         )
     return connection
 
 
 def commit(session: Session) -> None:
-    """Commit, and after any error drop the connection.
+    """Commit, and discard the connection after any error.
 
-    An error does not say whether the commit happened, and may leave the transaction open (SQLite's, where a reader was
-    in the way). In the pool, its rows would be there for the next call, as if they were durable.
+    A failed commit can leave the transaction open, as on SQLite when a reader blocks it. The next call on that pooled
+    connection would take the uncommitted rows for durable ones.
     """
     connection = connection_of(session)
     try:
@@ -68,139 +81,101 @@ def commit(session: Session) -> None:
         raise
 
 
-def _commits_by_itself(connection: Connection) -> bool:
+def _is_autocommit(connection: Connection) -> bool:
     driver = connection.connection.driver_connection
     if connection.dialect.name == "postgresql":
-        # Of the DBAPI's connection, since that is what SQLAlchemy sets for asyncpg too.
+        # SQLAlchemy sets this on the DBAPI connection, also for asyncpg.
         return getattr(connection.connection.dbapi_connection, "autocommit", False) is True
     if getattr(driver, "in_transaction", False):
-        return False  # begun by the application itself, as SQLAlchemy's page on SQLite shows
+        return False  # the application issued BEGIN itself, as SQLAlchemy's SQLite documentation recommends
     return getattr(driver, "isolation_level", "") is None or getattr(driver, "autocommit", None) is True
 
 
 @contextmanager
-def entering() -> Generator[None]:
-    """Says what an error means that a call meets before its body runs and before anything is committed.
+def translate_errors() -> Generator[None]:
+    """Translate database errors. Use it only while the call has done no work and committed nothing.
 
     Raises:
-        BarrierUseError: the tables are missing.
-        Unclear: somebody else holds what the call needs.
-        TryLater: the database can't be reached. So nothing was begun.
+        BarrierUseError: the tables are missing, or the engine is misconfigured.
+        UndecidedError: a concurrent transaction conflicts with this one.
+        TryLater: the database is unavailable.
     """
     try:
         yield
-    except exc.TimeoutError as problem:
-        log.warning("a call was sent away, because no connection to the database became free: %s", problem)
-        raise TryLater("no connection to the participant's database became free") from problem
-    except exc.DBAPIError as problem:
-        explained = _explained(problem)
-        if explained is None:
+    except exc.TimeoutError as error:
+        log.warning("refused a call because the database connection pool is exhausted: %s", error)
+        raise TryLater("no connection to the participant's database became free") from error
+    except exc.DBAPIError as error:
+        translated = _translate(error)
+        if translated is None:
             raise
-        raise explained from problem
-    except Exception as problem:
-        if not _is_drivers_own(problem):
+        raise translated from error
+    except Exception as error:
+        # While connecting, asyncpg raises OS and server errors that SQLAlchemy does not wrap.
+        if not (isinstance(error, OSError) or hasattr(error, "sqlstate")):
             raise
-        raise _unreachable(problem) from problem
+        raise _unreachable(error) from error
 
 
-def _explained(problem: exc.DBAPIError) -> BaseException | None:
-    driver = problem.orig
+def _translate(error: exc.DBAPIError) -> BaseException | None:
+    driver = error.orig
     sqlstate = getattr(driver, "sqlstate", None) or getattr(driver, "pgcode", None)
     if sqlstate == UNDEFINED_TABLE or "no such table: amends_barrier" in str(driver):
         return BarrierUseError(
-            "this database has no table amends_barrier or amends_barrier_horizon: make them with "
-            "barrier.TABLES.create_all(engine), or give Alembic barrier.TABLES as one more target_metadata and migrate"
+            "this database has no table amends_barrier or amends_barrier_horizon: create them with "
+            "barrier.TABLES.create_all(engine), or add barrier.TABLES to Alembic's target_metadata and migrate"
         )
-    if sqlstate == LOCK_NOT_AVAILABLE:
-        return Unclear("a copy of this call is running, and this one was not carried out: ask again when it has ended")
+    if sqlstate in PREPARED_STATEMENT_ERRORS:
+        return BarrierUseError(
+            "the driver's prepared statements do not work through this connection pooler: set max_prepared_statements "
+            "in PgBouncer 1.21 or later, or disable them (psycopg: connect_args={'prepare_threshold': None})"
+        )
+    if sqlstate == READ_ONLY_TRANSACTION:  # a standby, as during a failover
+        return TryLater("the participant's database is read-only")
+    if sqlstate in CONFLICTS:
+        return UndecidedError(
+            "a copy of this call is running or has just finished, so this call did not run; retry later"
+        )
     if getattr(driver, "sqlite_errorcode", 0) & 0xFF == SQLITE_BUSY:
-        return Unclear("another writer holds the database, and this call was not carried out: ask again")
-    if problem.connection_invalidated or (isinstance(problem, exc.OperationalError) and _is_connecting(problem)):
-        return _unreachable(problem)
+        return UndecidedError("another writer holds the database, so this call did not run; retry later")
+    connecting = isinstance(error, exc.OperationalError) and error.statement is None
+    if error.connection_invalidated or connecting:
+        return _unreachable(error)
     return None
 
 
-def _unreachable(problem: Exception) -> TryLater:
-    log.warning("a call was sent away, because the database can't be reached: %r", problem)
+def _unreachable(error: Exception) -> TryLater:
+    log.warning("refused a call because the database can't be reached: %r", error)
     return TryLater("the participant's database can't be reached")
 
 
-def _is_drivers_own(problem: Exception) -> bool:
-    """Whether a driver raised it as it connected: SQLAlchemy hands on as they are what asyncpg raises then, the
-    operating system's errors and the server's, and makes its own of all that come later.
+def limit_lock_wait(connection: Connection, call: GuardedCall) -> None:
+    """Set a lock timeout for a sync handler, because its thread cannot be cancelled."""
+    limit_s = _wait_limit_s(call)
+    if call.served.threaded and limit_s is not None:
+        statements.set_lock_timeout(connection, timedelta(seconds=limit_s))
+
+
+async def run_within_deadline(call: GuardedCall, session: AsyncSession, work: Callable[[Session], None]) -> None:
+    """Run `work`, which may wait for a lock. Near the deadline, cancel it and raise `UndecidedError`.
+
+    Only PostgreSQL drivers can be cancelled. SQLite waits in a thread for its busy timeout (5 s by default). An
+    abandoned wait would take the lock and never release it, so on SQLite `work` always runs to completion.
     """
-    return isinstance(problem, OSError) or hasattr(problem, "sqlstate")
-
-
-def _is_connecting(problem: exc.DBAPIError) -> bool:
-    """Whether it was raised before there was a statement: when SQLAlchemy connects it has none to show."""
-    return problem.statement is None
-
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from sqlalchemy import Connection
-    from sqlalchemy.ext.asyncio import AsyncSession
-    from sqlalchemy.orm import Session
-
-    from amends.barrier.claims import GuardedCall
-
-T = TypeVar("T")
-P = ParamSpec("P")
-
-ANSWER_S = 0.1
-"""What is kept of the time for the answer; a quarter of the time where there is less than four times as much."""
-
-
-def limit_waiting(connection: Connection, call: GuardedCall) -> None:
-    """A thread can't be called back from its wait, so its database is told when to end it."""
-    bound_s = _bound_s(call)
-    if call.served.threaded and bound_s is not None:
-        statements.bound_waiting(connection, timedelta(seconds=bound_s))
-
-
-async def in_time(
-    call: GuardedCall, session: AsyncSession, work: Callable[Concatenate[Session, P], T], *args: P.args, **kw: P.kwargs
-) -> T:
-    """What is done below a session that may have to wait for a row.
-
-    Only PostgreSQL's drivers can be called back from a wait. SQLite's waits in a thread, for as long as its connection
-    was told to (`timeout`, 5 s); one that is given up gets the lock in the end, and nobody gives it back. So it is
-    waited for, also where the call is cancelled.
-
-    Raises:
-        Unclear: the time was over; it was cancelled, and its transaction is to be rolled back.
-    """
-    entering = session.run_sync(work, *args, **kw)
     if session.get_bind(clause=BARRIER).dialect.name != "postgresql":
-        return await _to_its_end(entering)
-    bound = asyncio.timeout(_bound_s(call))
+        return await run_to_completion(session.run_sync(work), name="amends-barrier-enter")
+    timeout = asyncio.timeout(_wait_limit_s(call))
     try:
-        async with bound:
-            return await entering
-    except TimeoutError as problem:
-        if not bound.expired():
+        async with timeout:
+            return await session.run_sync(work)
+    except TimeoutError as error:
+        if not timeout.expired():
             raise
-        raise Unclear(
-            f"a copy of this call is running, or the database is slow (key {call.step.key}): nothing was done for this "
-            "call by its deadline; ask again"
-        ) from problem
+        raise UndecidedError(
+            f"timed out claiming key {call.step.key}: a copy of this call is running, or the database is slow"
+        ) from error
 
 
-async def _to_its_end(entering: Coroutine[Any, Any, T]) -> T:  # Any: what a coroutine sends is its own business
-    task = asyncio.create_task(entering, name="amends-barrier-enter")
-    try:
-        return await asyncio.shield(task)
-    except asyncio.CancelledError:
-        while not task.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([task])
-        if not task.cancelled():
-            task.exception()  # read, since nobody else does
-        raise
-
-
-def _bound_s(call: GuardedCall) -> float | None:
+def _wait_limit_s(call: GuardedCall) -> float | None:
     remaining_s = call.step.time_remaining()
-    return None if remaining_s is None else max(remaining_s - min(ANSWER_S, remaining_s / 4), 0.001)
+    return None if remaining_s is None else max(remaining_s - min(REPLY_MARGIN_S, remaining_s / 4), 0.001)

@@ -1,4 +1,4 @@
-"""What a barrier raises: how it was used wrongly, and what it can't know."""
+"""The barrier's exceptions."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from amends.errors import AmendsError
 
 
 class BarrierUseError(AmendsError):
-    """The barrier can't be used like this; the text says which line to change. The call ends as unknown."""
+    """The barrier was used incorrectly; the message says what to change. In a handler, the outcome is unknown."""
 
 
-class Unclear(Exception):
-    """Within the barrier only: it can't be said now whether the key ran, or will. Answered with `ABORTED`."""
+class UndecidedError(Exception):
+    """Internal: the barrier cannot tell yet whether the key ran or will run. The call fails with `ABORTED`."""

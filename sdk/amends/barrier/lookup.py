@@ -1,140 +1,80 @@
-"""`barrier.lookup`: the whole handler of a lookup whose action runs below `barrier.transaction`.
-
-async def FindAuthorization(self, request: FindRequest, context: ...) -> AuthorizeResponse:
-    return await barrier.lookup(sessions, AuthorizeResponse)
-"""
+"""`barrier.lookup`: reports the outcome of an action that ran in `barrier.transaction`."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar, cast, overload
 
 from google.protobuf.message import DecodeError, Message
-from sqlalchemy.ext.asyncio import async_sessionmaker
+from sqlalchemy import Connection
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 
-from amends.barrier.claims import LEAVES_MARK, GuardedCall, enter_lookup, guarded_call, verdict_of
-from amends.barrier.databases import commit, connection_of, entering, in_time, limit_waiting
-from amends.barrier.errors import BarrierUseError, Unclear
-from amends.participant._dispatch import wire
-from amends.participant._dispatch.guards import Answer, Decided
+from amends.barrier import claims
+from amends.barrier.claims import GuardedCall
+from amends.barrier.databases import is_async
+from amends.barrier.errors import BarrierUseError
+from amends.barrier.guards import AsyncBlock, GuardedWork, SyncBlock
+from amends.participant._dispatch.guards import Answer, Verdict
 from amends.participant.context import Direction
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from sqlalchemy.ext.asyncio import AsyncSession
-    from sqlalchemy.orm import Session, sessionmaker
-
-    from amends.participant._dispatch.guards import Verdict
+from amends.participant.errors import Rejected
 
 ResponseT = TypeVar("ResponseT", bound=Message)
-
-NAME = "barrier.lookup"
 
 
 @overload
 def lookup(sessions: async_sessionmaker[AsyncSession], response: type[ResponseT]) -> Awaitable[ResponseT]: ...
 @overload
 def lookup(sessions: sessionmaker[Session], response: type[ResponseT]) -> ResponseT: ...
-def lookup(
-    sessions: async_sessionmaker[Any] | sessionmaker[Any],  # Any: whatever session class the application has
-    response: type[ResponseT],
-) -> Awaitable[ResponseT] | ResponseT:
-    """Answer what became of the action: its response, with the reason it gave for aborting the saga, or `NOT_FOUND`.
+def lookup(sessions: Callable[[], Any], response: type[ResponseT]) -> Awaitable[ResponseT] | ResponseT:
+    """Reply to a lookup with the action's stored response and abort reason, or with `NOT_FOUND`.
 
-    `NOT_FOUND` is sealed, except for a retriable step: the action's key is marked, and will never run. The handler ends
-    here: the answer is sent as it was stored, whatever stands behind this line.
+        async def FindAuthorization(self, request, context):
+            return await barrier.lookup(sessions, AuthorizeResponse)
+
+    `NOT_FOUND` is sealed, so the action can no longer run, unless the step is retriable. The call exits the handler:
+    code after it does not run.
 
     Args:
-        sessions: the ones that the action's `barrier.transaction` has.
-        response: what the action answers.
+        sessions: The session factory that the action uses.
+        response: The action's response class.
 
     Raises:
-        BarrierUseError: it can't be used here; the text says why.
-        TryLater: the database can't be reached: nothing was begun.
+        BarrierUseError: The barrier cannot be used here.
+        TryLater: The database is unreachable.
     """
-    if isinstance(sessions, async_sessionmaker):
-        return _lookup(sessions, response)
-    return _lookup_in_thread(sessions, response)
+    if not hasattr(response, "FromString"):
+        raise BarrierUseError(f"barrier.lookup needs the action's response class, got {response!r}")
+    make = partial(_GuardedLookup, response=response)
+    block = AsyncBlock(sessions) if is_async(sessions) else SyncBlock(sessions)
+    return cast("ResponseT", block.open("barrier.lookup", make))  # `open` always raises: a lookup always has a verdict
 
 
-async def _lookup(sessions: async_sessionmaker[AsyncSession], response: type[Message]) -> NoReturn:
-    guard = _AsyncLookup()
-    call = guarded_call(guard, NAME, threaded=False)
-    async with sessions() as session:
-        try:
-            guard.verdict = await in_time(call, session, _look, call, response)
-        except Unclear as problem:
-            guard.verdict = wire.key_in_use(str(problem))
-    raise Decided
+class _GuardedLookup(GuardedWork):
+    def __init__(self, call: GuardedCall, response: type[Message]) -> None:
+        super().__init__(call)
+        self._response = response
 
+    def _claim(self, connection: Connection) -> tuple[Verdict | None, bool]:
+        step = self.call.step
+        if step.direction is not Direction.LOOKUP:
+            raise BarrierUseError(f"barrier.lookup was called in a step's {step.direction}: use barrier.transaction")
+        claim = claims.claim(connection, self.call)
+        verdict = claims.verdict_of(claim, self.call)
+        assert verdict is not None, "a lookup has no block to run"
+        if isinstance(verdict, Answer):
+            try:
+                self._response.FromString(verdict.response)
+            except DecodeError as error:
+                raise BarrierUseError(
+                    f"the stored response of step {step.step} is not a {self._response.DESCRIPTOR.full_name}: pass "
+                    "the action's response class to barrier.lookup"
+                ) from error
+        return verdict, claim.rule in claims.MUST_COMMIT
 
-def _lookup_in_thread(sessions: sessionmaker[Session], response: type[Message]) -> NoReturn:
-    guard = _SyncLookup()
-    call = guarded_call(guard, NAME, threaded=True)
-    with sessions() as session:
-        guard.verdict = _look(session, call, response)
-    raise Decided
+    def finish(self, session: Session, response: bytes, abort_reason: bytes | None) -> Verdict:
+        raise BarrierUseError("barrier.lookup failed, but the handler returned: let the exception propagate")
 
-
-def _look(session: Session, call: GuardedCall, response: type[Message]) -> Verdict:
-    """Ask, and leave the mark that the answer promises."""
-    if call.step.direction is not Direction.LOOKUP:
-        raise BarrierUseError(
-            f"{NAME} answers lookups, and this call is its step's {call.step.direction}: use barrier.transaction"
-        )
-    try:
-        with entering():
-            connection = connection_of(session)
-            limit_waiting(connection, call)
-            entered = enter_lookup(connection, call)
-    except Unclear as problem:
-        return wire.key_in_use(str(problem))
-    verdict = verdict_of(entered, call)
-    assert verdict is not None, "a lookup has no body"
-    if isinstance(verdict, Answer):
-        _check_parses(verdict.response, response, call)
-    if entered.do in LEAVES_MARK:
-        commit(session)
-    return verdict
-
-
-def _check_parses(stored: bytes, response: type[Message], call: GuardedCall) -> None:
-    try:
-        response.FromString(stored)
-    except DecodeError as problem:
-        raise BarrierUseError(
-            f"what the action of step {call.step.step} answered is no {response.DESCRIPTOR.full_name}: give {NAME} the "
-            "action's own response type"
-        ) from problem
-
-
-class _AsyncLookup:
-    """The guard of a lookup: it has a verdict, or nothing is known."""
-
-    verdict: Verdict | None = None
-
-    async def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
-        """The handler made up an answer after the lookup had failed."""
-        raise _failed()
-
-    async def raised(self, fault: BaseException) -> Verdict | None:
-        """Nothing was done, so nothing is undone."""
-        return None
-
-
-class _SyncLookup:
-    """The same in a thread."""
-
-    verdict: Verdict | None = None
-
-    def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
-        """The handler made up an answer after the lookup had failed."""
-        raise _failed()
-
-    def raised(self, fault: BaseException) -> Verdict | None:
-        """Nothing was done, so nothing is undone."""
-        return None
-
-
-def _failed() -> BarrierUseError:
-    return BarrierUseError(f"{NAME} failed, and the handler returned all the same: let its exception pass")
+    def record(self, session: Session, refusal: Rejected) -> Verdict:
+        return self.call.reject(refusal, sealed=refusal.sealed)

@@ -1,7 +1,7 @@
-"""`barrier.purge`: forgets old keys, and says so from then on.
+"""`barrier.purge`: deletes the rows of old steps.
 
-First the horizon moves, in a transaction of its own; only then rows are deleted. So a call that finds no row and a step
-older than the horizon knows that it can't know. Rows carry the step's time by the coordinator's clock, as calls do.
+The horizon advances first, in its own transaction. A call that finds no row can therefore tell whether it may have been
+purged. Rows and calls both carry the step's time by the coordinator's clock.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any, overload
 from sqlalchemy.ext.asyncio import async_sessionmaker
 
 from amends.barrier import statements
-from amends.barrier.databases import commit, connection_of, entering
+from amends.barrier.databases import commit, connection_of, is_async, translate_errors
 from amends.barrier.errors import BarrierUseError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable
+    from collections.abc import Awaitable, Callable
 
     from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session, sessionmaker
 
-SHORTEST = timedelta(hours=1)
+MIN_AGE = timedelta(hours=1)
 DEFAULT_AGE = timedelta(days=60)
 DEFAULT_BATCH_SIZE = 1_000
 
@@ -33,68 +33,57 @@ def purge(
 @overload
 def purge(sessions: sessionmaker[Session], *, older_than: timedelta = ..., batch_size: int = ...) -> int: ...
 def purge(
-    sessions: async_sessionmaker[Any] | sessionmaker[Any],  # Any: whatever session class the application has
+    sessions: Callable[[], Any],
     *,
     older_than: timedelta = DEFAULT_AGE,
     batch_size: int = DEFAULT_BATCH_SIZE,
 ) -> Awaitable[int] | int:
-    """Forget the keys of old steps. Safe to repeat, to interrupt, and to run beside calls and beside itself.
+    """Delete the rows of old steps. Safe to repeat, interrupt, and run in parallel with calls and other purges.
 
-    Of a step older than that nothing is known any more: its calls are answered `ABORTED`, and a person decides. So keep
-    rows for longer than any step is called again, dead letters that people retry included.
+    Later calls for a purged step fail with `ABORTED`, and an operator must resolve them. Keep rows for longer than any
+    step can be retried, including retries of dead letters.
 
     Args:
-        sessions: the ones that `barrier.transaction` has.
-        older_than: at least an hour, counted from when the step's action was first announced.
-        batch_size: how many rows one transaction deletes.
+        sessions: The session factory that the handlers use.
+        older_than: The minimum age since the action's first attempt. At least one hour.
+        batch_size: The number of rows to delete per transaction.
 
     Returns:
-        How many rows were deleted.
+        The number of rows deleted.
 
     Raises:
-        BarrierUseError: an argument can't be used, or the tables are missing.
-        TryLater: the database can't be reached.
+        BarrierUseError: An argument is invalid, or the tables are missing.
+        TryLater: The database is unreachable.
     """
-    if older_than < SHORTEST or batch_size < 1:
-        raise BarrierUseError(
-            f"purge(older_than={older_than}, batch_size={batch_size}): keep rows for an hour at least, better for "
-            "longer than any step is repeated, and delete at least one at a time"
-        )
-    horizon = datetime.now(UTC) - older_than
-    if isinstance(sessions, async_sessionmaker):
-        return _purge(sessions, horizon, batch_size)
-    return _purge_in_thread(sessions, horizon, batch_size)
-
-
-async def _purge(sessions: async_sessionmaker[AsyncSession], horizon: datetime, batch_size: int) -> int:
-    async with sessions() as session:
-        await session.run_sync(_move_horizon, horizon)
-        total = 0
-        while True:
-            deleted = await session.run_sync(_delete_batch, horizon, batch_size)
-            total += deleted
-            if deleted < batch_size:
-                return total
-
-
-def _purge_in_thread(sessions: sessionmaker[Session], horizon: datetime, batch_size: int) -> int:
+    horizon = _horizon(older_than)
+    if not isinstance(batch_size, int | float) or batch_size < 1:  # pyright: ignore[reportUnnecessaryIsInstance] - untyped callers
+        raise BarrierUseError(f"batch_size must be a positive integer, got {batch_size!r}")
+    if is_async(sessions):
+        return _purge_async(sessions, horizon, batch_size)
     with sessions() as session:
-        _move_horizon(session, horizon)
-        total = 0
-        while True:
-            deleted = _delete_batch(session, horizon, batch_size)
-            total += deleted
-            if deleted < batch_size:
-                return total
+        return _purge(session, horizon, batch_size)
 
 
-def _move_horizon(session: Session, horizon: datetime) -> None:
-    with entering():
+def _horizon(older_than: object) -> datetime:
+    if not isinstance(older_than, timedelta) or older_than < MIN_AGE:
+        raise BarrierUseError(f"older_than must be a timedelta of at least one hour, got {older_than!r}")
+    now = datetime.now(UTC)
+    return now - min(older_than, now - datetime.fromtimestamp(0, UTC))  # timedelta.max would overflow
+
+
+async def _purge_async(sessions: Callable[[], AsyncSession], horizon: datetime, batch_size: int) -> int:
+    async with sessions() as session:
+        return await session.run_sync(_purge, horizon, batch_size)
+
+
+def _purge(session: Session, horizon: datetime, batch_size: int) -> int:
+    with translate_errors():
         statements.move_horizon(connection_of(session), horizon)
     commit(session)
-
-
-def _delete_batch(session: Session, horizon: datetime, batch_size: int) -> int:
-    deleted = statements.delete_forgotten(connection_of(session), before=horizon, limit=batch_size)
-    commit(session)
-    return deleted
+    total = 0
+    while True:
+        deleted = statements.delete_forgotten(connection_of(session), before=horizon, limit=batch_size)
+        commit(session)
+        total += deleted
+        if deleted < batch_size:
+            return total

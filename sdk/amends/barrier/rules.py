@@ -1,12 +1,11 @@
-"""What a barrier does with a call, as tables over what it finds of the key: pure, and complete.
+"""The barrier's decision tables.
 
-A key's row is claimed first, by inserting it; who can't insert it finds what stands there. The tables say what follows,
-for each question that a call asks:
+A call claims a key by inserting its row. If the row exists, its state selects a rule from the table for the query:
 
-* an action asks about its own row;
-* a compensation asks about its own row (`UNDO`), then, where it was this participant that was called with the action,
-  about the action's (`UNDONE_ACTION`), whose absence it turns into a mark: a late action must not run any more;
-* a lookup asks about the action's row, and leaves the same mark, except for a retriable step, which is never refused.
+* An action queries its own row.
+* A compensation queries its own row (`UNDO`). If this participant also received the action, it then queries the
+  action's row (`UNDONE_ACTION`). A missing row becomes a tombstone, which blocks a late action.
+* A lookup queries the action's row and leaves the same tombstone, except for a retriable step, which is never rejected.
 """
 
 from __future__ import annotations
@@ -22,49 +21,49 @@ if TYPE_CHECKING:
 
 
 class Found(StrEnum):
-    """What is known of a key: the state of its row, or that there was none."""
+    """The state of a key's row."""
 
     NEVER = "never"
-    """No row: it did not run, and now is the caller's."""
+    """No row existed, so the key has not run."""
     RUNNING = "running"
-    """Claimed by a transaction that did not end. Nobody else sees that, unless somebody committed in between."""
+    """An open transaction claimed the key. Others see this state only if that transaction committed early."""
     STARTED = "started"
-    """An effect outside the database was begun; whether it happened, only the provider knows."""
+    """An effect outside the database started. Only its provider knows the outcome."""
     DONE = "done"
-    """It ran, and its response is in the row."""
+    """The call succeeded, and the row holds its response."""
     REJECTED = "rejected"
-    """It was refused for good, and its refusal is in the row."""
+    """The call was permanently rejected, and the row holds the rejection."""
     NULL = "null"
-    """A mark: it did not run and never will."""
+    """A tombstone: the action did not run and never will."""
     UNDONE = "undone"
-    """An effect's compensation has begun: whatever became of the action, it never runs again."""
+    """An effect's compensation started, so the action never runs again."""
 
 
 class Do(StrEnum):
-    """What a barrier does."""
+    """How the barrier handles a call."""
 
     RUN = "run"
-    """The body runs."""
+    """Run the block."""
     RESUME = "resume"
-    """The body runs if it is an effect's, which can ask its provider; else nobody can tell: ABORTED."""
+    """Run the block of an effect, which can query its provider. Otherwise return ABORTED."""
     REPEAT = "repeat"
-    """OK with the response in the row."""
+    """Return OK with the stored response."""
     REFUSE = "refuse"
-    """The refusal in the row once more, sealed."""
+    """Return the stored rejection, sealed."""
     REFUSE_LATE = "refuse_late"
-    """FAILED_PRECONDITION, sealed: an action that hung until its compensation or its lookup had come."""
+    """Return FAILED_PRECONDITION, sealed: the action arrived after its compensation or lookup."""
     NOTHING = "nothing"
-    """OK with an empty response: there is nothing to undo."""
+    """Return OK with an empty response: there is nothing to undo."""
     ABSENT = "absent"
-    """NOT_FOUND, sealed."""
+    """Return NOT_FOUND, sealed."""
     ABSENT_SO_FAR = "absent_so_far"
-    """NOT_FOUND, not sealed: it may still come."""
+    """Return NOT_FOUND, unsealed: the action may still arrive."""
     WAIT = "wait"
-    """ABORTED: a copy is running."""
+    """Return ABORTED: a duplicate is running."""
 
 
 class Question(StrEnum):
-    """Who asks about which row."""
+    """Which kind of call queries which row."""
 
     ACTION = "action"
     UNDO = "undo"
@@ -84,7 +83,7 @@ RULES: Mapping[Question, Mapping[Found, Do]] = MappingProxyType(
             Found.NULL: Do.REFUSE_LATE,
             Found.UNDONE: Do.REFUSE_LATE,
         },
-        # Nothing else is ever written for a compensation: its refusals are not recorded.
+        # A compensation's row has no other states, because its rejections are not recorded.
         Question.UNDO: {
             Found.NEVER: Do.RUN,
             Found.RUNNING: Do.WAIT,
@@ -120,26 +119,21 @@ RULES: Mapping[Question, Mapping[Found, Do]] = MappingProxyType(
         },
     }
 )
-"""What is not in a table can't be: meeting it is an error."""
 
 
-def what_to_do(question: Question, found: Found) -> Do:
-    """The rule for what was found.
-
-    Raises:
-        ValueError: nothing of ours writes such a row.
-    """
+def rule_for(question: Question, found: Found) -> Do:
+    """Return the rule for a row's state. Raises `ValueError` for a state that the barrier never writes there."""
     try:
         return RULES[question][found]
     except KeyError:
-        raise ValueError(f"a row of state {found} can't stand where {question} asks") from None
+        raise ValueError(f"unexpected barrier row state {found} for {question}") from None
 
 
 def lookup_of(kind: StepKind) -> Question:
-    """The question that a lookup of a step asks."""
+    """Return the query that a step's lookup makes."""
     return Question.RETRIABLE_LOOKUP if kind is StepKind.RETRIABLE else Question.LOOKUP
 
 
 def is_recorded(direction: Direction, kind: StepKind) -> bool:
-    """Whether a refusal is final: written down, repeated and sealed."""
+    """Return whether a rejection is final: stored, sealed and replayed."""
     return direction is Direction.ACTION and kind in {StepKind.COMPENSATABLE, StepKind.PIVOT}

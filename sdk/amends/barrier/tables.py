@@ -1,7 +1,6 @@
-"""The barrier's tables, which live in the participant's own database beside its work.
+"""The barrier's tables, which live in the participant's database.
 
-barrier.TABLES.create_all(engine)                          # or, with Alembic:
-target_metadata = [Base.metadata, barrier.TABLES]
+The comments are part of the released schema. Changing one makes Alembic's autogenerate report a difference.
 """
 
 from __future__ import annotations
@@ -9,7 +8,7 @@ from __future__ import annotations
 from sqlalchemy import CheckConstraint, Column, DateTime, Index, LargeBinary, MetaData, SmallInteger, Table, Text, func
 
 TABLES = MetaData()
-"""Everything that the barrier keeps; give it to `create_all`, or to Alembic as one more `target_metadata`."""
+"""The barrier's tables. Call `TABLES.create_all(engine)`, or add `TABLES` to Alembic's `target_metadata` list."""
 
 BARRIER = Table(
     "amends_barrier",

@@ -1,4 +1,4 @@
-"""Every test of this folder runs on each database; with each kind of session on both by `make conformance`."""
+"""Runs every test on both databases. `make conformance` also crosses them with both session kinds."""
 
 from __future__ import annotations
 
@@ -59,6 +59,6 @@ async def rig(request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
 
 @pytest_asyncio.fixture
 async def stage(rig: Rig) -> AsyncIterator[Stage]:
-    """The participant on it, served."""
+    """A running participant on that database."""
     async with staged(rig) as stage:
         yield stage

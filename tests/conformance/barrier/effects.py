@@ -1,7 +1,4 @@
-"""A payments service whose handlers are effects at a provider in memory, scripted by a test, and called over real gRPC.
-
-Its handlers exist twice, for the event loop and for threads; both do the same.
-"""
+"""A scriptable payments service, async and sync, that calls an in-memory provider inside `barrier.effect`."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ from shop.payments.v1.payments_pb2 import (
 from shop.payments.v1.payments_pb2_grpc import PaymentsServiceServicer, PaymentsServiceStub
 from tests.support.engines import closed
 
-# Nothing listens there; a participant serves all the same while it looks for its coordinator.
+# A participant serves even while its coordinator is unreachable.
 NO_COORDINATOR = "127.0.0.1:1"
 CALL_TIMEOUT_S = 20.0
 
@@ -42,15 +39,15 @@ Context: TypeAlias = grpc.aio.ServicerContext[Any, Awaitable[Any]]  # Any: the h
 
 @dataclass(slots=True)
 class Provider:
-    """Another company: does its part once per key, and knows what it did.
+    """An external provider that deduplicates by key.
 
     Attributes:
-        made: ids by the key that they were made with.
+        made: ids by idempotency key.
         undone: the keys whose work was undone.
-        told: what each body was told by the barrier, in order.
-        before: what the bodies to come raise before they ask it, in order; None: nothing.
-        after: the same, when it has done its part.
-        abort_reason: the action asks for the saga to be aborted.
+        told: the `Effect` that each block received, in order.
+        before: exceptions that the next blocks raise before calling the provider. None raises nothing.
+        after: the same, after calling the provider.
+        abort_reason: passed to `abort_saga` by the action.
     """
 
     made: dict[str, str] = field(default_factory=dict[str, str])
@@ -189,7 +186,6 @@ class Caller:
         return await self._call(self._stub.FindAuthorization, FindAuthorizationRequest(), "lookup", others)
 
     def metadata(self, direction: str, others: dict[str, str]) -> tuple[tuple[str, str], ...]:
-        """What a coordinator sends."""
         key = f"{self._saga_id}/authorize/{direction}"
         of_the_action = {"amends-action-key": self.action_key, "amends-action-key-uuid": self.action_key_uuid}
         metadata = {
@@ -219,14 +215,7 @@ class Caller:
 
 @dataclass(slots=True)
 class Rig:
-    """A database, a provider, and what serves them.
-
-    Attributes:
-        url: of the database, without a driver's name.
-        threaded: whether handlers run in threads.
-        provider: the other company.
-        saga_id: one that nobody has used yet.
-    """
+    """A database, a provider and a fresh saga id. `threaded` selects sync handlers."""
 
     url: str
     threaded: bool
@@ -235,7 +224,7 @@ class Rig:
 
     @asynccontextmanager
     async def serving(self, servicer: object | None = None, *, kind: str = "compensatable") -> AsyncGenerator[Caller]:
-        """A server of its own, as another process would be, and somebody who calls it."""
+        """Start a separate server, standing in for another process, and yield its client."""
         server = ParticipantServer("payments", coordinator=NO_COORDINATOR, port=0)
         async with self.sessions() as sessions:
             server.add(servicer or self.servicer(sessions))
@@ -243,14 +232,12 @@ class Rig:
                 yield Caller(channel, saga_id=self.saga_id, kind=kind)
 
     def servicer(self, sessions: async_sessionmaker[Any] | sessionmaker[Any]) -> object:  # Any: any kind of session
-        """Handlers of the kind that the rig is about."""
         if isinstance(sessions, async_sessionmaker):
             return AsyncPayments(sessions, self.provider)
         return SyncPayments(sessions, self.provider)
 
     @asynccontextmanager
     async def sessions(self) -> AsyncGenerator[async_sessionmaker[Any] | sessionmaker[Any]]:  # Any: any kind
-        """Sessions for handlers of the kind that the rig is about."""
         if self.threaded:
             engine = create_engine(with_driver(self.url))
             try:
@@ -265,7 +252,7 @@ class Rig:
                 await closed(async_engine)
 
     async def purge(self) -> None:
-        """Forget everything older than two hours, as an operator has done it."""
+        """Purge rows older than two hours."""
         async with self.sessions() as sessions:
             if isinstance(sessions, async_sessionmaker):
                 await barrier.purge(sessions, older_than=timedelta(hours=2))

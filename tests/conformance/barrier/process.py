@@ -1,8 +1,6 @@
-"""The barred participant as a process of its own that stands still in its first commit, to be killed there:
+"""A participant process that creates FILE and hangs just before or after its first commit, so a test can kill it.
 
 python -m tests.conformance.barrier.process URL async|plain commits|committed FILE
-
-It makes FILE when it stands still: before its commit is sent to the database, or after the database has confirmed it.
 """
 
 from __future__ import annotations

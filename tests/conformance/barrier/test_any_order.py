@@ -1,4 +1,4 @@
-"""Calls of a step in any number and order, at two processes at once: what was answered is true of the world."""
+"""Concurrent calls in random order at two servers: every reply must match the database."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def refuse_some(session: Session) -> pb.DoResponse:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_whatever_comes_in_any_order(stage: Stage, seed: int) -> None:
-    """S2, S4, F03, F04: one effect at most, undone once at most; a seal means none, and an OK holds for ever."""
+async def test_random_call_order(stage: Stage, seed: int) -> None:
+    """S2, S4, F03, F04: at most one effect and one undo; a seal means no effect; an OK is final."""
     chance = random.Random(seed)
     steps = [Step(saga_id=f"s-{number}") for number in range(SAGAS)]
     async with staged(stage.rig) as other:
@@ -40,14 +40,14 @@ async def test_whatever_comes_in_any_order(stage: Stage, seed: int) -> None:
         for (step, name), answer in zip(asked, await asyncio.gather(*calls), strict=True):
             answers[step.saga_id, name].append(answer)
         for step in steps:
-            for name in ("undo", "do", "find"):  # by now nothing is on its way
+            for name in ("undo", "do", "find"):  # no call is in flight any more
                 answers[step.saga_id, name].append(await called(stage, step, name))
     for step in steps:
         judge(stage, step, {name: answers[step.saga_id, name] for name in ("do", "undo", "find")})
 
 
 def judge(stage: Stage, step: Step, answers: dict[str, list[Answer]]) -> None:
-    """Compare what was said of a saga with what is durable."""
+    """Compare a saga's replies with the database."""
     effects = stage.rig.effects()
     happened = effects.count(step.saga_id)
     found = {answer.effect_id for name in ("do", "find") for answer in answers[name] if answer.code is OK}
@@ -62,7 +62,6 @@ def judge(stage: Stage, step: Step, answers: dict[str, list[Answer]]) -> None:
 
 
 async def called(stage: Stage, step: Step, name: str) -> Answer:
-    """Make one call, with time enough."""
     match name:
         case "do":
             return await stage.do(step, timeout_s=30)

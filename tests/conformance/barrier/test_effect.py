@@ -1,6 +1,4 @@
-"""An effect outside the database: once per key at a provider that knows keys, however often and in which order calls
-come; on SQLite and PostgreSQL, with handlers on the loop and in threads.
-"""
+"""`barrier.effect` with repeated and reordered calls, on both databases and both handler kinds."""
 
 from __future__ import annotations
 
@@ -17,12 +15,10 @@ NO = grpc.StatusCode.FAILED_PRECONDITION
 
 
 def died() -> Exception:
-    """What a handler raises of which nothing is known."""
     return RuntimeError("the process died here")
 
 
 def declined() -> Rejected:
-    """What the provider says no with."""
     return Rejected("card declined", reason="CARD_DECLINED")
 
 
@@ -35,7 +31,7 @@ def rig(request: pytest.FixtureRequest) -> Rig:
 
 
 async def test_a_known_key_is_answered_from_its_row(rig: Rig) -> None:
-    """S2: the provider is asked once, the answer is the same, and a reason to abort is repeated with it."""
+    """S2: the provider is called once, and the abort reason is replayed."""
     rig.provider.abort_reason = "fraud suspected"
     async with rig.serving() as caller:
         first, again = await caller.act(), await caller.act(amends_attempt="2")
@@ -52,8 +48,8 @@ async def test_a_known_key_is_answered_from_its_row(rig: Rig) -> None:
     assert rig.states() == {"action": "done"}
 
 
-async def test_an_attempt_that_nobody_knows_the_end_of_is_repeated_with_the_same_key(rig: Rig) -> None:
-    """S2: the body runs again, and is told that it ran before; the provider does its part once."""
+async def test_failed_attempt_resumes_with_same_key(rig: Rig) -> None:
+    """S2."""
     rig.provider.after = [died()]
     async with rig.serving() as caller:
         assert (await caller.act()).code is grpc.StatusCode.UNKNOWN
@@ -67,7 +63,7 @@ async def test_an_attempt_that_nobody_knows_the_end_of_is_repeated_with_the_same
 
 @pytest.mark.parametrize("kind", ["compensatable", "pivot"])
 async def test_a_refusal_is_recorded_and_repeated_sealed(rig: Rig, kind: str) -> None:
-    """S4: a no is for good, whatever the provider would say later."""
+    """S4."""
     rig.provider.before = [declined()]
     async with rig.serving(kind=kind) as caller:
         ended = [await caller.act(), await caller.act(amends_attempt="2")]
@@ -78,8 +74,8 @@ async def test_a_refusal_is_recorded_and_repeated_sealed(rig: Rig, kind: str) ->
     assert rig.states() == {"action": "rejected", "compensation": "done"}
 
 
-async def test_a_refusal_with_a_text_that_no_database_holds_is_recorded(rig: Rig) -> None:
-    """S4: what the provider says may have any characters in it."""
+async def test_rejection_with_unstorable_text_is_recorded(rig: Rig) -> None:
+    """S4."""
     rig.provider.before = [Rejected("no customer a\0b\udc80")]
     async with rig.serving() as caller:
         ended = [await caller.act(), await caller.act(amends_attempt="2")]
@@ -87,10 +83,8 @@ async def test_a_refusal_with_a_text_that_no_database_holds_is_recorded(rig: Rig
     assert rig.states() == {"action": "rejected"}
 
 
-async def test_a_refusal_after_an_attempt_that_nobody_knows_the_end_of_proves_nothing(rig: Rig) -> None:
-    """S4: the earlier attempt may have had its effect, whatever a check of the handler's own says by now; so the
-    refusal is not sealed, and the compensation still asks the provider.
-    """
+async def test_rejection_after_failed_attempt_is_not_sealed(rig: Rig) -> None:
+    """S4: the earlier attempt may have had its effect."""
     rig.provider.before, rig.provider.after = [None, Rejected("the customer is blocked")], [died()]
     async with rig.serving() as caller:
         await caller.act()
@@ -100,8 +94,8 @@ async def test_a_refusal_after_an_attempt_that_nobody_knows_the_end_of_proves_no
     assert rig.provider.undone == set(rig.provider.made)
 
 
-async def test_the_providers_own_refusal_is_for_good(rig: Rig) -> None:
-    """S4: what the provider says of the key itself also proves what became of earlier attempts."""
+async def test_sealed_rejection_covers_earlier_attempts(rig: Rig) -> None:
+    """S4."""
     rig.provider.before = [died(), Rejected("card declined", sealed=True)]
     async with rig.serving() as caller:
         await caller.act()
@@ -111,16 +105,16 @@ async def test_the_providers_own_refusal_is_for_good(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("kind", ["retriable", "read_only"])
-async def test_a_refusal_of_what_can_not_be_refused_is_no_last_word(rig: Rig, kind: str) -> None:
-    """S6: behind the pivot a no is repeated until it is a yes; nothing is sealed, whatever the handler says."""
+async def test_retriable_rejection_is_never_sealed(rig: Rig, kind: str) -> None:
+    """S6."""
     rig.provider.before = [Rejected("not today", sealed=True)]
     async with rig.serving(kind=kind) as caller:
         assert str(await caller.act()) == "FAILED_PRECONDITION"
         assert (await caller.act(amends_attempt="2")).response == MADE
 
 
-async def test_not_now_leaves_it_begun(rig: Rig) -> None:
-    """S2: `TryLater` says that this attempt did nothing; the next one runs the body."""
+async def test_try_later_leaves_effect_started(rig: Rig) -> None:
+    """S2."""
     rig.provider.before = [TryLater("busy")]
     async with rig.serving() as caller:
         ended = await caller.act()
@@ -128,8 +122,8 @@ async def test_not_now_leaves_it_begun(rig: Rig) -> None:
         assert (await caller.act(amends_attempt="2")).response == MADE
 
 
-async def test_another_request_under_a_key_is_not_carried_out(rig: Rig) -> None:
-    """S2: also after a restart, and while the first one is only begun."""
+async def test_key_reuse_is_refused(rig: Rig) -> None:
+    """S2: even after a restart, or while the first request is only started."""
     rig.provider.after = [died()]
     async with rig.serving() as caller:
         await caller.act()
@@ -138,8 +132,8 @@ async def test_another_request_under_a_key_is_not_carried_out(rig: Rig) -> None:
     assert len(rig.provider.told) == 1
 
 
-async def test_undoing_what_never_began_leaves_a_mark(rig: Rig) -> None:
-    """S4, F04: both compensations succeed without their body, and the action that comes after them is refused."""
+async def test_compensation_without_action_leaves_tombstone(rig: Rig) -> None:
+    """S4, F04."""
     async with rig.serving() as caller:
         assert [(await caller.undo()).response for _ in range(2)] == [VOIDED] * 2
         assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
@@ -147,8 +141,8 @@ async def test_undoing_what_never_began_leaves_a_mark(rig: Rig) -> None:
     assert rig.states() == {"action": "null", "compensation": "done"}
 
 
-async def test_undoing_what_is_done(rig: Rig) -> None:
-    """S4: the compensation has the action's response, runs once, and a late copy of the action is refused."""
+async def test_compensation_of_done_action(rig: Rig) -> None:
+    """S4: it gets the response, runs once and blocks a late duplicate."""
     async with rig.serving() as caller:
         await caller.act()
         assert [(await caller.undo()).response for _ in range(2)] == [VOIDED] * 2
@@ -160,8 +154,8 @@ async def test_undoing_what_is_done(rig: Rig) -> None:
     assert rig.states() == {"action": "undone", "compensation": "done"}
 
 
-async def test_undoing_what_was_begun(rig: Rig) -> None:
-    """S4: nobody told what became of the action, so the compensation must ask the provider, by the action's key."""
+async def test_compensation_of_started_action_queries_provider(rig: Rig) -> None:
+    """S4."""
     rig.provider.after = [died()]
     async with rig.serving() as caller:
         await caller.act()
@@ -179,7 +173,7 @@ async def test_undoing_what_was_begun(rig: Rig) -> None:
 
 @pytest.mark.parametrize("known", [EffectState.STARTED, EffectState.DONE])
 async def test_a_compensation_is_repeated_until_it_is_done(rig: Rig, known: EffectState) -> None:
-    """S4: it learns the same of the action each time; its refusals are no last word."""
+    """S4: its rejections are not final."""
     async with rig.serving() as caller:
         rig.provider.after = [died() if known is EffectState.STARTED else None, died()]
         await caller.act()
@@ -191,8 +185,8 @@ async def test_a_compensation_is_repeated_until_it_is_done(rig: Rig, known: Effe
     assert [effect.action_response is None for effect in rig.provider.told[1:]] == [known is EffectState.STARTED] * 3
 
 
-async def test_undoing_what_another_participant_did(rig: Rig) -> None:
-    """S4: nothing is known of the action here, so the body runs, once per compensation key."""
+async def test_compensation_of_other_participants_action_runs_once(rig: Rig) -> None:
+    """S4."""
     async with rig.serving() as caller:
         assert [(await caller.undo(target="other")).response for _ in range(2)] == [VOIDED] * 2
     (told,) = rig.provider.told
@@ -200,16 +194,16 @@ async def test_undoing_what_another_participant_did(rig: Rig) -> None:
     assert rig.states() == {"compensation": "done"}
 
 
-async def test_a_lookup_of_what_never_began_seals_it(rig: Rig) -> None:
-    """S4: it never will; the body of neither runs."""
+async def test_lookup_seals_action_that_never_started(rig: Rig) -> None:
+    """S4."""
     async with rig.serving() as caller:
         assert str(await caller.look_up()) == "NOT_FOUND sealed"
         assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
     assert rig.provider.told == []
 
 
-async def test_a_lookup_of_what_was_begun_asks_the_provider(rig: Rig) -> None:
-    """S4: a yes is written down; a no says "not yet", unless the handler promises that it never will be."""
+async def test_lookup_of_started_action_queries_provider(rig: Rig) -> None:
+    """S4: success is recorded; NOT_FOUND is unsealed."""
     rig.provider.before, rig.provider.after = [died()], []
     async with rig.serving() as caller:
         await caller.act()
@@ -223,8 +217,8 @@ async def test_a_lookup_of_what_was_begun_asks_the_provider(rig: Rig) -> None:
     assert [effect.action for effect in rig.provider.told] == [None, EffectState.STARTED, None, EffectState.STARTED]
 
 
-async def test_a_lookup_that_promises_never(rig: Rig) -> None:
-    """S4: the promise is written down, so the action is refused from then on."""
+async def test_sealed_lookup_blocks_action(rig: Rig) -> None:
+    """S4."""
     never = Rejected("sealed at the provider", code=grpc.StatusCode.NOT_FOUND, sealed=True)
     rig.provider.before = [died(), never]
     async with rig.serving() as caller:
@@ -235,7 +229,7 @@ async def test_a_lookup_that_promises_never(rig: Rig) -> None:
 
 
 async def test_a_lookup_of_a_retriable_step_never_seals(rig: Rig) -> None:
-    """S6: what can't be refused is not sealed, neither before it began nor on its handler's word."""
+    """S6."""
     rig.provider.before = [died(), Rejected("not there", code=grpc.StatusCode.NOT_FOUND, sealed=True)]
     async with rig.serving(kind="retriable") as caller:
         assert str(await caller.look_up()) == "NOT_FOUND"
@@ -244,8 +238,8 @@ async def test_a_lookup_of_a_retriable_step_never_seals(rig: Rig) -> None:
         assert (await caller.act(amends_attempt="2")).response == MADE
 
 
-async def test_too_old_to_know(rig: Rig) -> None:
-    """S4, V12: of a step older than the horizon nothing is claimed, and no body runs."""
+async def test_purged_step_is_unknown(rig: Rig) -> None:
+    """S4, V12."""
     await rig.purge()
     async with rig.serving() as caller:
         old = {"amends_step_time": "2020-01-01T00:00:00Z"}

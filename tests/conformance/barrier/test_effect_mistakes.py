@@ -1,4 +1,4 @@
-"""What goes wrong around an effect's block: it can't be swallowed, and the text says which line to change."""
+"""Handler mistakes around `barrier.effect`, and its use together with `barrier.transaction`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def rig(sqlite_url: str) -> Rig:
 
 
 class Scripted(AsyncPayments):
-    """An action that does what a test says."""
+    """An action with a scripted body."""
 
     def __init__(self, rig: Rig, sessions: Sessions, body: Body) -> None:
         super().__init__(sessions, rig.provider)
@@ -48,15 +48,14 @@ class Scripted(AsyncPayments):
 
 
 async def acted(rig: Rig, body: Body) -> str:
-    """How an action with this body ends."""
     async with rig.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
         async with rig.serving(Scripted(rig, sessions, body)) as caller:
             return str(await caller.act())
 
 
-async def test_an_exception_that_was_swallowed(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
-    """S4: nobody knows what became of the effect, and the response is not taken for an answer."""
+async def test_swallowed_exception_is_unknown(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    """S4."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
         try:
@@ -73,27 +72,27 @@ async def test_an_exception_that_was_swallowed(rig: Rig, caplog: pytest.LogCaptu
 @pytest.mark.parametrize(
     ("refusal", "ended"), [(Rejected("card declined"), "FAILED_PRECONDITION sealed"), (TryLater("busy"), "UNAVAILABLE")]
 )
-async def test_a_refusal_that_was_swallowed(rig: Rig, refusal: Rejected | TryLater, ended: str) -> None:
-    """S4: it is the answer all the same."""
+async def test_swallowed_rejection_is_still_sent(rig: Rig, refusal: Rejected | TryLater, ended: str) -> None:
+    """S4."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
         try:
             async with barrier.effect(sessions):
                 raise refusal
-        except BaseException:  # noqa: BLE001 - the mistake that is tried
+        except BaseException:  # noqa: BLE001 - deliberate
             return MADE
 
     assert await acted(rig, body) == ended
 
 
-async def test_a_known_key_can_not_be_swallowed(rig: Rig) -> None:
-    """S2: what was written down is the answer, whatever the handler makes of it."""
+async def test_handler_cannot_override_stored_reply(rig: Rig) -> None:
+    """S2."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
         try:
             async with barrier.effect(sessions) as effect:
                 return rig.provider.authorize(effect)
-        except BaseException:  # noqa: BLE001 - the mistake that is tried
+        except BaseException:  # noqa: BLE001 - deliberate
             return AuthorizeResponse(authorization_id="another")
 
     assert await acted(rig, body) == "OK"
@@ -103,8 +102,8 @@ async def test_a_known_key_can_not_be_swallowed(rig: Rig) -> None:
             assert (await caller.act()).response == MADE
 
 
-async def test_two_blocks(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
-    """S2: one call has one key, so it is one effect."""
+async def test_second_block_is_refused(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    """S2."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
         async with barrier.effect(sessions):
@@ -116,8 +115,8 @@ async def test_two_blocks(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     assert "this call has a barrier already" in caplog.text
 
 
-async def test_it_could_not_be_entered(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """S2: a handler that goes on without its barrier is not believed; the log says what to do."""
+async def test_swallowed_entry_failure_is_unknown(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """S2."""
     rig = Rig(f"sqlite:///{tmp_path / 'empty.db'}", threaded=False)
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
@@ -130,11 +129,11 @@ async def test_it_could_not_be_entered(tmp_path: Path, caplog: pytest.LogCapture
 
     assert await acted(rig, body) == "UNKNOWN"
     assert "TABLES.create_all" in caplog.text
-    assert "let its exception pass" in caplog.text
+    assert "let the exception propagate" in caplog.text
 
 
-async def test_sessions_of_the_other_kind(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
-    """L2: a plain sessionmaker would block the loop."""
+async def test_sync_sessionmaker_in_async_handler_is_refused(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    """L2."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
         engine = create_engine(with_driver(rig.url))
@@ -142,11 +141,10 @@ async def test_sessions_of_the_other_kind(rig: Rig, caplog: pytest.LogCaptureFix
             return MADE
 
     assert await acted(rig, body) == "UNKNOWN"
-    assert "give it an async_sessionmaker" in caplog.text
+    assert "use an async_sessionmaker" in caplog.text
 
 
 async def test_outside_of_a_handler() -> None:
-    """It needs a call, whose end it is."""
     engine = create_async_engine("sqlite+aiosqlite://")
     with pytest.raises(BarrierUseError, match=r"barrier\.effect works only inside the handler"):
         async with barrier.effect(async_sessionmaker(engine)):
@@ -155,12 +153,11 @@ async def test_outside_of_a_handler() -> None:
 
 
 def mark(session: Session) -> None:
-    """Work of the participant's own."""
     session.execute(text("INSERT INTO amends_barrier_horizon VALUES (1, '2001-01-01 00:00:00')"))
 
 
 def marks(rig: Rig) -> int:
-    """How often that work stands."""
+    """Count the committed rows."""
     engine = create_engine(with_driver(rig.url))
     with engine.connect() as connection:
         (count,) = connection.execute(text("SELECT count(*) FROM amends_barrier_horizon")).one()
@@ -169,8 +166,8 @@ def marks(rig: Rig) -> int:
 
 
 @pytest.mark.parametrize(("fails", "ended", "written"), [(False, "OK", 1), (True, "FAILED_PRECONDITION sealed", 0)])
-async def test_work_that_belongs_to_the_end(rig: Rig, fails: bool, ended: str, written: int) -> None:
-    """S2: what is registered with `before_commit` is written with `done`, and only with it."""
+async def test_before_commit_hook_commits_with_result(rig: Rig, fails: bool, ended: str, written: int) -> None:
+    """S2."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
         async with barrier.effect(sessions):
@@ -183,8 +180,8 @@ async def test_work_that_belongs_to_the_end(rig: Rig, fails: bool, ended: str, w
     assert marks(rig) == written
 
 
-async def test_work_that_belongs_to_the_end_and_fails(rig: Rig) -> None:
-    """S4: then the effect stays begun, and the next attempt tells its end."""
+async def test_failing_before_commit_hook_leaves_effect_started(rig: Rig) -> None:
+    """S4."""
 
     def fail(session: Session) -> None:
         mark(session)
@@ -201,7 +198,7 @@ async def test_work_that_belongs_to_the_end_and_fails(rig: Rig) -> None:
 
 
 class Mixed(AsyncPayments):
-    """An action in the own database that is undone outside of it."""
+    """A transactional action with an external compensation."""
 
     async def Authorize(self, request: AuthorizeRequest, context: Context) -> AuthorizeResponse:
         async with barrier.transaction(self.sessions):
@@ -223,13 +220,13 @@ async def test_a_transaction_that_is_undone_by_an_effect(rig: Rig) -> None:
             assert (await caller.act()).response == MADE
             assert [str(await caller.undo()) for _ in range(2)] == ["OK"] * 2
             assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
-            assert (await caller.look_up()).response == MADE  # it was done, whatever became of it later
+            assert (await caller.look_up()).response == MADE  # the lookup still reports the compensated action
     (told,) = rig.provider.told
     assert (told.action, told.action_response) == (EffectState.DONE, MADE)
 
 
 async def test_an_effect_that_is_undone_by_a_transaction(rig: Rig) -> None:
-    """S4: where nobody told what became of it, a transaction can't go on: only an effect can ask the provider."""
+    """S4: a transaction cannot undo a started effect, because it cannot query the provider."""
 
     class TheOtherWay(AsyncPayments):
         async def Void(self, request: VoidRequest, context: Context) -> VoidResponse:

@@ -1,4 +1,4 @@
-"""Effects whose bodies run side by side, in two processes of one participant: nobody waits, and one end counts."""
+"""Effects that run concurrently in two servers: neither waits, and the first recorded result wins."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def rig(request: pytest.FixtureRequest) -> Rig:
 
 
 class HeldPayments(AsyncPayments):
-    """An action that waits in its body until it is let go."""
+    """An action that blocks until released."""
 
     def __init__(self, rig: Rig, sessions: async_sessionmaker[Any]) -> None:  # Any: any kind of session
         super().__init__(sessions, rig.provider)
@@ -50,7 +50,7 @@ class HeldPayments(AsyncPayments):
 
 @asynccontextmanager
 async def acting(rig: Rig) -> AsyncGenerator[GoOn]:
-    """A process whose action is in its body as long as the block runs; what is given lets it go on, to its end."""
+    """Hold an action inside its block. Yields a function that releases it and returns its reply."""
     async with rig.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
         held = HeldPayments(rig, sessions)
@@ -67,8 +67,8 @@ async def acting(rig: Rig) -> AsyncGenerator[GoOn]:
             await go_on()
 
 
-async def test_two_copies_at_once_have_one_answer(rig: Rig) -> None:
-    """S2: both ask the provider with one key, which does its part once; who ends last repeats what was written down."""
+async def test_concurrent_duplicates_get_same_response(rig: Rig) -> None:
+    """S2."""
     async with acting(rig) as go_on, rig.serving() as caller:
         assert (await caller.act()).response == MADE
         rig.provider.made[caller.action_key_uuid] = "auth-2"
@@ -76,8 +76,8 @@ async def test_two_copies_at_once_have_one_answer(rig: Rig) -> None:
     assert [effect.started_before for effect in rig.provider.told] == [True, False]
 
 
-async def test_an_action_that_still_runs_when_it_is_undone(rig: Rig) -> None:
-    """S4, S5: it is told that it does not have the last word; the compensation's end stands."""
+async def test_success_after_compensation_is_not_recorded(rig: Rig) -> None:
+    """S4, S5."""
     async with acting(rig) as go_on, rig.serving() as caller:
         assert str(await caller.undo()) == "OK"
         assert str(await go_on()) == "ABORTED"
@@ -85,8 +85,8 @@ async def test_an_action_that_still_runs_when_it_is_undone(rig: Rig) -> None:
     assert rig.states() == {"action": "undone", "compensation": "done"}
 
 
-async def test_a_refusal_that_comes_when_it_is_undone(rig: Rig) -> None:
-    """S4: a no is no last word either; what is recorded stays."""
+async def test_rejection_after_compensation_is_not_recorded(rig: Rig) -> None:
+    """S4."""
     async with acting(rig) as go_on, rig.serving() as caller:
         assert str(await caller.undo()) == "OK"
         rig.provider.before = [Rejected("card declined")]
@@ -94,8 +94,8 @@ async def test_a_refusal_that_comes_when_it_is_undone(rig: Rig) -> None:
     assert rig.states() == {"action": "undone", "compensation": "done"}
 
 
-async def test_a_refusal_was_recorded_meanwhile(rig: Rig) -> None:
-    """S4: the copy that ends later repeats it, whatever it found itself."""
+async def test_slower_duplicate_replays_recorded_rejection(rig: Rig) -> None:
+    """S4."""
     rig.provider.before = [Rejected("card declined", reason="CARD_DECLINED", sealed=True)]
     async with acting(rig) as go_on, rig.serving() as caller:
         assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
@@ -103,8 +103,8 @@ async def test_a_refusal_was_recorded_meanwhile(rig: Rig) -> None:
         assert (str(ended), ended.text) == ("FAILED_PRECONDITION sealed", "card declined")
 
 
-async def test_a_refusal_when_another_body_has_run_since(rig: Rig) -> None:
-    """S4: a slow first attempt refuses by a check of its own, after a second one had its effect and died."""
+async def test_rejection_is_not_sealed_after_another_attempt_ran(rig: Rig) -> None:
+    """S4: the second attempt had its effect and crashed."""
     rig.provider.after = [RuntimeError("the process died here")]
     async with acting(rig) as go_on, rig.serving() as caller:
         assert str(await caller.act(amends_attempt="2")) == "UNKNOWN"
@@ -113,8 +113,8 @@ async def test_a_refusal_when_another_body_has_run_since(rig: Rig) -> None:
     assert rig.states() == {"action": "started"}
 
 
-async def test_a_refusal_that_comes_when_it_is_done(rig: Rig) -> None:
-    """S4: the copy that succeeded first has the last word."""
+async def test_recorded_success_beats_later_rejection(rig: Rig) -> None:
+    """S4."""
     async with acting(rig) as go_on, rig.serving() as caller:
         assert (await caller.act()).response == MADE
         rig.provider.before = [Rejected("card declined")]
@@ -122,8 +122,8 @@ async def test_a_refusal_that_comes_when_it_is_done(rig: Rig) -> None:
     assert rig.states() == {"action": "done"}
 
 
-async def test_a_lookup_tells_the_end_before_the_action_does(rig: Rig) -> None:
-    """S4: what it found at the provider is the answer of both."""
+async def test_result_recorded_by_lookup_wins(rig: Rig) -> None:
+    """S4."""
     async with acting(rig) as go_on, rig.serving() as caller:
         rig.provider.made[caller.action_key_uuid] = "auth-1"
         assert (await caller.look_up()).response == MADE
@@ -131,8 +131,8 @@ async def test_a_lookup_tells_the_end_before_the_action_does(rig: Rig) -> None:
         assert (await go_on()).response == MADE
 
 
-async def test_a_lookup_promised_never_while_the_action_ran(rig: Rig) -> None:
-    """S4: its author broke the promise, and the action's end is not taken for an answer: nothing is known."""
+async def test_success_after_sealed_lookup_is_unknown(rig: Rig) -> None:
+    """S4."""
     async with acting(rig) as go_on, rig.serving() as caller:
         rig.provider.before = [Rejected("sealed", code=grpc.StatusCode.NOT_FOUND, sealed=True)]
         assert str(await caller.look_up()) == "NOT_FOUND sealed"
@@ -159,8 +159,8 @@ def changed_when_read(sessions: async_sessionmaker[Any], url: str, state: str) -
 
 
 @pytest.mark.parametrize(("direction", "meanwhile"), [("action", "undone"), ("compensation", "done")])
-async def test_what_was_read_changes_at_once(empty_postgres: str, direction: str, meanwhile: str) -> None:
-    """S4: neither body runs on what is no longer so; the next attempt finds what is."""
+async def test_row_changed_after_read_aborts_call(empty_postgres: str, direction: str, meanwhile: str) -> None:
+    """S4."""
     rig = Rig(empty_postgres, threaded=False)
     rig.provider.after = [RuntimeError("the process died here")]
     async with rig.sessions() as sessions:
@@ -175,8 +175,8 @@ async def test_what_was_read_changes_at_once(empty_postgres: str, direction: str
     assert [effect.action for effect in rig.provider.told] == [None, EffectState.DONE]
 
 
-async def test_nothing_is_held_while_the_body_runs(rig: Rig) -> None:
-    """L2: others write meanwhile, also to the row of the very key."""
+async def test_no_lock_is_held_inside_block(rig: Rig) -> None:
+    """L2."""
     engine = create_engine(with_driver(rig.url), connect_args={"timeout": 0} if "sqlite" in rig.url else {})
     async with acting(rig):
         with engine.begin() as connection:
@@ -187,8 +187,8 @@ async def test_nothing_is_held_while_the_body_runs(rig: Rig) -> None:
     assert written.rowcount == 1
 
 
-async def test_a_caller_that_goes_away_leaves_it_begun(rig: Rig) -> None:
-    """S2: the body is cancelled, and the next attempt runs it again with the same key."""
+async def test_cancelled_call_leaves_effect_started(rig: Rig) -> None:
+    """S2."""
     async with rig.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
         held = HeldPayments(rig, sessions)

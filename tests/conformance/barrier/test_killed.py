@@ -1,4 +1,4 @@
-"""A participant that is killed in its commit: all of a call is true afterwards, or nothing."""
+"""A participant killed during its commit keeps all of the call's work or none."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ STEP = Step(saga_id="s-1")
     indirect=["rig"],
 )
 async def test_f01_killed_between_the_return_and_the_answer(rig: Rig, point: str, tmp_path: Path) -> None:
-    """F01, S2: the next process does the work, or answers what the killed one had made true: one effect in the end."""
+    """F01, S2: the next process does the work or replays the response, leaving one effect."""
     reached = tmp_path / "reached"
     kind = "plain" if rig.plain else "async"
     url = rig.outside.url.render_as_string(hide_password=False)

@@ -1,4 +1,4 @@
-"""What an action's key stands for: one request, carried out once, answered alike for ever."""
+"""An action's key runs one request once and always gets the same reply."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ async def test_the_work_of_a_key_is_done_once(stage: Stage) -> None:
     assert stage.rig.rows() == {"s-1/do/action": "done"}
 
 
-async def test_ledgers_have_keys_of_their_own(stage: Stage) -> None:
-    """S2: staging and production may share a participant."""
+async def test_keys_are_scoped_by_ledger(stage: Stage) -> None:
+    """S2."""
     for ledger in ("production", "staging"):
         assert (await stage.do(Step(saga_id="s-1", ledger=ledger))).code is OK
     assert stage.rig.effects() == ["s-1", "s-1"]
 
 
-async def test_f06_another_request_under_a_key_is_not_carried_out(stage: Stage) -> None:
-    """F06: refused as unknown by a process that has never seen the key, and the first stays as it was."""
+async def test_f06_key_reuse_is_refused_by_another_process(stage: Stage) -> None:
+    """F06."""
     step = Step(saga_id="s-1")
     done = await stage.do(step, name="ten")
     async with staged(stage.rig) as restarted:
         other = await restarted.do(step, name="ninety-nine")
         again = await restarted.do(step, name="ten")
     assert (other.code, other.sealed) == (ABORTED, False)
-    assert "stands for another request (timeline.v1.BarrierService/Do)" in other.text
+    assert "was used for another request (timeline.v1.BarrierService/Do)" in other.text
     assert again.response == done.response
     assert stage.rig.effects() == ["s-1"]
 
@@ -77,7 +77,7 @@ async def test_two_copies_at_once_run_once(stage: Stage, processes: int) -> None
 
 @pytest.mark.parametrize("processes", [1, 2])
 async def test_a_compensation_waits_for_the_action(stage: Stage, processes: int) -> None:
-    """S5: it finds the action done, never running: so it undoes it, and leaves no mark beside it."""
+    """S5."""
     step, held = Step(saga_id="s-1"), Held()
     stage.handlers.pause = held
     async with staged(stage.rig) as other:
@@ -92,8 +92,8 @@ async def test_a_compensation_waits_for_the_action(stage: Stage, processes: int)
     assert stage.rig.effects() == ["s-1", f"undone {done.effect_id}"]
 
 
-async def test_a_copy_gives_up_at_its_deadline(stage: Stage) -> None:
-    """S2: it is unknown for the caller; nothing of it is left waiting, and the first call goes on undisturbed."""
+async def test_duplicate_gives_up_at_its_deadline(stage: Stage) -> None:
+    """S2: the first call is unaffected."""
     step, held = Step(saga_id="s-1"), Held()
     stage.handlers.pause = held
     async with staged(stage.rig) as other:
@@ -101,7 +101,7 @@ async def test_a_copy_gives_up_at_its_deadline(stage: Stage) -> None:
         await held.reached.wait()
         copy = await other.do(step, timeout_s=0.6)
         if stage.rig.on_postgres and copy.code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            copy = await other.do(step, timeout_s=0.6)  # a machine that does other things may let one answer come late
+            copy = await other.do(step, timeout_s=0.6)  # one reply may be late on a busy machine
         if stage.rig.on_postgres:
             assert (copy.code, copy.sealed) == (ABORTED, False), copy
             await eventually(lambda: not stage.rig.somebody_waits_for_a_lock(), what="nobody waits any more")
@@ -110,8 +110,8 @@ async def test_a_copy_gives_up_at_its_deadline(stage: Stage) -> None:
     assert stage.rig.effects() == ["s-1"]
 
 
-async def test_a_call_that_is_cancelled_leaves_all_or_nothing(stage: Stage) -> None:
-    """S4: a coroutine is ended with its call and rolled back; a thread goes on, and the row answers its copy."""
+async def test_cancelled_call_is_atomic(stage: Stage) -> None:
+    """S4: an async handler rolls back; a thread finishes and commits."""
     step, held = Step(saga_id="s-1"), Held()
     stage.handlers.pause = held
     call = asyncio.create_task(stage.do(step))
@@ -126,8 +126,8 @@ async def test_a_call_that_is_cancelled_leaves_all_or_nothing(stage: Stage) -> N
     assert stage.rig.effects() == ["s-1"]
 
 
-async def test_a_server_that_stops_while_a_copy_waits(stage: Stage) -> None:
-    """S2, L2: whatever is cancelled in its wait for the row leaves no lock behind that others would wait for."""
+async def test_shutdown_during_lock_wait_leaks_no_lock(stage: Stage) -> None:
+    """S2, L2."""
     step, held = Step(saga_id="s-1"), Held()
     stage.handlers.pause = held
     first = asyncio.create_task(stage.do(step))

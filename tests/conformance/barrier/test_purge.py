@@ -1,4 +1,4 @@
-"""Forgetting: in batches, beside calls, and with an honest answer to whoever asks about what is gone (V12)."""
+"""`barrier.purge`, and calls for purged steps (V12)."""
 
 from __future__ import annotations
 
@@ -20,12 +20,11 @@ DAY = timedelta(days=1)
 
 
 def step_of_age(age: timedelta, saga_id: str = "s-old", *, kind: str = "compensatable", target: str = "same") -> Step:
-    """A step whose action was first announced that long ago."""
     return Step(saga_id=saga_id, kind=kind, target=target, step_time=datetime.now(UTC) - age)
 
 
-async def test_v12_what_was_forgotten_is_not_known(stage: Stage) -> None:
-    """V12, S4: neither done nor not done: nothing runs, nothing is marked, and the text says why."""
+async def test_v12_purged_step_is_unknown(stage: Stage) -> None:
+    """V12, S4."""
     old, young = step_of_age(3 * DAY), step_of_age(DAY, "s-young")
     for step in (old, young):
         assert (await stage.do(step)).code is OK
@@ -47,16 +46,14 @@ async def test_v12_what_was_forgotten_is_not_known(stage: Stage) -> None:
 
 
 async def test_v12_a_purge_between_the_two_claims_of_a_compensation(stage: Stage) -> None:
-    """V12, S4: the action's row was there when the compensation had claimed its own, and gone when it claimed that one.
-    Nobody knows what there is to undo: no mark, and no "nothing to undo" for work that stands.
-    """
+    """V12, S4: the action's missing row must not be read as "nothing to undo"."""
     if not stage.rig.on_postgres:
         pytest.skip("SQLite has one writer at a time, and the compensation is it")
     step = step_of_age(3 * DAY)
     assert (await stage.do(step)).code is OK
     forgotten, deleted = datetime.now(UTC) - 2 * DAY, list[int]()
 
-    def purge_once_the_horizon_was_asked_for(*asked: object) -> None:
+    def purge_after_horizon_query(*asked: object) -> None:
         if deleted or "amends_barrier_horizon" not in str(asked[2]):
             return
         with stage.rig.outside.begin() as connection:
@@ -64,14 +61,14 @@ async def test_v12_a_purge_between_the_two_claims_of_a_compensation(stage: Stage
         with stage.rig.outside.begin() as connection:
             deleted.append(statements.delete_forgotten(connection, before=forgotten, limit=10))
 
-    event.listen(stage.rig.engine, "after_cursor_execute", purge_once_the_horizon_was_asked_for)
+    event.listen(stage.rig.engine, "after_cursor_execute", purge_after_horizon_query)
     assert (await stage.undo(step)).code is ABORTED
     assert deleted == [1]
     assert (stage.rig.effects(), stage.rig.rows()) == (["s-old"], {})
 
 
-async def test_what_is_not_forgotten_is_known_however_old(stage: Stage) -> None:
-    """S2: without a purge, or before its horizon, age is no obstacle."""
+async def test_steps_after_the_horizon_are_unaffected(stage: Stage) -> None:
+    """S2."""
     await stage.rig.purge(older_than=3 * DAY)
     step = step_of_age(2 * DAY)
     assert (await stage.find(step_of_age(2 * DAY, "s-2"))).sealed
@@ -80,14 +77,14 @@ async def test_what_is_not_forgotten_is_known_however_old(stage: Stage) -> None:
 
 
 async def test_the_horizon_never_moves_back(stage: Stage) -> None:
-    """V12: who purged more than the next one asks for has forgotten it all the same."""
+    """V12."""
     await stage.rig.purge(older_than=DAY)
     await stage.rig.purge(older_than=5 * DAY)
     assert (await stage.do(step_of_age(3 * DAY))).code is ABORTED
 
 
-async def test_a_purge_goes_in_batches_beside_calls(stage: Stage) -> None:
-    """L2: it deletes everything that is old enough, and no call waits for all of it."""
+async def test_batched_purge_does_not_block_calls(stage: Stage) -> None:
+    """L2."""
     fill(stage.rig, count=250)
     step = step_of_age(timedelta(0), "s-new")
     purging = asyncio.create_task(stage.rig.purge(older_than=DAY, batch_size=10))
@@ -105,11 +102,19 @@ async def test_two_purges_at_once(stage: Stage) -> None:
     assert stage.rig.rows() == {}
 
 
-async def test_a_purge_keeps_an_hour_at_least(rig: Rig) -> None:
-    """V12: what is called again right now must be known."""
-    for older_than, batch_size in ((timedelta(minutes=59), 10), (DAY, 0)):
-        with pytest.raises(barrier.BarrierUseError, match="keep rows for an hour at least"):
-            await rig.purge(older_than=older_than, batch_size=batch_size)
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("older_than", timedelta(minutes=59)), ("older_than", 60), ("batch_size", 0), ("batch_size", None)],
+)
+async def test_invalid_purge_arguments(rig, name, value):
+    """V12: the rows of steps that are still being retried must stay."""
+    with pytest.raises(barrier.BarrierUseError, match=f"{name} must be"):
+        await rig.purge(**{"older_than": DAY, name: value})
+
+
+async def test_maximum_age_purges_nothing(rig):
+    fill(rig, count=1)
+    assert await rig.purge(older_than=timedelta.max) == 0
 
 
 def fill(rig: Rig, *, count: int) -> None:

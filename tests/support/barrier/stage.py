@@ -1,7 +1,6 @@
-"""A participant behind a real server whose handlers are barred, its database, and calls as a coordinator makes them.
+"""A participant that uses `barrier.transaction`, with its database and a client.
 
-A test says what a handler's block does, as a plain function over a `Session`: an `async def` handler runs it below its
-`AsyncSession`, a plain `def` handler as it is. So every promise is written once for both.
+A test supplies the block as a function of a `Session`, so one test covers both sync and async handlers.
 """
 
 from __future__ import annotations
@@ -39,8 +38,6 @@ Pairs: TypeAlias = tuple[tuple[str, str], ...]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What came back from a call."""
-
     code: grpc.StatusCode
     text: str
     trailers: dict[str, str | bytes]
@@ -69,7 +66,6 @@ class Step:
     step_time: datetime = field(default_factory=lambda: datetime.now(UTC))
 
     def metadata(self, direction: str, attempt: int = 1) -> Pairs:
-        """What is sent with a call."""
         common = {
             "idempotency-key": f"{self.saga_id}/do/{direction}",
             "amends-key-uuid": "8a6e0804-2bd0-5672-b79d-d97027f9071a",
@@ -91,7 +87,7 @@ async def at_once() -> None:
 
 
 class Held:
-    """A pause that says when it was reached and ends when it is told to."""
+    """A pause that signals `reached` and waits for `go_on`."""
 
     def __init__(self) -> None:
         self.reached, self.go_on = asyncio.Event(), asyncio.Event()
@@ -102,13 +98,13 @@ class Held:
 
 
 def write_effect(session: Session) -> pb.DoResponse:
-    """An action's work: one row, whose id it answers."""
+    """Insert one row and return its id."""
     effect_id = session.execute(EFFECTS.insert().values(name=current_step().saga_id).returning(EFFECTS.c.id))
     return pb.DoResponse(effect_id=str(effect_id.scalar_one()))
 
 
 def take_effect_out(session: Session) -> pb.UndoResponse:
-    """A compensation's work: it marks what the action answered as undone, however often it is called."""
+    """Insert a row that records the undo. Not idempotent."""
     done = current_step().action_response
     name = f"undone {done.effect_id}" if isinstance(done, pb.DoResponse) else "undone elsewhere"
     session.execute(EFFECTS.insert().values(name=name))
@@ -117,16 +113,16 @@ def take_effect_out(session: Session) -> pb.UndoResponse:
 
 @dataclass(slots=True)
 class Handlers:
-    """What the handlers do; a test changes it.
+    """The handlers' behaviour, which a test can change.
 
     Attributes:
-        do, undo: what the blocks do.
-        pause: what is waited for after the block, before the return.
-        swallowed: what is caught around the block; the handler then returns an empty response.
-        blocks: how many there are in one call.
-        blocking: what an `async def` handler opens a plain block with instead of its own.
-        begun: how many actions and compensations have reached their handler.
-        aborted: what the call is aborted with through gRPC's own context, after the block.
+        do, undo: the block bodies.
+        pause: awaited between the block and the return.
+        swallowed: exceptions caught around the block. The handler then returns an empty response.
+        blocks: the number of blocks per call.
+        blocking: a sync session factory for the async handler to misuse.
+        begun: the number of actions and compensations that reached their handler.
+        aborted: a code for `context.abort` after the block.
     """
 
     do: Body = write_effect
@@ -177,7 +173,7 @@ class AsyncBarred(BarrierServiceServicer):
 
 
 class PlainBarred(BarrierServiceServicer):
-    """The handlers in threads. Any: the stubs that are generated here know asynchronous handlers only."""
+    """The sync handlers."""
 
     def __init__(self, handlers: Handlers, sessions: sessionmaker[Session]) -> None:
         self._handlers, self.sessions = handlers, sessions
@@ -217,13 +213,7 @@ async def _awaited(pause: Pause) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rig:
-    """A database, and one kind of session to it.
-
-    Attributes:
-        bound: the sessions' engine.
-        outside: an outsider's engine, which sees what is durable.
-        sessions: what the barrier is given.
-    """
+    """A database. The barrier uses `sessions` on engine `bound`; engine `outside` sees only committed data."""
 
     bound: Engine | AsyncEngine
     outside: Engine
@@ -245,11 +235,10 @@ class Rig:
 
     @property
     def plain(self) -> bool:
-        """Whether its handlers are plain functions."""
+        """Whether the handlers are sync."""
         return isinstance(self.sessions, sessionmaker)
 
     def servicer(self, handlers: Handlers) -> BarrierServiceServicer:
-        """The handlers of this kind."""
         if isinstance(self.sessions, sessionmaker):
             return PlainBarred(handlers, self.sessions)
         return AsyncBarred(handlers, self.sessions)
@@ -271,7 +260,7 @@ class Rig:
             return bool(connection.execute(text("SELECT count(*) FROM pg_locks WHERE NOT granted")).scalar_one())
 
     def close_all_connections(self) -> None:
-        """On PostgreSQL: end everybody else's session, and wait until it is gone."""
+        """Terminate all other PostgreSQL sessions and wait for them to end."""
         with self.outside.begin() as connection:
             connection.execute(
                 text(
@@ -305,13 +294,12 @@ async def rig_at(url: str, *, plain: bool, **pool: Any) -> AsyncGenerator[Rig]: 
 
 
 def make_tables(engine: Engine) -> None:
-    """Everything that a rig's database has."""
     WORK.create_all(engine)
     barrier.TABLES.create_all(engine)
 
 
 class Stage:
-    """The participant, served, and calls of it."""
+    """A client of the running participant."""
 
     def __init__(self, rig: Rig, channel: grpc.aio.Channel, handlers: Handlers) -> None:
         self.rig, self.handlers = rig, handlers
@@ -348,7 +336,7 @@ def _by_key(metadata: grpc.aio.Metadata | None) -> dict[str, str | bytes]:
 
 @asynccontextmanager
 async def staged(rig: Rig) -> AsyncGenerator[Stage]:
-    """The participant, served until the block ends. Its action writes an effect, its compensation takes it out."""
+    """Serve the participant inside the block."""
     handlers = Handlers()
     server = ParticipantServer("barred", coordinator=NO_COORDINATOR, stop_grace_s=0)
     server.add(rig.servicer(handlers))

@@ -1,12 +1,12 @@
-"""The barrier's tables, row by row, as they were thought out: a change of one is a change of a promise."""
+"""Pins the barrier's decision tables. Changing an entry changes a guarantee."""
 
 from __future__ import annotations
 
 import grpc
 import pytest
 
-from amends.barrier.claims import LEAVES_MARK, Entered, GuardedCall, verdict_of
-from amends.barrier.rules import RULES, Do, Found, Question, is_recorded, lookup_of, what_to_do
+from amends.barrier.claims import MUST_COMMIT, Claim, GuardedCall, verdict_of
+from amends.barrier.rules import RULES, Do, Found, Question, is_recorded, lookup_of, rule_for
 from amends.barrier.statements import Row
 from amends.participant._dispatch.guards import Answer
 from amends.participant._dispatch.wire import Refusal
@@ -54,36 +54,36 @@ LOOKUP, RETRIABLE_LOOKUP = Question.LOOKUP, Question.RETRIABLE_LOOKUP
         (Found.UNDONE, (Do.REFUSE_LATE, None, Do.RESUME, Do.RESUME, Do.RESUME)),
     ],
 )
-def test_the_tables(found: Found, expected: tuple[Do | None, ...]) -> None:
-    """S4: what each question is answered where this was found; None: nothing of ours writes such a row."""
+def test_rule_tables(found: Found, expected: tuple[Do | None, ...]) -> None:
+    """S4: None marks a state that the barrier never writes."""
     assert tuple(RULES[question].get(found) for question in Question) == expected
 
 
-def test_what_can_not_stand_there_is_an_error() -> None:
-    """S4: a compensation's row that somebody made a mark is nothing to be guessed at."""
-    with pytest.raises(ValueError, match="a row of state null can't stand where undo asks"):
-        what_to_do(UNDO, Found.NULL)
+def test_unexpected_row_state_is_an_error() -> None:
+    """S4."""
+    with pytest.raises(ValueError, match="unexpected barrier row state null for undo"):
+        rule_for(UNDO, Found.NULL)
 
 
 @pytest.mark.parametrize("question", Question)
 @pytest.mark.parametrize("found", Found)
-def test_who_did_not_run_never_does_after_a_seal(question: Question, found: Found) -> None:
-    """F03, F04: whatever leaves a mark or promises never turns every later action away."""
+def test_sealed_key_blocks_later_actions(question: Question, found: Found) -> None:
+    """F03, F04."""
     do = RULES[question].get(found)
-    if do in LEAVES_MARK:
+    if do in MUST_COMMIT:
         left = Found.NULL if found is Found.NEVER else found
         assert RULES[ACTION][left] in {Do.REFUSE, Do.REFUSE_LATE}
 
 
 @pytest.mark.parametrize("found", Found)
-def test_a_retriable_step_is_never_refused_for_good(found: Found) -> None:
-    """S6: no lookup of one seals."""
+def test_retriable_lookup_never_seals(found: Found) -> None:
+    """S6."""
     assert RULES[RETRIABLE_LOOKUP][found] is not Do.ABSENT
     assert lookup_of(StepKind.RETRIABLE) is RETRIABLE_LOOKUP
 
 
-def test_which_refusals_are_written_down() -> None:
-    """S4: those of the actions that can be refused for good."""
+def test_which_rejections_are_recorded() -> None:
+    """S4."""
     recorded = {(direction, kind) for direction in Direction for kind in StepKind if is_recorded(direction, kind)}
     assert recorded == {(Direction.ACTION, StepKind.COMPENSATABLE), (Direction.ACTION, StepKind.PIVOT)}
 
@@ -99,22 +99,22 @@ def test_which_refusals_are_written_down() -> None:
         (Do.WAIT, grpc.StatusCode.ABORTED, False),
     ],
 )
-def test_how_a_no_is_said(do: Do, code: grpc.StatusCode, sealed: bool) -> None:
-    """S4: only what a durable row makes true is sealed, and what isn't known is no refusal."""
-    verdict = verdict_of(Entered(do, ROW), CALL)
+def test_error_replies(do: Do, code: grpc.StatusCode, sealed: bool) -> None:
+    """S4: only a durable row seals."""
+    verdict = verdict_of(Claim(do, ROW), CALL)
     assert isinstance(verdict, Refusal)
     assert (verdict.code, ("amends-sealed", "1") in verdict.trailers) == (code, sealed)
 
 
-def test_how_a_yes_is_said() -> None:
-    """S4: with what stands in the row."""
-    assert verdict_of(Entered(Do.REPEAT, ROW), CALL) == Answer(response=b"response", abort_reason=b"sold out")
-    assert verdict_of(Entered(Do.NOTHING, None), CALL) == Answer(response=b"")
-    assert verdict_of(Entered(Do.RUN, None), CALL) is None
+def test_success_replays_stored_response() -> None:
+    """S4."""
+    assert verdict_of(Claim(Do.REPEAT, ROW), CALL) == Answer(response=b"response", abort_reason=b"sold out")
+    assert verdict_of(Claim(Do.NOTHING, None), CALL) == Answer(response=b"")
+    assert verdict_of(Claim(Do.RUN, None), CALL) is None
 
 
-def test_what_tells_a_request_from_another() -> None:
-    """F06: the method and the bytes, which can't be taken for each other."""
+def test_request_hash_separates_method_and_bytes() -> None:
+    """F06."""
     others = [
         SERVED._replace(request=b"ninety-nine"),
         SERVED._replace(method="p.S/Refund"),

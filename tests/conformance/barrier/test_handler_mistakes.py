@@ -1,4 +1,4 @@
-"""Nothing that a handler does to an exception or to its session makes half of its work true, or an answer false."""
+"""No handler mistake commits partial work or produces a false reply."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STEP = Step(saga_id="s-1")
 
 
 async def is_undone_and_runs_again(stage: Stage) -> None:
-    """The call proved nothing and left nothing; a repetition with a sane body succeeds."""
+    """Assert that the outcome is unknown, nothing was committed, and a correct retry succeeds."""
     answer = await stage.do(STEP)
     assert answer.code is UNKNOWN, answer
     assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
@@ -26,28 +26,28 @@ async def is_undone_and_runs_again(stage: Stage) -> None:
 
 
 async def test_an_exception_rolls_back(stage: Stage) -> None:
-    """S4: an unexpected end proves nothing, and leaves nothing."""
+    """S4."""
     stage.handlers.do = fail
     await is_undone_and_runs_again(stage)
 
 
 async def test_a_swallowed_exception_rolls_back(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
-    """S4: the block was left by an exception, so its work is not whole, whatever the handler made of it."""
+    """S4."""
     stage.handlers.do, stage.handlers.swallowed = fail, (BaseException,)
     await is_undone_and_runs_again(stage)
     assert "ValueError left the barrier's block" in caplog.text
 
 
-async def test_a_swallowed_refusal_is_the_answer(stage: Stage) -> None:
-    """S4: `except BaseException` around the block can't turn a no into a yes."""
+async def test_swallowed_rejection_is_still_sent(stage: Stage) -> None:
+    """S4."""
     stage.handlers.do, stage.handlers.swallowed = refuse, (BaseException,)
     answer = await stage.do(STEP)
     assert (answer.code, answer.sealed) == (grpc.StatusCode.FAILED_PRECONDITION, True)
     assert (stage.rig.effects(), stage.rig.rows()) == ([], {"s-1/do/action": "rejected"})
 
 
-async def test_not_now_rolls_back_and_says_so(stage: Stage) -> None:
-    """S4: nothing was begun, also where the handler swallowed it; the next call runs."""
+async def test_try_later_rolls_back(stage: Stage) -> None:
+    """S4: even if the handler catches it."""
     for swallowed in ((), (BaseException,)):
         stage.handlers.do, stage.handlers.swallowed = put_off, swallowed
         answer = await stage.do(STEP)
@@ -57,8 +57,8 @@ async def test_not_now_rolls_back_and_says_so(stage: Stage) -> None:
     assert (await stage.do(STEP)).code is OK
 
 
-async def test_a_known_key_is_answered_whatever_the_handler_swallows(stage: Stage) -> None:
-    """S2, F03: neither the stored response nor the refusal of a hanging action can be caught away."""
+async def test_handler_cannot_override_stored_reply(stage: Stage) -> None:
+    """S2, F03."""
     done = await stage.do(STEP)
     stage.handlers.swallowed = (BaseException,)
     assert (await stage.do(STEP)).response == done.response != b""
@@ -67,8 +67,8 @@ async def test_a_known_key_is_answered_whatever_the_handler_swallows(stage: Stag
     assert (await stage.do(undone)).sealed
 
 
-async def test_a_refusal_in_grpcs_own_way_is_kept(stage: Stage) -> None:
-    """S4: `context.abort` with a code that says no is a refusal like one that was raised."""
+async def test_context_abort_with_rejection_code_is_recorded(stage: Stage) -> None:
+    """S4."""
     stage.handlers.aborted = grpc.StatusCode.OUT_OF_RANGE
     answer = await stage.do(STEP)
     assert (answer.code, answer.text) == (grpc.StatusCode.OUT_OF_RANGE, "too much")
@@ -78,22 +78,22 @@ async def test_a_refusal_in_grpcs_own_way_is_kept(stage: Stage) -> None:
     assert (stage.rig.effects(), stage.rig.rows()) == ([], {"s-1/do/action": "rejected"})
 
 
-async def test_another_code_in_grpcs_own_way_rolls_back(stage: Stage) -> None:
-    """S4: it proves nothing."""
+async def test_context_abort_with_other_code_rolls_back(stage: Stage) -> None:
+    """S4."""
     stage.handlers.aborted = grpc.StatusCode.INTERNAL
     assert (await stage.do(STEP)).code is grpc.StatusCode.INTERNAL
     assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
 
 
-async def test_one_call_has_one_block(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
-    """S2: a second transaction would not become true together with the first."""
+async def test_second_block_is_refused(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+    """S2."""
     stage.handlers.blocks = 2
     await is_undone_and_runs_again(stage)
     assert "this call has a barrier already" in caplog.text
 
 
-async def test_the_commit_is_the_barriers(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
-    """S2: the user's own commit would make work true whose response nobody has yet."""
+async def test_handler_cannot_commit(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+    """S2."""
 
     def body(session: Session) -> pb.DoResponse:
         response = write_effect(session)
@@ -106,10 +106,8 @@ async def test_the_commit_is_the_barriers(stage: Stage, caplog: pytest.LogCaptur
 
 
 @pytest.mark.parametrize("ended", [Session.rollback, Session.close, Session.reset])
-async def test_a_transaction_that_was_ended_is_noticed(
-    stage: Stage, ended: object, caplog: pytest.LogCaptureFixture
-) -> None:
-    """S2: what was done before it is gone, and what is done after it would have no guard row."""
+async def test_ended_transaction_is_detected(stage: Stage, ended: object, caplog: pytest.LogCaptureFixture) -> None:
+    """S2: later work would have no barrier row."""
 
     def body(session: Session) -> pb.DoResponse:
         write_effect(session)
@@ -122,8 +120,8 @@ async def test_a_transaction_that_was_ended_is_noticed(
     assert "was ended inside the barrier's block" in caplog.text
 
 
-async def test_a_statement_that_failed_and_was_swallowed(stage: Stage) -> None:
-    """S4: PostgreSQL rolls the whole transaction back at its commit then, without a word; nobody says it succeeded."""
+async def test_swallowed_statement_error(stage: Stage) -> None:
+    """S4: PostgreSQL silently rolls such a transaction back at commit."""
 
     def body(session: Session) -> pb.DoResponse:
         response = write_effect(session)
@@ -139,8 +137,7 @@ async def test_a_statement_that_failed_and_was_swallowed(stage: Stage) -> None:
         assert stage.rig.effects() == ["s-1"]
 
 
-async def test_savepoints_are_the_handlers_own(stage: Stage) -> None:
-    """A part can be undone, and the rest stays."""
+async def test_savepoints_are_allowed(stage: Stage) -> None:
 
     def body(session: Session) -> pb.DoResponse:
         with session.begin_nested():
@@ -155,8 +152,7 @@ async def test_savepoints_are_the_handlers_own(stage: Stage) -> None:
     assert stage.rig.effects() == ["s-1"]
 
 
-async def test_something_can_be_done_before_the_commit(stage: Stage) -> None:
-    """It is part of the transaction, and only of one that becomes true."""
+async def test_before_commit_hook_joins_the_transaction(stage: Stage) -> None:
 
     def body(session: Session) -> pb.DoResponse:
         barrier.before_commit(lambda session: session.execute(EFFECTS.insert().values(name="told")))
@@ -175,18 +171,18 @@ async def test_something_can_be_done_before_the_commit(stage: Stage) -> None:
 
 
 def fail(session: Session) -> pb.DoResponse:
-    """Do something, then fail."""
+    """Write a row, then fail."""
     write_effect(session)
     raise ValueError("out of order")
 
 
 def refuse(session: Session) -> pb.DoResponse:
-    """Do something, then say no."""
+    """Write a row, then reject."""
     write_effect(session)
     raise Rejected("too much")
 
 
 def put_off(session: Session) -> pb.DoResponse:
-    """Do something, then say not now."""
+    """Write a row, then raise TryLater."""
     write_effect(session)
     raise TryLater("in a minute")

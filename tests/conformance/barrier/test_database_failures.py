@@ -1,4 +1,4 @@
-"""A database that is gone, not ready, or loses the answer to a commit."""
+"""The barrier under database outages and failed commits."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ class LostError(Exception):
     """The connection broke in a commit."""
 
 
-async def test_a_commit_whose_answer_is_lost(stage: Stage) -> None:
-    """S2: nobody knows, so the answer is unknown; the repetition gets the original response."""
+async def test_lost_commit_acknowledgement(stage: Stage) -> None:
+    """S2: the outcome is unknown, and the retry gets the original response."""
 
     def body(session: Session) -> pb.DoResponse:
         event.listen(session, "after_commit", lose)
@@ -39,8 +39,8 @@ async def test_a_commit_whose_answer_is_lost(stage: Stage) -> None:
     assert stage.rig.effects() == ["s-1"]
 
 
-async def test_a_commit_that_does_not_arrive(stage: Stage) -> None:
-    """S2: the same answer, but nothing became true; so the repetition does the work."""
+async def test_lost_commit(stage: Stage) -> None:
+    """S2: the outcome is unknown, and the retry does the work."""
 
     def body(session: Session) -> pb.DoResponse:
         event.listen(session.get_bind(), "commit", lose, once=True)
@@ -54,8 +54,8 @@ async def test_a_commit_that_does_not_arrive(stage: Stage) -> None:
     assert stage.rig.effects() == ["s-1"]
 
 
-async def test_a_reader_in_the_way_of_a_commit(sqlite_url: str) -> None:
-    """S2: SQLite leaves the transaction open then, whose row must not be the next call's answer."""
+async def test_commit_blocked_by_sqlite_reader(sqlite_url: str) -> None:
+    """S2: the transaction stays open, and the next call must not see its row."""
     async with rig_at(sqlite_url, plain=True, connect_args={"timeout": 0.05}) as rig, staged(rig) as stage:
         with closing(sqlite3.connect(rig.engine.url.database or "", isolation_level=None)) as reader:
             reader.execute("BEGIN")
@@ -65,8 +65,8 @@ async def test_a_reader_in_the_way_of_a_commit(sqlite_url: str) -> None:
         assert rig.effects() == ["s-1"]
 
 
-async def test_a_refusal_that_could_not_be_kept_is_unknown(stage: Stage) -> None:
-    """S4: an unsealed no would let a copy run that is on its way; the next attempt is refused for good."""
+async def test_unrecorded_rejection_is_unknown(stage: Stage) -> None:
+    """S4: an unsealed rejection would let a delayed duplicate run."""
 
     def refuse(session: Session) -> pb.DoResponse:
         raise Rejected("too much")
@@ -79,8 +79,8 @@ async def test_a_refusal_that_could_not_be_kept_is_unknown(stage: Stage) -> None
 
 
 @pytest.mark.parametrize("call", ["undo", "find"])
-async def test_a_mark_that_could_not_be_left_is_unknown(stage: Stage, call: str) -> None:
-    """S4, F04: what only a durable mark makes true is not said before it is durable."""
+async def test_unrecorded_tombstone_is_unknown(stage: Stage, call: str) -> None:
+    """S4, F04."""
     calls = {"undo": stage.undo, "find": stage.find}
     with lost_commits(stage.rig.engine):
         lost = await calls[call](STEP)
@@ -89,8 +89,7 @@ async def test_a_mark_that_could_not_be_left_is_unknown(stage: Stage, call: str)
     assert (await stage.do(STEP)).code is OK
 
 
-async def test_connections_that_were_closed_meanwhile(stage: Stage) -> None:
-    """A database that was started anew: the call says that it did not begin, and the next one succeeds."""
+async def test_stale_connection_is_not_executed(stage: Stage) -> None:
     if not stage.rig.on_postgres:
         pytest.skip("SQLite has no connections that somebody could close")
     assert (await stage.do(STEP)).code is OK
@@ -102,8 +101,8 @@ async def test_connections_that_were_closed_meanwhile(stage: Stage) -> None:
     assert stage.rig.effects() == ["s-1", "s-2"]
 
 
-async def test_a_connection_that_is_closed_before_the_commit(stage: Stage) -> None:
-    """S2: unknown, and nothing became true; the repetition does the work."""
+async def test_disconnect_before_commit_is_unknown(stage: Stage) -> None:
+    """S2."""
     if not stage.rig.on_postgres:
         pytest.skip("SQLite has no connections that somebody could close")
 
@@ -120,14 +119,14 @@ async def test_a_connection_that_is_closed_before_the_commit(stage: Stage) -> No
 
 
 class NotReadyError(Exception):
-    """As asyncpg raises it, which SQLAlchemy hands on as it is where it connects: the server is starting up."""
+    """Imitates asyncpg's "starting up" error, which SQLAlchemy does not wrap."""
 
     sqlstate = "57P03"
 
 
 @pytest.mark.parametrize("problem", [ConnectionRefusedError(111, "Connect call failed"), NotReadyError()], ids=repr)
-async def test_a_driver_that_connects_in_its_own_words(rig: Rig, problem: Exception) -> None:
-    """L1: an outage parks nothing, whatever the driver calls it: the call says that it did not begin."""
+async def test_unwrapped_connect_error_is_not_executed(rig: Rig, problem: Exception) -> None:
+    """L1."""
 
     def connect() -> NoReturn:
         raise problem
@@ -144,8 +143,7 @@ async def test_a_driver_that_connects_in_its_own_words(rig: Rig, problem: Except
 
 
 @pytest.mark.parametrize("call", ["do", "undo", "find"])
-async def test_missing_tables_say_how_to_make_them(stage: Stage, call: str, caplog: pytest.LogCaptureFixture) -> None:
-    """The handler's log says it, and the call proves nothing."""
+async def test_missing_tables_are_explained(stage: Stage, call: str, caplog: pytest.LogCaptureFixture) -> None:
     with stage.rig.outside.begin() as connection:
         connection.execute(text("ALTER TABLE amends_barrier RENAME TO elsewhere"))
     try:
@@ -158,7 +156,7 @@ async def test_missing_tables_say_how_to_make_them(stage: Stage, call: str, capl
 
 
 async def test_autocommit_is_refused(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
-    """S2: there, nothing could be rolled back."""
+    """S2."""
     stage.rig.sessions.configure(bind=stage.rig.autocommitting())
     answer = await stage.do(STEP)
     assert answer.code is UNKNOWN
@@ -166,8 +164,7 @@ async def test_autocommit_is_refused(stage: Stage, caplog: pytest.LogCaptureFixt
     assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
 
 
-async def test_a_pool_without_a_free_connection(rig: Rig) -> None:
-    """The call did not begin, and says so."""
+async def test_exhausted_pool_is_not_executed(rig: Rig) -> None:
     url = rig.outside.url.render_as_string(hide_password=False)
     async with (
         rig_at(url, plain=rig.plain, pool_size=1, max_overflow=0, pool_timeout=0.1) as narrow,
@@ -184,13 +181,12 @@ async def test_a_pool_without_a_free_connection(rig: Rig) -> None:
 
 
 def lose(_: Session | Connection) -> None:
-    """Fail."""
     raise LostError
 
 
 @contextmanager
 def lost_commits(engine: Engine) -> Generator[None]:
-    """No commit of this engine arrives meanwhile."""
+    """Fail every commit of this engine inside the block."""
     event.listen(engine, "commit", lose)
     try:
         yield

@@ -1,4 +1,4 @@
-"""Compensations and lookups: what they find, what they undo, and what they shut out for good (F03, F04)."""
+"""Compensations, lookups and recorded rejections (F03, F04)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NOT_FOUND, FAILED_PRECONDITION = grpc.StatusCode.NOT_FOUND, grpc.StatusCode.FAIL
 
 
 async def test_a_compensation_is_given_the_actions_response(stage: Stage) -> None:
-    """S4: every compensation of a barred action finds its work by the action's key, and undoes it once."""
+    """S4."""
     step = Step(saga_id="s-1")
     done = await stage.do(step)
     assert [(await stage.undo(step)).code for _ in range(2)] == [OK, OK]
@@ -23,8 +23,8 @@ async def test_a_compensation_is_given_the_actions_response(stage: Stage) -> Non
     assert stage.rig.rows() == {"s-1/do/action": "done", "s-1/do/compensation": "done"}
 
 
-async def test_f04_a_compensation_without_its_action_leaves_a_mark(stage: Stage) -> None:
-    """F04, S4: it succeeds twice without its body, and the action that comes afterwards is refused for good."""
+async def test_f04_compensation_without_action_leaves_tombstone(stage: Stage) -> None:
+    """F04, S4."""
     step = Step(saga_id="s-1")
     assert [(await stage.undo(step)).code for _ in range(2)] == [OK, OK]
     for _ in range(2):
@@ -34,8 +34,8 @@ async def test_f04_a_compensation_without_its_action_leaves_a_mark(stage: Stage)
     assert stage.rig.rows() == {"s-1/do/action": "null", "s-1/do/compensation": "done"}
 
 
-async def test_f04_with_the_action_elsewhere_the_body_runs_once(stage: Stage) -> None:
-    """F04, S4: nobody here knows of the action, so nothing is null: the body decides, once per compensation key."""
+async def test_f04_compensation_of_other_participants_action_runs_once(stage: Stage) -> None:
+    """F04, S4."""
     step = Step(saga_id="s-1", target="other")
     assert [(await stage.undo(step)).code for _ in range(2)] == [OK, OK]
     assert stage.rig.effects() == ["undone elsewhere"]
@@ -43,7 +43,7 @@ async def test_f04_with_the_action_elsewhere_the_body_runs_once(stage: Stage) ->
 
 
 async def test_a_refused_action_has_nothing_to_undo(stage: Stage) -> None:
-    """S4: what was refused for good did not happen."""
+    """S4."""
     stage.handlers.do = refuse
     step = Step(saga_id="s-1")
     assert (await stage.do(step)).sealed
@@ -52,7 +52,7 @@ async def test_a_refused_action_has_nothing_to_undo(stage: Stage) -> None:
 
 
 async def test_f03_a_lookup_seals_what_it_does_not_find(stage: Stage) -> None:
-    """F03, S4, V2, V3: its NOT_FOUND is a promise, which the delayed action meets."""
+    """F03, S4, V2, V3: the delayed action is then rejected."""
     step = Step(saga_id="s-1")
     for _ in range(2):
         absent = await stage.find(step)
@@ -62,15 +62,15 @@ async def test_f03_a_lookup_seals_what_it_does_not_find(stage: Stage) -> None:
     assert stage.rig.effects() == []
 
 
-async def test_a_lookup_finds_what_was_done(stage: Stage) -> None:
-    """S4: its answer is the action's response."""
+async def test_lookup_returns_action_response(stage: Stage) -> None:
+    """S4."""
     step = Step(saga_id="s-1")
     done = await stage.do(step)
     assert (await stage.find(step)).response == done.response
 
 
 async def test_a_lookup_of_a_retriable_step_never_seals(stage: Stage) -> None:
-    """S6: nothing may refuse a step behind the point of no return for good."""
+    """S6."""
     step = Step(saga_id="s-1", kind="retriable")
     absent = await stage.find(step)
     assert (absent.code, absent.sealed) == (NOT_FOUND, False)
@@ -79,8 +79,8 @@ async def test_a_lookup_of_a_retriable_step_never_seals(stage: Stage) -> None:
     assert stage.rig.effects() == ["s-1"]
 
 
-async def test_the_reason_to_abort_is_repeated(stage: Stage) -> None:
-    """S4: done, but roll back: so say the first answer, its repetition and the lookup."""
+async def test_abort_reason_is_replayed_to_retry_and_lookup(stage: Stage) -> None:
+    """S4."""
 
     def body(session: object) -> pb.DoResponse:
         current_step().abort_saga("sold out meanwhile")
@@ -94,8 +94,8 @@ async def test_the_reason_to_abort_is_repeated(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("kind", ["compensatable", "pivot"])
-async def test_v11_a_refusal_is_kept(stage: Stage, kind: str) -> None:
-    """V11, S4: sealed, the same for ever, also where it would succeed by now, and to the lookup; its work is gone."""
+async def test_v11_rejection_is_final(stage: Stage, kind: str) -> None:
+    """V11, S4: even if the action would now succeed."""
     stage.handlers.do = refuse
     step = Step(saga_id="s-1", kind=kind)
     first = await stage.do(step)
@@ -109,8 +109,8 @@ async def test_v11_a_refusal_is_kept(stage: Stage, kind: str) -> None:
     assert stage.rig.rows() == {"s-1/do/action": "rejected"}
 
 
-async def test_a_refusal_is_kept_whatever_its_text(stage: Stage) -> None:
-    """S4: what a database can't store, or would not send, does not keep a no from being final."""
+async def test_rejection_with_unstorable_text_is_recorded(stage: Stage) -> None:
+    """S4."""
 
     def body(session: Session) -> pb.DoResponse:
         raise Rejected("no\0 way \ud800" + "y" * 5_000, reason="NO\0WAY")
@@ -123,8 +123,8 @@ async def test_a_refusal_is_kept_whatever_its_text(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("kind", ["retriable", "read_only"])
-async def test_a_refusal_that_is_not_final_is_not_kept(stage: Stage, kind: str) -> None:
-    """S4: steps that are repeated until they succeed, or that may be dropped: not sealed, and the next call runs."""
+async def test_retriable_and_read_only_rejections_are_not_recorded(stage: Stage, kind: str) -> None:
+    """S4."""
     stage.handlers.do = refuse
     step = Step(saga_id="s-1", kind=kind)
     refused = await stage.do(step)
@@ -134,8 +134,8 @@ async def test_a_refusal_that_is_not_final_is_not_kept(stage: Stage, kind: str) 
     assert stage.rig.effects() == ["s-1"]
 
 
-async def test_a_compensations_refusal_is_not_kept(stage: Stage) -> None:
-    """S4: what is owed is tried again."""
+async def test_compensation_rejection_is_not_recorded(stage: Stage) -> None:
+    """S4."""
     step = Step(saga_id="s-1")
     done = await stage.do(step)
     stage.handlers.undo, undo = refuse, stage.handlers.undo
@@ -147,6 +147,6 @@ async def test_a_compensations_refusal_is_not_kept(stage: Stage) -> None:
 
 
 def refuse(session: Session) -> pb.DoResponse:
-    """Do something, then say no."""
+    """Write a row, then reject."""
     write_effect(session)
     raise Rejected("too much", reason="TOO_MUCH", code=grpc.StatusCode.OUT_OF_RANGE)

@@ -1,0 +1,118 @@
+"""Misuse of the barrier produces an error that says what to change."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import grpc
+import pytest
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.orm import sessionmaker
+
+from amends import StepContext, barrier
+from amends.participant import step_context
+from tests.support.barrier.stage import Rig, Stage, Step, rig_at, staged
+
+STEP = Step(saga_id="s-1")
+
+
+async def test_outside_of_a_handler(rig: Rig) -> None:
+    """S2."""
+    with pytest.raises(barrier.BarrierUseError, match="only inside the handler"):
+        await entered(rig)
+    with pytest.raises(barrier.BarrierUseError, match=r"there is no barrier\.transaction"):
+        barrier.before_commit(lambda session: None)
+
+
+async def test_inside_step_context(rig: Rig) -> None:
+    """S2."""
+    with (
+        step_context(StepContext.from_metadata(STEP.metadata("action"))),
+        pytest.raises(barrier.BarrierUseError, match="nothing would commit it"),
+    ):
+        await entered(rig)
+
+
+async def test_sync_sessionmaker_in_async_handler(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    """L2: it would block the event loop."""
+    if rig.plain:
+        pytest.skip("a plain `def` has no `async with`, so it can't be given an async_sessionmaker")
+    async with staged(rig) as stage:
+        stage.handlers.blocking = sessionmaker(create_engine("sqlite://"))
+        assert (await stage.do(STEP)).code is grpc.StatusCode.UNKNOWN
+    assert "would block every other call" in caplog.text
+
+
+async def test_transaction_in_a_lookup(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+    """S4."""
+    assert (await stage.do(STEP, direction="lookup")).code is grpc.StatusCode.UNKNOWN
+    assert "`return await barrier.lookup(sessions, ResponseType)`" in caplog.text
+    assert stage.rig.rows() == {}
+
+
+async def test_lookup_in_an_action(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+    """S4."""
+    assert (await stage.find(STEP, direction="action")).code is grpc.StatusCode.UNKNOWN
+    assert "use barrier.transaction" in caplog.text
+    assert stage.rig.rows() == {}
+
+
+async def test_swallowed_lookup_failure_is_unknown(stage: Stage) -> None:
+    """S4."""
+    stage.handlers.swallowed = (BaseException,)
+    assert (await stage.find(STEP, direction="action")).code is grpc.StatusCode.UNKNOWN
+    assert (await stage.find(STEP)).code is grpc.StatusCode.NOT_FOUND
+
+
+async def test_unsupported_database(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+    """S2."""
+    stage.rig.engine.dialect.name = "mariadb"
+    assert (await stage.do(STEP)).code is grpc.StatusCode.UNKNOWN
+    assert "the barrier supports PostgreSQL and SQLite" in caplog.text
+    assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
+
+
+@pytest.mark.parametrize("missing", ["sqlalchemy", "greenlet"])
+@pytest.mark.parametrize("package", ["barrier", "outbox"])
+def test_missing_extra_is_named(package: str, missing: str) -> None:
+    program = f"import sys; sys.modules['{missing}'] = None; import amends.{package}"
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert 'pip install ".[barrier]"' in ended.stderr.splitlines()[-1]
+
+
+async def entered(rig: Rig) -> None:
+    """Enter a block."""
+    if isinstance(rig.sessions, sessionmaker):
+        with barrier.transaction(rig.sessions):
+            raise AssertionError
+    async with barrier.transaction(rig.sessions):
+        raise AssertionError
+
+
+@pytest.mark.parametrize("function", [barrier.transaction, barrier.effect, barrier.purge])
+@pytest.mark.parametrize("sessions", [None, "sqlite://", create_engine("sqlite://"), AsyncSession()])
+def test_sessions_must_be_a_factory(function, sessions):
+    with pytest.raises(barrier.BarrierUseError, match=f"sessions must be .* got {type(sessions).__name__}"):
+        function(sessions)
+
+
+async def test_sessionmaker_of_async_sessions_is_accepted(sqlite_url):
+    async with rig_at(sqlite_url, plain=False) as rig:
+        assert await barrier.purge(sessionmaker(rig.bound, class_=AsyncSession)) == 0
+
+
+async def test_wrong_kind_of_with_statement():
+    with pytest.raises(barrier.BarrierUseError, match="needs `async with`"), barrier.effect(async_sessionmaker()):
+        pass
+    with pytest.raises(barrier.BarrierUseError, match="needs an async_sessionmaker"):
+        async with barrier.transaction(sessionmaker()):
+            pass
+
+
+async def test_async_before_commit_hook_is_refused(stage, caplog):
+    """S2: it would never be awaited, and the call would commit without its work."""
+    stage.handlers.do = lambda session: barrier.before_commit(entered)
+    assert (await stage.do(STEP)).code is grpc.StatusCode.UNKNOWN
+    assert "before_commit takes a sync function" in caplog.text
