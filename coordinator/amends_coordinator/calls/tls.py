@@ -22,7 +22,6 @@ from amends_coordinator.ports.connections import SECRET_NAME
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from amends_coordinator.calls.tls import Secrets
     from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 
 

@@ -43,11 +43,11 @@ def before_commit(work: Callable[[Session], object]) -> None:
         guard = current_step().state.guard
     except NotInStep:
         guard = None
-    if not isinstance(guard, _Block):
+    if not isinstance(guard, AsyncBlock | SyncBlock):
         raise BarrierUseError(
             "there is no barrier.transaction or barrier.effect to join: call this inside or after its block"
         )
-    if not callable(work) or inspect.iscoroutinefunction(work):
+    if inspect.iscoroutinefunction(work):
         raise BarrierUseError(f"before_commit takes a sync function of one Session, got {work!r}")
     guard.work.hooks.append(work)
 

@@ -7,7 +7,7 @@ purged. Rows and calls both carry the step's time by the coordinator's clock.
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, overload
+from typing import TYPE_CHECKING, Any, cast, overload
 
 from sqlalchemy.ext.asyncio import async_sessionmaker
 
@@ -56,7 +56,7 @@ def purge(
         TryLater: The database is unreachable.
     """
     horizon = _horizon(older_than)
-    if not isinstance(batch_size, int | float) or batch_size < 1:  # pyright: ignore[reportUnnecessaryIsInstance] - untyped callers
+    if not isinstance(cast("object", batch_size), int | float) or batch_size < 1:
         raise BarrierUseError(f"batch_size must be a positive integer, got {batch_size!r}")
     if is_async(sessions):
         return _purge_async(sessions, horizon, batch_size)

@@ -90,11 +90,12 @@ def seconds(name: str, value: float | str | timedelta) -> float:
     raise InvalidParticipantError(f"{name}={value!r} must be a number of seconds, at least 0")
 
 
-def items(values: Iterable[T] | None) -> tuple[T, ...]:
+def items(values: Iterable[T]) -> tuple[T, ...]:
     """Convert to a tuple. A single value counts as one item, and None as no items."""
-    if isinstance(values, Iterable) and not isinstance(values, str):
+    value = cast("object", values)
+    if isinstance(value, Iterable) and not isinstance(value, str):
         return tuple(values)
-    return () if values is None else (cast("T", values),)
+    return () if value is None else (cast("T", value),)
 
 
 def _is_address(address: str) -> bool:

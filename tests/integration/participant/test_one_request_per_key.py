@@ -100,7 +100,7 @@ async def test_a_request_that_does_not_parse_does_not_run() -> None:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await method(b"\x0a\xff", metadata=as_step(), timeout=10)
     assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
-    assert "don't parse as what shop.inventory.v1.InventoryService/Reserve takes" in (caught.value.details() or "")
+    assert "don't parse as the input of shop.inventory.v1.InventoryService/Reserve" in (caught.value.details() or "")
 
 
 async def not_to_be_called(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:

@@ -136,7 +136,7 @@ async def test_sync_handler_returning_awaitable_is_reported(caplog: pytest.LogCa
 
     answer = await answer_of_plain(behaviour)
     assert (answer.code, "raised TypeError" in answer.text) == (grpc.StatusCode.UNKNOWN, True)
-    assert "PlainInventory.Reserve (" in caplog.text
+    assert "SyncInventory.Reserve (" in caplog.text
     assert "is sync but returned an awaitable" in caplog.text
 
 
@@ -144,7 +144,7 @@ async def test_invalid_trailers_raise_when_set() -> None:
     """S4."""
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
-        with pytest.raises(TypeError, match="pairs of a text and a text or bytes"):
+        with pytest.raises(TypeError, match="invalid trailer"):
             context.set_trailing_metadata(cast("tuple[tuple[str, str]]", (("shelf", 7),)))
         return ReserveResponse()
 
