@@ -18,6 +18,7 @@ MIXED = 24
 
 @pytest.mark.timeout(600)  # a shard takes much longer on a busy machine
 @pytest.mark.parametrize("shard", range(SHARDS))
+@pytest.mark.slow
 def test_no_interleaving_breaks_a_promise(shard: int, record_property: Callable[[str, object], None]) -> None:
     """S1 to S6, S8 to S12, L1."""
     states = 0

@@ -98,6 +98,7 @@ WITHOUT = (
 
 
 @pytest.mark.parametrize("without", WITHOUT, ids=lambda row: row.guard)
+@pytest.mark.slow
 def test_violation_is_found_without_the_guard(without: Without, monkeypatch: pytest.MonkeyPatch) -> None:
     """S2, S3, S4, S5, S6, S8, S12, L1."""
     monkeypatch.setattr(guards, without.guard, without.wrong)
@@ -107,6 +108,7 @@ def test_violation_is_found_without_the_guard(without: Without, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("scenario", {row.scenario: None for row in WITHOUT}, ids=str)
+@pytest.mark.slow
 def test_nothing_is_found_with_all_guards(scenario: Scenario) -> None:
     """S1 to S6, S8, S10 to S12, L1: the control for the test above."""
     found = explore(scenario, max_states=3_000).broken
@@ -130,6 +132,7 @@ PLANTED = (
 
 
 @pytest.mark.parametrize(("module", "name", "wrong", "scenario", "promise"), PLANTED, ids=[row[1] for row in PLANTED])
+@pytest.mark.slow
 def test_violation_is_found_without_an_ordering_rule(
     module: ModuleType,
     name: str,

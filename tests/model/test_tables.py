@@ -36,6 +36,7 @@ SCENARIOS = (
 """Scenarios that together take every transition."""
 
 
+@pytest.mark.slow
 def test_every_row_of_the_tables_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
     """S8: the tables define what is legal, so they must not allow more than the core needs."""
     sagas: set[tuple[SagaState, SagaMove]] = set()

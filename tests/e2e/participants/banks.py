@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import sys
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -16,6 +15,7 @@ from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from bank.v1.bank_pb2 import Money, Transfer
 from shop.demo.books import query
+from tests.support.processes import spawn_async
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.waiting import pause
 
@@ -48,11 +48,12 @@ def transfer_of(minor_units: int, source: str = ALICE, target: str = BOB) -> Tra
 
 
 @dataclass(slots=True)
-class Town:
+class BankSystem:
     """The running processes."""
 
     data: Path
     coordinator: Process
+    cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
     running: dict[str, asyncio.subprocess.Process] = field(default_factory=dict[str, asyncio.subprocess.Process])
 
     async def open(self, name: str, *options: str) -> None:
@@ -61,8 +62,8 @@ class Town:
         accounts = [part for account in BANKS[name] for part in ("--account", account)]
         command = ["bank.process", name, "--coordinator", self.coordinator.address, "--data", str(self.data)]
         with (self.data / f"{name}.log").open("ab") as log:
-            self.running[name] = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", *command, *accounts, *options, stdout=log, stderr=log, env=dict(os.environ)
+            self.running[name] = await self.cleanup.enter_async_context(
+                spawn_async(sys.executable, "-m", *command, *accounts, *options, stdout=log, stderr=log)
             )
 
         while not await self._instances(name) - before:
@@ -84,10 +85,10 @@ class Town:
         name, number = place.split("/")
         return self._number(name, f"SELECT minor_units FROM account WHERE account_id = '{number}'")
 
-    def in_all(self) -> int:
+    def total_balance(self) -> int:
         return sum(self._number(name, "SELECT sum(minor_units) FROM account") for name in BANKS)
 
-    def on_its_way(self) -> int:
+    def in_transit(self) -> int:
         """Return the amount debited by unfinished transfers."""
         sql = "SELECT coalesce(sum(minor_units), 0) FROM debit WHERE state = 'on_its_way'"
         return sum(self._number(name, sql) for name in BANKS)
@@ -110,15 +111,14 @@ class Town:
 
 
 @asynccontextmanager
-async def town(data: Path) -> AsyncGenerator[Town]:
+async def bank_system(data: Path) -> AsyncGenerator[BankSystem]:
     """Run a coordinator. Tests start the banks that they need."""
-    place = Town(data, coordinator(data, AMENDS_PARTICIPANT_LEASE_S="6"))
+    place = BankSystem(data, coordinator(data, AMENDS_PARTICIPANT_LEASE_S="6"))
     try:
         await place.coordinator.start()
         yield place
     finally:
-        for name in tuple(place.running):
-            await place.close(name)
+        await place.cleanup.aclose()
         if place.coordinator.running:
             await place.coordinator.stop()
     assert "Traceback" not in place.coordinator.log_text(), place.coordinator.log_text()

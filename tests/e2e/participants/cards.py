@@ -25,7 +25,7 @@ BOUND_S = 20.0
 
 
 @contextmanager
-def provider_here(data: Path) -> Generator[InProcess]:
+def in_process_provider(data: Path) -> Generator[InProcess]:
     """A client of an in-process provider, without a network."""
     books = Books(data / "cards.db")
     try:

@@ -13,7 +13,7 @@ from amends.v1 import saga_pb2
 from amends.v1.saga_definition_pb2 import StepKind
 from amends_coordinator.definitions.validation.registration import resolve
 from bank.saga import transfer
-from tests.e2e.participants.banks import ALICE, BOB, IN_ALL, town, transfer_of
+from tests.e2e.participants.banks import ALICE, BOB, IN_ALL, bank_system, transfer_of
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
@@ -21,34 +21,34 @@ if TYPE_CHECKING:
 
     from amends import SagaHandle
     from bank.v1.bank_pb2 import Transferred
-    from tests.e2e.participants.banks import Town
+    from tests.e2e.participants.banks import BankSystem
 
-pytestmark = [pytest.mark.crash, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.crash, pytest.mark.asyncio(loop_scope="module"), pytest.mark.slow]
 
 HELD = ("--hold-reply", "Credit:account_id=bob:60")
 """The credit succeeds, but its first response is lost."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", name="place")
-async def _place(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[Town]:
+async def _place(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[BankSystem]:
     """A coordinator and both banks, for all tests of this module."""
-    async with town(tmp_path_factory.mktemp("town")) as place:
+    async with bank_system(tmp_path_factory.mktemp("town")) as place:
         yield place
 
 
 @pytest_asyncio.fixture(loop_scope="module", name="client")
-async def _client(place: Town) -> AsyncGenerator[SagaClient]:
+async def _client(place: BankSystem) -> AsyncGenerator[SagaClient]:
     """A client, with both banks running."""
     await place.open_all()
     async with SagaClient(place.coordinator.address) as client:
         yield client
 
 
-async def ended(handle: SagaHandle[Transferred], place: Town) -> Committed[Transferred] | Compensated:
+async def ended(handle: SagaHandle[Transferred], place: BankSystem) -> Committed[Transferred] | Compensated:
     """Wait for a transfer's result and check that all money is accounted for."""
     end = await handle.wait()
     assert isinstance(end, Committed | Compensated), end
-    assert (place.in_all(), place.on_its_way()) == (IN_ALL, 0)
+    assert (place.total_balance(), place.in_transit()) == (IN_ALL, 0)
     return end
 
 
@@ -75,7 +75,7 @@ async def test_credit_is_the_pivot() -> None:
     assert [step.lookup.method.rpartition("/")[2] for step in steps] == ["FindDebit", "FindCredit", ""]
 
 
-async def test_each_step_reaches_the_bank_that_has_the_account(place: Town, client: SagaClient) -> None:
+async def test_each_step_reaches_the_bank_that_has_the_account(place: BankSystem, client: SagaClient) -> None:
     """Covers both directions and a transfer within one bank."""
     handle = await client.start(transfer, transfer_of(3_000))
     assert isinstance(await ended(handle, place), Committed)
@@ -90,7 +90,7 @@ async def test_each_step_reaches_the_bank_that_has_the_account(place: Town, clie
     assert (place.balance(ALICE), place.balance(BOB)) == (12_000, 0)
 
 
-async def test_rejected_transfer_changes_no_balance(place: Town, client: SagaClient) -> None:
+async def test_rejected_transfer_changes_no_balance(place: BankSystem, client: SagaClient) -> None:
     """S4: concurrent transfers overdraw nothing."""
     before = (place.balance(ALICE), place.balance(BOB))
     for order, reason in (
@@ -107,11 +107,11 @@ async def test_rejected_transfer_changes_no_balance(place: Town, client: SagaCli
     many = await asyncio.gather(*(client.start(transfer, transfer_of(5_000)) for _ in range(8)))
     ends = await asyncio.gather(*(handle.wait() for handle in many))
     assert sum(isinstance(end, Committed) for end in ends) == before[0] // 5_000
-    assert (place.in_all(), place.on_its_way(), place.balance(ALICE)) == (IN_ALL, 0, before[0] % 5_000)
+    assert (place.total_balance(), place.in_transit(), place.balance(ALICE)) == (IN_ALL, 0, before[0] % 5_000)
     assert isinstance(await ended(await client.start(transfer, transfer_of(9_000, BOB, ALICE)), place), Committed)
 
 
-async def test_transfer_waits_for_stopped_bank(place: Town, client: SagaClient) -> None:
+async def test_transfer_waits_for_stopped_bank(place: BankSystem, client: SagaClient) -> None:
     """L1, S4: the refund also waits, and goes to no other bank."""
     before = (place.balance(ALICE), place.balance(BOB))
     await place.close("bank-b")
@@ -120,19 +120,19 @@ async def test_transfer_waits_for_stopped_bank(place: Town, client: SagaClient) 
     for handle in (good, bad):
         waiting = await once(handle, lambda saga: not_sent(saga, "credit", saga_pb2.DIRECTION_ACTION))
         assert (waiting.state, waiting.attention_required) == (saga_pb2.Saga.STATE_RUNNING, False)
-    assert (place.in_all(), place.on_its_way()) == (IN_ALL - 1_500, 1_500)
+    assert (place.total_balance(), place.in_transit()) == (IN_ALL - 1_500, 1_500)
     await place.close("bank-a")
     await place.open("bank-b")
     waiting = await once(bad, lambda saga: not_sent(saga, "debit", saga_pb2.DIRECTION_COMPENSATION))
     assert (waiting.state, waiting.compensations_owed) == (saga_pb2.Saga.STATE_COMPENSATING, 1)
     await place.open("bank-a")
     assert [type(await handle.wait()) for handle in (good, bad)] == [Committed, Compensated]
-    assert (place.in_all(), place.on_its_way()) == (IN_ALL, 0)
+    assert (place.total_balance(), place.in_transit()) == (IN_ALL, 0)
     assert (place.balance(ALICE), place.balance(BOB)) == (before[0] - 1_000, before[1] + 1_000)
 
 
 @pytest.mark.parametrize("killed", ["coordinator", "bank-b", "all"])
-async def test_kill_during_credit(place: Town, client: SagaClient, killed: str) -> None:
+async def test_kill_during_credit(place: BankSystem, client: SagaClient, killed: str) -> None:
     """S2, V6: the credit is retried at the same bank with the same key, and happens once."""
     await place.close("bank-b")
     await place.open("bank-b", *HELD)

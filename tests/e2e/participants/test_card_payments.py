@@ -23,7 +23,7 @@ from shop.payments.v1.payments_pb2 import (
     VoidRequest,
 )
 from shop.payments.v1.payments_pb2_grpc import PaymentsServiceStub
-from tests.e2e.participants.cards import card_rows, held, held_at, provider_here, provider_over_http
+from tests.e2e.participants.cards import card_rows, held, held_at, in_process_provider, provider_over_http
 from tests.support.participant.serving import as_step, serving
 from tests.support.waiting import eventually, pause
 
@@ -34,7 +34,7 @@ AUTHORIZE = AuthorizeRequest(customer_id="ada", amount=Money(currency_code="EUR"
 @asynccontextmanager
 async def paying(data: Path, *holds: ReplyHold) -> AsyncGenerator[grpc.aio.Channel]:
     """A payments stub with an in-process provider."""
-    with provider_here(data) as wire:
+    with in_process_provider(data) as wire:
         async with serving(PAYMENTS, data, holds=holds, service=payments_at(wire)) as channel:
             yield channel
 

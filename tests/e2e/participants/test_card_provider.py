@@ -10,7 +10,14 @@ import pytest
 from shop.cards.client import CardClient, CardRefusedError, CardsUnknownError, Http
 from shop.cards.faults import PlantedFault
 from shop.cards.provider import Fields, Reply
-from tests.e2e.participants.cards import BOUND_S, card_rows, held, provider_here, provider_over_http, provider_process
+from tests.e2e.participants.cards import (
+    BOUND_S,
+    card_rows,
+    held,
+    in_process_provider,
+    provider_over_http,
+    provider_process,
+)
 
 
 async def authorize(cards: CardClient, key: str, *, minor_units: int = 4_200, reference: str = "order-1") -> str:
@@ -45,7 +52,7 @@ async def test_authorize_capture_and_refund_are_idempotent(tmp_path: Path) -> No
 
 async def test_key_reuse_with_other_request_fails(tmp_path: Path) -> None:
     """The error is not a rejection, because it proves nothing."""
-    with provider_here(tmp_path) as wire:
+    with in_process_provider(tmp_path) as wire:
         cards = CardClient(wire)
         await authorize(cards, "k1")
         with pytest.raises(CardsUnknownError, match="key_reused"):
@@ -55,13 +62,13 @@ async def test_key_reuse_with_other_request_fails(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("minor_units", [0, -4_200])
 async def test_negative_amount_is_rejected(tmp_path: Path, minor_units: int) -> None:
-    with provider_here(tmp_path) as wire, pytest.raises(CardRefusedError, match="is no amount"):
+    with in_process_provider(tmp_path) as wire, pytest.raises(CardRefusedError, match="is no amount"):
         await authorize(CardClient(wire), "k1", minor_units=minor_units)
     assert states(tmp_path) == []
 
 
 async def test_decline_is_replayed(tmp_path: Path) -> None:
-    with provider_here(tmp_path) as wire:
+    with in_process_provider(tmp_path) as wire:
         cards = CardClient(wire)
         for _ in range(2):
             with pytest.raises(CardRefusedError) as no:
@@ -71,7 +78,7 @@ async def test_decline_is_replayed(tmp_path: Path) -> None:
 
 
 async def test_void_is_idempotent_and_prevents_capture(tmp_path: Path) -> None:
-    with provider_here(tmp_path) as wire:
+    with in_process_provider(tmp_path) as wire:
         cards = CardClient(wire)
         made = await authorize(cards, "k1")
         for key in ("v1", "v1", "v2"):
@@ -83,7 +90,7 @@ async def test_void_is_idempotent_and_prevents_capture(tmp_path: Path) -> None:
 
 
 async def test_captured_payment_is_refunded_not_voided(tmp_path: Path) -> None:
-    with provider_here(tmp_path) as wire:
+    with in_process_provider(tmp_path) as wire:
         cards = CardClient(wire)
         made = await authorize(cards, "k1")
         await cards.capture(key="c1", authorization_id=made, reference="order-1")
@@ -95,7 +102,7 @@ async def test_captured_payment_is_refunded_not_voided(tmp_path: Path) -> None:
 
 async def test_voiding_a_key_never_seen_seals_it(tmp_path: Path) -> None:
     """A delayed request cannot take effect after its void."""
-    with provider_here(tmp_path) as wire:
+    with in_process_provider(tmp_path) as wire:
         cards = CardClient(wire)
         assert await cards.void(key="v1", authorization_key="k1", reference="order-1") == ""
         for minor_units in (4_200, 9_900):

@@ -14,6 +14,7 @@ import psycopg
 import pytest
 
 from shop.demo.stage import CHECKOUT
+from tests.support.processes import spawn
 from tests.support.waiting import eventually_blocking
 
 DEMO_TIMEOUT_S = 110
@@ -50,12 +51,8 @@ def is_gone(process_id: int) -> bool:
 def demo(log: Path, **settings: str) -> Generator[subprocess.Popen[bytes]]:
     """Run the demo. Cleanup uses SIGTERM so that the demo stops its own children."""
     command, environment = [sys.executable, "-m", "shop.demo"], {**os.environ, **settings}
-    with log.open("wb") as said, subprocess.Popen(command, stdout=said, stderr=said, env=environment) as run:
-        try:
-            yield run
-        finally:
-            if run.poll() is None:
-                run.terminate()
+    with log.open("wb") as file, spawn(command, stop=signal.SIGTERM, stdout=file, stderr=file, env=environment) as run:
+        yield run
 
 
 @pytest.mark.slow

@@ -6,7 +6,6 @@ These tests skip if Go or its modules are unavailable.
 from __future__ import annotations
 
 import asyncio
-import signal
 from contextlib import closing
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
@@ -25,7 +24,7 @@ from points.v1 import points_pb2
 from points.v1.points_pb2 import SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer
 from shop.demo.books import query
-from tests.e2e.participants.go_points import PointsProcess, built
+from tests.e2e.participants.go_points import built, points_process
 from tests.e2e.participants.points_calls import BEGUN_WITH, CALL_BOUND_S, Books, Metadata, Refused, Step
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.waiting import eventually, pause
@@ -38,7 +37,7 @@ if TYPE_CHECKING:
 
 ANNOUNCED_BOUND_S = 30.0
 
-pytestmark = [pytest.mark.crash, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.crash, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(600), pytest.mark.slow]
 
 GONE = Refused(code=grpc.StatusCode.FAILED_PRECONDITION, sealed=True)
 
@@ -89,23 +88,23 @@ async def _place(data: Path) -> AsyncGenerator[Process]:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", name="program")
-async def _program(binary: Path, database: str, place: Process, data: Path) -> AsyncGenerator[PointsProcess]:
+async def _program(binary: Path, database: str, place: Process, data: Path) -> AsyncGenerator[Process]:
     """The participant, announced."""
-    program = PointsProcess(binary, database=database, coordinator=place.address, log=data / "points.log")
+    program = points_process(binary, database=database, coordinator=place.address, log=data / "points.log")
     await program.start()
     await announced(place, count=1)
     yield program
-    await program.end(signal.SIGKILL)
+    await program.kill()
 
 
 @pytest_asyncio.fixture(loop_scope="module", name="channel")
-async def _channel(program: PointsProcess) -> AsyncGenerator[grpc.aio.Channel]:
+async def _channel(program: Process) -> AsyncGenerator[grpc.aio.Channel]:
     async with grpc.aio.insecure_channel(program.address) as channel:
         yield channel
 
 
 @pytest.fixture(name="books")
-def _books(database: str, program: PointsProcess) -> Books:
+def _books(database: str, program: Process) -> Books:
     assert program.address  # it has made the tables
     return Books(database)
 
@@ -128,7 +127,7 @@ async def announced(place: Process, *, count: int) -> None:
             await pause()
 
 
-async def test_go_descriptors_match_python_stubs(place: Process, data: Path, program: PointsProcess) -> None:
+async def test_go_descriptors_match_python_stubs(place: Process, data: Path, program: Process) -> None:
     assert place.running
     assert program.address
     ((announced_bytes,),) = query(data / "ledger.db", "SELECT descriptors FROM participant WHERE name = 'points'")
@@ -179,7 +178,7 @@ async def test_call_without_saga_metadata_is_wiring_fault(channel: grpc.aio.Chan
     assert await step.unmarked() == Refused(code=grpc.StatusCode.UNIMPLEMENTED)
 
 
-async def test_participant_registers_again_after_coordinator_restart(place: Process, program: PointsProcess) -> None:
+async def test_participant_registers_again_after_coordinator_restart(place: Process, program: Process) -> None:
     """L1: it does not wait for its lease to expire."""
     assert program.address
     before = await last_announced(place)
@@ -190,14 +189,14 @@ async def test_participant_registers_again_after_coordinator_restart(place: Proc
             await pause()
 
 
-async def test_old_keys_are_purged_at_startup(program: PointsProcess, books: Books) -> None:
+async def test_old_keys_are_purged_at_startup(program: Process, books: Books) -> None:
     """V12: calls for such steps then have an unknown outcome."""
     ann = books.open_account("ann-old")
     async with grpc.aio.insecure_channel(program.address) as channel:
         for saga_id in ("old", "new"):
             assert isinstance(await Step(channel, Metadata(saga_id=saga_id)).spend(customer=ann), SpendResponse)
     books.age("old", old := timedelta(days=61))
-    await program.end()
+    await program.stop()
     await program.start()
     await eventually(lambda: books.keys_of("old") == 0, what="the old key is gone")
     assert books.keys_of("new") == 1
@@ -206,7 +205,7 @@ async def test_old_keys_are_purged_at_startup(program: PointsProcess, books: Boo
         assert await late.spend(customer=ann) == Refused(code=grpc.StatusCode.ABORTED)
 
 
-async def test_kill_before_commit_has_no_effect(place: Process, program: PointsProcess, books: Books) -> None:
+async def test_kill_before_commit_has_no_effect(place: Process, program: Process, books: Books) -> None:
     """F01: the retry takes effect once, and SIGTERM deregisters the participant."""
     ann = books.open_account("ann-killed")
     metadata = Metadata(saga_id="killed")
@@ -215,7 +214,7 @@ async def test_kill_before_commit_has_no_effect(place: Process, program: PointsP
             connection.execute("SELECT * FROM account WHERE customer_id = %s FOR UPDATE", (ann,))
             call = asyncio.create_task(Step(channel, metadata).spend(customer=ann))
             await eventually(books.waiting, what="the call is in the middle of its work")
-            await program.end(signal.SIGKILL)
+            await program.kill()
             assert await call == Refused(code=grpc.StatusCode.UNAVAILABLE)
             connection.rollback()
     assert books.points(ann) == BEGUN_WITH
@@ -224,5 +223,5 @@ async def test_kill_before_commit_has_no_effect(place: Process, program: PointsP
         assert isinstance(await Step(channel, metadata).spend(customer=ann), SpendResponse)
     assert books.points(ann) == BEGUN_WITH - 10
     await announced(place, count=2)  # the lease of the killed one has not ended
-    assert await program.end() == 0
+    assert await program.stop() == 0
     await announced(place, count=1)

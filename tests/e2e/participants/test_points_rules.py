@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -17,7 +16,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from amends import ParticipantServer, barrier
 from points.v1.points_pb2 import GiveBackResponse, SpendResponse
-from tests.e2e.participants.go_points import PointsProcess, built
+from tests.e2e.participants.go_points import built, points_process
 from tests.e2e.participants.points_calls import BEGUN_WITH, Books, Metadata, Refused, Step
 from tests.support.docs.pages import CHECKOUT, named_files
 from tests.support.participant.serving import NO_COORDINATOR
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
     from points.v1.points_pb2_grpc import PointsServiceServicer
     from tests.support.postgres import PostgresServer
 
-pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(600), pytest.mark.slow]
 
 GONE = Refused(code=grpc.StatusCode.FAILED_PRECONDITION, sealed=True)
 NEVER = Refused(code=grpc.StatusCode.NOT_FOUND, sealed=True)
@@ -85,10 +84,10 @@ async def _served(
 @asynccontextmanager
 async def in_go(database: str, data: Path) -> AsyncGenerator[str]:
     """Run the Go participant, which implements the barrier protocol itself."""
-    program = PointsProcess(built(), database=database, coordinator=NO_COORDINATOR, log=data / "points.log")
+    program = points_process(built(), database=database, coordinator=NO_COORDINATOR, log=data / "points.log")
     await program.start()
     yield program.address
-    await program.end(signal.SIGKILL)
+    await program.kill()
 
 
 @asynccontextmanager

@@ -28,7 +28,10 @@ from shop.demo.books import query, read_calls
 from shop.inventory.v1.inventory_pb2 import ReserveRequest
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
 from tests.support.participant.serving import as_step
+from tests.support.processes import spawn
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 START_TIMEOUT_S = 30.0
 RESERVE = ReserveRequest(sku="kettle", quantity=1)
@@ -81,12 +84,8 @@ async def registry() -> AsyncGenerator[tuple[Registry, str]]:
 @contextmanager
 def inventory_process(coordinator: str, data: Path, *options: str) -> Generator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", "shop.process", "inventory", "--coordinator", coordinator, "--data", str(data)]
-    with subprocess.Popen([*command, *options], env=os.environ | {"PYTHONUNBUFFERED": "1"}) as process:
-        try:
-            yield process
-        finally:
-            if process.poll() is None:
-                process.kill()
+    with spawn([*command, *options], env=os.environ | {"PYTHONUNBUFFERED": "1"}) as process:
+        yield process
 
 
 async def next_address(servicer: Registry) -> str:

@@ -62,7 +62,7 @@ class Scene:
     rig: Rig
     ran: list[str]
 
-    async def rests(self, saga: Timeline) -> saga_pb2.Saga:
+    async def wait_at_rest(self, saga: Timeline) -> saga_pb2.Saga:
         """Run a saga until it ends or needs an operator."""
         await self.coordinator.client.start(saga, pb.TimelineInput(), saga_id="s")
         while not at_rest(found := await self.coordinator.client.get("s")):

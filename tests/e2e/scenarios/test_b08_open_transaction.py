@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.scenario, pytest.mark.timeline]
+pytestmark = [pytest.mark.scenario, pytest.mark.timeline, pytest.mark.slow]
 
 COUNT = 30
 BOUND = timedelta(seconds=60)

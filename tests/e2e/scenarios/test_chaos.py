@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
     from pathlib import Path
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 AnySaga: TypeAlias = Saga[ScenarioInput, None]
 
@@ -94,7 +94,7 @@ async def start_all(client: SagaClient) -> None:
     await asyncio.gather(*(client.start(saga, ScenarioInput(), saga_id=f"s-{n}") for n, saga in enumerate(chosen)))
 
 
-async def judge_all(client: SagaClient, steps: UnreliableSteps) -> None:
+async def verify_all(client: SagaClient, steps: UnreliableSteps) -> None:
     """Wait for each saga to end or park, then verify it."""
     found = [await resting(client, f"s-{number}") for number in range(MANY)]
     for saga in found:
@@ -111,7 +111,7 @@ async def test_unreliable_participant(tmp_path: Path) -> None:
     async with served(steps), inside(tmp_path, stop_grace_s=0.1) as here:
         await here.announce("raw", steps.address)
         await start_all(here.client)
-        await judge_all(here.client, steps)
+        await verify_all(here.client, steps)
 
 
 @pytest.mark.crash
@@ -131,7 +131,7 @@ async def test_unreliable_participant_and_killed_coordinator(tmp_path: Path) -> 
             await process.kill()
             await process.start()
         async with SagaClient(process.address) as client:
-            await judge_all(client, steps)
+            await verify_all(client, steps)
     assert "Traceback" not in process.log_text()
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tests.support.postgres import PostgresServer
     from tests.support.scenarios.inside import Inside
 
-pytestmark = [pytest.mark.scenario, pytest.mark.crash]
+pytestmark = [pytest.mark.scenario, pytest.mark.crash, pytest.mark.slow]
 
 COUNT = 20
 BOUND = timedelta(seconds=60)

@@ -36,7 +36,7 @@ async def test_f04_compensation_is_null_at_same_participant(rig: Rig, tmp_path: 
     async with barred(rig, tmp_path) as scene:
         scene.network.does("b/action", Fate.LATE)
         scene.network.does("b/compensation", Fate.DOUBLED)
-        saga = await scene.rests(undone_by(GUARDED))
+        saga = await scene.wait_at_rest(undone_by(GUARDED))
         assert (saga.state, saga.unproven) == (COMPENSATED, False)
         assert await scene.network.deliver("b/compensation") == [OK]
         assert set(await scene.network.deliver("b/action")) == {REFUSED}
@@ -52,7 +52,7 @@ async def test_f04_compensation_runs_once_at_other_participant(rig: Rig, tmp_pat
     async with barred(rig, tmp_path) as scene:
         scene.network.does("b/action", Fate.LATE)
         scene.network.does("b/compensation", Fate.DOUBLED)
-        saga = await scene.rests(undone_by(KEYED))
+        saga = await scene.wait_at_rest(undone_by(KEYED))
         assert (saga.state, saga.unproven) == (COMPENSATED, True)
         assert await scene.network.deliver("b/compensation") == [OK]
         assert scene.network.targets["b/compensation"] == {"other"}

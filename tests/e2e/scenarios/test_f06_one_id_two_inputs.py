@@ -16,7 +16,7 @@ from tests.support.scenarios.oracle import judge
 from tests.support.scenarios.sagas import scene, steps
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 
 async def test_f06_conflicting_start_is_refused(tmp_path: Path) -> None:

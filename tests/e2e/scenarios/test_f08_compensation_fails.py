@@ -57,7 +57,7 @@ async def test_f08_compensation_is_retried_with_backoff(tmp_path: Path, policy: 
         stage.participant.does("c/action", REFUSE)
         stage.participant.does("b/compensation", *(FAIL for _ in LOWER_BOUNDS_S), OK)
         await stage.start(definition(policy, PATIENT))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert saga.state == COMPENSATED
         gaps = gaps_s(stage, "b")
         assert all(gap >= low for gap, low in zip(gaps, LOWER_BOUNDS_S, strict=True)), gaps

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from amends import SagaHandle
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 RUNS, AT_ONCE = 100, 10
 """On each database."""
@@ -56,7 +56,7 @@ async def race(stage: Stage, saga_id: str, offset_s: float) -> bool:
     loop.call_at(at_s + offset_s, asked.set)
     await asked.wait()
     was_accepted = await accepted(handle)
-    saga = await stage.rests(saga_id)
+    saga = await stage.wait_at_rest(saga_id)
     wanted = saga_pb2.Saga.STATE_COMPENSATED if was_accepted else saga_pb2.Saga.STATE_COMMITTED
     assert (saga.state, saga.unproven) == (wanted, False), f"accepted: {was_accepted}, {offset_s} s after the end"
     assert await accepted(handle) is was_accepted

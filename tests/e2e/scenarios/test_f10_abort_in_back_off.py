@@ -43,7 +43,7 @@ async def test_f10_abort_interrupts_backoff(ledger_url: str, tmp_path: Path, pro
         await stage.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
         aborted_s = time.time()
         assert (await stage.desk.abort()).abort_requested
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, promise is KEYED)
         (undo,) = stage.journal.begun("b", "compensation")
         assert undo.time_s - aborted_s < SOON_S

@@ -44,13 +44,14 @@ def definition() -> Timeline:
     return saga
 
 
+@pytest.mark.slow
 async def test_f11_delays_and_history_stay_bounded(tmp_path: Path) -> None:
     """L1: the first 5 and the last 20 attempts are kept."""
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
         stage.participant.does("b/action", REFUSE)
         stage.participant.does("a/compensation", *(FAIL for _ in range(MANY)), OK)
         await stage.start(definition())
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
         undo = intent_of(saga, "a", "compensation")
         assert undo.attempt_count == MANY + 1

@@ -16,7 +16,7 @@ from tests.support.timelines.stage import staged
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 TIMEOUT_S, UNDO_TIMEOUT_S = 2.0, 0.5
 SLACK_S = 5.0
@@ -39,7 +39,7 @@ async def test_f12_saga_timeout_stops_actions_but_not_compensations(tmp_path: Pa
         for name in ("a", "b", "c"):
             stage.network.does(f"{name}/compensation", Fate.HELD, Fate.HELD, Fate.PASS)
         await stage.start(definition())
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.failure.reason, saga.unproven) == (
             saga_pb2.Saga.STATE_COMPENSATED,
             "TIMED_OUT",

@@ -27,6 +27,7 @@ async def _restart(stage: Scene, node_name: str) -> None:
 
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
+@pytest.mark.slow
 async def test_f14_after_start_saga_answered(tmp_path: Path, node_name: str) -> None:
     """S11: an acknowledged start is durable."""
     async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:
@@ -39,6 +40,7 @@ async def test_f14_after_start_saga_answered(tmp_path: Path, node_name: str) -> 
 
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
+@pytest.mark.slow
 async def test_f14_during_an_action(tmp_path: Path, node_name: str) -> None:
     """S2, S12: the call is retried with its key, and nothing is rolled back."""
     async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:
@@ -74,6 +76,7 @@ async def test_f14_between_reply_and_record(tmp_path: Path, node_name: str) -> N
 
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
+@pytest.mark.slow
 async def test_f14_during_a_compensation(tmp_path: Path, node_name: str) -> None:
     """S4, S5: the rollback resumes, and each compensation takes effect once."""
     async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:

@@ -15,7 +15,7 @@ from tests.support.scenarios.oracle import judge
 from tests.support.scenarios.sagas import scene, steps
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.scenario, pytest.mark.crash]
+pytestmark = [pytest.mark.scenario, pytest.mark.crash, pytest.mark.slow]
 
 COUNT = 20
 

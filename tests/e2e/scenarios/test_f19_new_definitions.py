@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-pytestmark = [pytest.mark.scenario, pytest.mark.crash]
+pytestmark = [pytest.mark.scenario, pytest.mark.crash, pytest.mark.slow]
 
 BOUND = timedelta(seconds=60)
 PATIENT = Retry(

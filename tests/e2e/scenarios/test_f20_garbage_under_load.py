@@ -18,7 +18,7 @@ from tests.support.waiting import pause
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 MANY = 20
 
@@ -51,6 +51,6 @@ async def test_f20_every_saga_ends(tmp_path: Path) -> None:
         over.set()
         await collecting
         for number, end in enumerate(ends):
-            saga = await stage.rests(f"s-{number}")
+            saga = await stage.wait_at_rest(f"s-{number}")
             wanted = saga_pb2.Saga.STATE_COMMITTED if end == "yes" else saga_pb2.Saga.STATE_COMPENSATED
             assert saga.state == wanted

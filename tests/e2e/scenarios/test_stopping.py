@@ -11,7 +11,7 @@ from amends import Committed, SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.sagas import scene, steps
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 GRACE_S = 30.0
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.processes import spawn_async
 from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import steps
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from tests.support.scenarios.inside import Inside
     from tests.support.scenarios.raw import RawSteps
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 BOUND_S = 60
 HELD = Reply(delay_s=60)
@@ -64,19 +65,16 @@ async def on_a_terminal(*arguments: str) -> AsyncGenerator[tuple[Terminal, async
     screen, inner = pty.openpty()
     environment = {**os.environ, "TERM": "xterm", "COLUMNS": "120", "LINES": "30"}
     command = [sys.executable, "-m", "amends.cli", "saga", "watch", *arguments]
-    process = await asyncio.create_subprocess_exec(
+    async with spawn_async(
         *command, stdin=inner, stdout=inner, stderr=inner, env=environment, start_new_session=True
-    )
-    os.close(inner)
-    terminal = Terminal(screen)
-    try:
-        yield terminal, process
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-        terminal.close()
-        os.close(screen)
+    ) as process:
+        os.close(inner)
+        terminal = Terminal(screen)
+        try:
+            yield terminal, process
+        finally:
+            terminal.close()
+            os.close(screen)
 
 
 @asynccontextmanager
@@ -92,14 +90,16 @@ def port_of(found: Inside) -> int:
 
 
 async def test_pipe_gets_one_line_per_change(tmp_path: Path) -> None:
-    async with raw_steps({"b": [HELD, Reply()]}) as participant:
+    async with raw_steps({"b": [HELD, Reply()]}) as participant, AsyncExitStack() as cleanup:
         async with coordinator(tmp_path, participant) as first:
             await first.client.start(SAGA, ScenarioInput(), saga_id="w")
             await eventually(lambda: bool(participant.calls("b/action")), what="b is called")
-            process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "amends.cli", "saga", "watch", "w", "--coordinator", first.address),
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE,
+            process = await cleanup.enter_async_context(
+                spawn_async(
+                    *(sys.executable, "-m", "amends.cli", "saga", "watch", "w", "--coordinator", first.address),
+                    stdout=asyncio.subprocess.PIPE,
+                    stderr=asyncio.subprocess.PIPE,
+                )
             )
             assert process.stdout is not None
             line = await asyncio.wait_for(process.stdout.readline(), BOUND_S)

@@ -1,8 +1,8 @@
-"""What holds for every timeline: it is played on both databases, and nobody's log has a traceback."""
+"""Fixtures of the timeline tests."""
 
 from __future__ import annotations
 
-from tests.e2e.scenarios.conftest import no_traceback
+from tests.support.scenarios.logs import no_traceback
 from tests.support.timelines.databases import ledger_url
 
 __all__ = ["ledger_url", "no_traceback"]

@@ -45,7 +45,7 @@ async def test_v01_pivot_parks_and_nothing_is_compensated(
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("p/action", fate)
         await stage.start(definition(promise, fate))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_RUNNING
         assert saga.point_of_no_return_passed
         assert [(each.step, each.reason) for each in saga.dead_letters] == [

@@ -54,7 +54,7 @@ async def test_v02_an_unsealed_not_found_proves_nothing(ledger_url: str, tmp_pat
         stage.participant.barrier.seals = False
         stage.network.does("b/action", Fate.LATE)
         await stage.start(undoable_late(GUARDED))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert saga.state == COMPENSATED
         assert not saga.unproven
         assert [entry.step for entry in stage.journal.begun("b", "lookup")] == ["b"]
@@ -68,7 +68,7 @@ async def test_v02_sealed_not_found_rejects_late_request(ledger_url: str, tmp_pa
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("b/action", Fate.LATE)
         await stage.start(undoable_late(GUARDED))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven) == (COMPENSATED, False)
         assert not stage.journal.begun("b", "compensation")
         assert set(await stage.network.deliver("b/action")) == {Code.FAILED_PRECONDITION}
@@ -80,7 +80,7 @@ async def test_v02_without_a_barrier_the_end_is_unproven(ledger_url: str, tmp_pa
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("b/action", Fate.LATE)
         await stage.start(undoable_late(KEYED))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven) == (COMPENSATED, True)
         assert Code.OK in await stage.network.deliver("b/action")
         assert stage.participant.effects("b") == 1
@@ -96,7 +96,7 @@ async def test_v03_a_pivot_is_not_rolled_back_on_an_unsealed_not_found(
         stage.participant.barrier.seals = False
         stage.network.does("p/action", Fate.LATE)
         await stage.start(pivot_late(promise))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert saga.state == RUNNING
         assert saga.attention_required
         assert Code.OK in await stage.network.deliver("p/action")
@@ -109,7 +109,7 @@ async def test_v03_a_sealed_not_found_proves_that_the_pivot_never_will_happen(le
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("p/action", Fate.LATE)
         await stage.start(pivot_late(GUARDED))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven, saga.point_of_no_return_passed) == (COMPENSATED, False, False)
         assert set(await stage.network.deliver("p/action")) == {Code.FAILED_PRECONDITION}
         assert (stage.participant.ever("p"), stage.participant.effects("a")) == (0, 0)
@@ -124,6 +124,6 @@ async def test_v02_compensation_waits_for_running_duplicate(ledger_url: str, tmp
         await stage.start(running_late())
         await eventually(lambda: len(stage.journal.begun("b", "compensation")) > 1, what="it is asked again")
         works.set()
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven) == (COMPENSATED, False)
         assert (stage.participant.ever("b"), stage.participant.effects("b")) == (1, 0)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends.v1 import saga_pb2
-from tests.support.timelines.books import SEAL, Code, Said
+from tests.support.timelines.books import SEAL, Code, Result
 from tests.support.timelines.participant import OK, REFUSE, Turn
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, REFUSALS, Promise, Timeline, timeline, undoable
 from tests.support.timelines.stage import staged
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.timeline
 
-SEALED = Turn(instead=Said(code=Code.NOT_FOUND, text="never", trailers=SEAL))
+SEALED = Turn(instead=Result(code=Code.NOT_FOUND, text="never", trailers=SEAL))
 
 
 def definition(promise: Promise) -> Timeline:
@@ -35,7 +35,7 @@ async def test_v05_rejected_step_is_retried_then_parked(ledger_url: str, tmp_pat
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("r/action", refusal)
         await stage.start(definition(KEYED))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_RUNNING
         assert [each.reason for each in saga.dead_letters] == [saga_pb2.DeadLetter.REASON_REFUSED]
         assert len(stage.journal.begun("r")) == 3
@@ -49,5 +49,5 @@ async def test_v05_saga_commits_once_step_is_accepted(ledger_url: str, tmp_path:
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("r/action", REFUSE, REFUSE, OK)
         await stage.start(definition(promise))
-        assert (await stage.rests()).state == saga_pb2.Saga.STATE_COMMITTED
+        assert (await stage.wait_at_rest()).state == saga_pb2.Saga.STATE_COMMITTED
         assert len(stage.journal.begun("r")) == 3

@@ -51,7 +51,7 @@ async def test_v06_forward_only(ledger_url: str, tmp_path: Path) -> None:
         await here.process.kill()
         await here.process.start()
         for way in WAYS:
-            saga = await stage.rests(way)
+            saga = await stage.wait_at_rest(way)
             assert saga.state == saga_pb2.Saga.STATE_COMMITTED, way
         assert not stage.journal.effects("compensation")
         assert {len(stage.journal.begun(name)) for name in waited_for} == {2}

@@ -54,7 +54,7 @@ async def test_v07_abort_before_pivot_rolls_back(ledger_url: str, tmp_path: Path
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("a/action", ASKS, OK)
         await stage.start(definition())
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.failure.reason) == (saga_pb2.Saga.STATE_COMPENSATED, "ABORTED_BY_STEP")
         assert saga.failure.message == ASKS.abort
         assert (stage.participant.ever("a"), stage.participant.effects("a")) == (1, 0)

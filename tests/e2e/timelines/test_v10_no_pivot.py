@@ -41,7 +41,7 @@ async def test_v10_abort_before_retriable_step_is_accepted(ledger_url: str, tmp_
         aborted = await stage.desk.abort()
         assert (aborted.abort_requested, aborted.point_of_no_return_passed) == (True, False)
         works.set()
-        assert (await stage.rests()).state == saga_pb2.Saga.STATE_COMPENSATED
+        assert (await stage.wait_at_rest()).state == saga_pb2.Saga.STATE_COMPENSATED
         assert not stage.journal.begun("r")
         assert (stage.participant.ever("a"), stage.participant.effects("a")) == (1, 0)
 
@@ -59,7 +59,7 @@ async def test_v10_abort_after_retriable_intent_is_refused(ledger_url: str, tmp_
             assert (refusal.code, refusal.reason) == PAST_POINT
         assert await stage.client.get("s") == before
         works.set()
-        assert (await stage.rests()).state == saga_pb2.Saga.STATE_COMMITTED
+        assert (await stage.wait_at_rest()).state == saga_pb2.Saga.STATE_COMMITTED
         refusal = await refused(stage.desk.abort())
         assert (refusal.code, refusal.reason) == PAST_POINT
         assert not await stage.desk.audit()

@@ -44,7 +44,7 @@ async def test_v23_read_only_call_is_dropped_immediately(
         await eventually(lambda: len(stage.journal.begun("q")) == len(fates), what="q is in flight")
         aborted_s = time.monotonic()
         assert (await stage.desk.abort()).abort_requested
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert time.monotonic() - aborted_s < SOON_S
         assert (saga.state, saga.unproven, len(saga.dead_letters)) == (saga_pb2.Saga.STATE_COMPENSATED, False, 0)
         assert intent_of(saga, "q").state == saga_pb2.Intent.STATE_DROPPED

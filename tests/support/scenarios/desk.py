@@ -73,13 +73,13 @@ class Desk:
         request = resolution(letter_id, found, response)
         return (await self.stub.ResolveDeadLetter(request)).saga
 
-    async def why_not_retry(self, letter_id: str) -> tuple[grpc.StatusCode, str]:
+    async def retry_error(self, letter_id: str) -> tuple[grpc.StatusCode, str]:
         """Return the error of a refused retry."""
         request = pb.RetryDeadLetterRequest(dead_letter_id=letter_id, reason="it is back")
         refusal = await refused(self.stub.RetryDeadLetter(request))
         return refusal.code, refusal.reason
 
-    async def why_not_resolve(self, letter_id: str, found: str) -> tuple[grpc.StatusCode, str]:
+    async def resolve_error(self, letter_id: str, found: str) -> tuple[grpc.StatusCode, str]:
         """Return the error of a refused resolution."""
         refusal = await refused(self.stub.ResolveDeadLetter(resolution(letter_id, found)))
         return refusal.code, refusal.reason

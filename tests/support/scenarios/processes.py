@@ -1,4 +1,4 @@
-"""Starts the coordinator and participants as real processes, kills them for real, and starts them again."""
+"""Restartable coordinator and participant processes."""
 
 from __future__ import annotations
 
@@ -13,15 +13,19 @@ STOP_BOUND_S = 30.0
 
 
 class Process:
-    """One program that says `listening on 127.0.0.1:PORT` when it is ready; its log goes to a file.
+    """A restartable server that prints `listening on 127.0.0.1:PORT` when it is ready.
 
     Args:
-        arguments: the module to run and its arguments.
-        environment: settings beside the test's own environment.
-        log: where its standard error goes; appended to.
+        arguments: The module to run and its arguments. `{port}` is 0 at first, then the previous port.
+        environment: Extra environment variables. They may contain `{port}` too.
+        log: The file to which standard error is appended.
+        program: An executable to run instead of `python -m`.
     """
 
-    def __init__(self, arguments: list[str], environment: dict[str, str], log: Path) -> None:
+    def __init__(
+        self, arguments: list[str], environment: dict[str, str], log: Path, *, program: Path | None = None
+    ) -> None:
+        self._program = [program] if program else [sys.executable, "-m"]
         self._arguments = arguments
         self._environment = environment
         self._log = log
@@ -30,56 +34,57 @@ class Process:
 
     @property
     def address(self) -> str:
-        """Where it listens."""
         return f"127.0.0.1:{self.port}"
 
     @property
     def pid(self) -> int:
-        """Its process id."""
         if self._process is None:
-            raise AssertionError("it was never started")
+            raise AssertionError("the process was never started")
         return self._process.pid
 
     @property
     def running(self) -> bool:
-        """Whether it has been started and has not ended."""
         return self._process is not None and self._process.returncode is None
 
     def set(self, **settings: str) -> None:
-        """Change settings for its next start."""
+        """Change environment variables for the next start."""
         self._environment = {**self._environment, **settings}
 
     async def start(self) -> None:
-        """Start it and wait until it listens; again on the port that it had before."""
+        """Start the process and wait until it listens."""
         arguments = [argument.replace("{port}", str(self.port)) for argument in self._arguments]
         settings = {key: value.replace("{port}", str(self.port)) for key, value in self._environment.items()}
         environment = {**os.environ, **settings}
         with self._log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", *arguments, env=environment, stdout=asyncio.subprocess.PIPE, stderr=log
+                *self._program, *arguments, env=environment, stdout=asyncio.subprocess.PIPE, stderr=log
             )
-        self.port = await asyncio.wait_for(self._listening(self._process), START_BOUND_S)
+        try:
+            self.port = await asyncio.wait_for(self._listening(self._process), START_BOUND_S)
+        except BaseException:
+            await self.kill()
+            raise
 
     async def kill(self) -> None:
-        """End it with SIGKILL: nothing of it gets a word in."""
+        """Send SIGKILL and wait for the exit."""
         await self._end(signal.SIGKILL)
 
     async def stop(self) -> int:
-        """End it with SIGTERM, as an operator does; answers its exit code."""
+        """Send SIGTERM and return the exit code."""
         return await self._end(signal.SIGTERM)
 
     async def interrupt(self) -> int:
-        """End it with SIGINT, as Ctrl-C does; answers its exit code."""
+        """Send SIGINT and return the exit code."""
         return await self._end(signal.SIGINT)
 
     async def ended(self) -> int:
-        """Wait until it has ended by itself; answers its exit code."""
+        """Wait for the exit and return its code."""
         if self._process is None:
-            raise AssertionError("it was never started")
+            raise AssertionError("the process was never started")
         return await asyncio.wait_for(self._process.wait(), STOP_BOUND_S)
 
     def log_text(self) -> str:
-        """What it has written to standard error so far."""
+        """Return the standard error so far."""
         return self._log.read_text() if self._log.exists() else ""
 
     async def _end(self, number: signal.Signals) -> int:
@@ -99,7 +104,7 @@ class Process:
 
 
 def coordinator(data: Path, **settings: str) -> Process:
-    """A coordinator on a SQLite ledger in `data`, with a short lease of participants and quick sweeps."""
+    """A coordinator on a SQLite ledger in `data`, with frequent sweeps."""
     environment = {
         "AMENDS_LEDGER_URL": f"sqlite:///{data / 'ledger.db'}",
         "AMENDS_HOST": "127.0.0.1",

@@ -23,7 +23,7 @@ BEFORE_PIVOT = frozenset({"compensatable", "pivot"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Said:
+class Result:
     """OK, or a code with trailers. `effect` means that the work ran, and `abort` requests a rollback."""
 
     code: grpc.StatusCode = Code.OK
@@ -38,7 +38,7 @@ class Said:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Asked:
+class ReceivedCall:
     """A received call."""
 
     key: str
@@ -49,10 +49,10 @@ class Asked:
     request: bytes
 
 
-class Books(Protocol):
+class Store(Protocol):
     """Decides whether a call runs its `work`, and what it returns."""
 
-    async def answer(self, asked: Asked, work: Callable[[], Awaitable[Said]]) -> Said:
+    async def answer(self, asked: ReceivedCall, work: Callable[[], Awaitable[Result]]) -> Result:
         """Answer a call."""
         ...
 
@@ -76,24 +76,26 @@ class Row:
 
     standing: KeyState
     request: bytes = b""
-    said: Said = field(default_factory=Said)
+    said: Result = field(default_factory=Result)
 
 
-RUNS = Said(code=Code.ABORTED, text="a copy of this call is still running")
-OTHER = Said(code=Code.ABORTED, text="another request came under this key")
-MISSING = Said(code=Code.NOT_FOUND, text="this key is not known")
-NEVER = Said(code=Code.NOT_FOUND, text="this key never came and never will be run", trailers=SEAL)
-CLOSED = Said(code=Code.FAILED_PRECONDITION, text="this key was closed by its compensation or a lookup", trailers=SEAL)
+RUNS = Result(code=Code.ABORTED, text="a copy of this call is still running")
+OTHER = Result(code=Code.ABORTED, text="another request came under this key")
+MISSING = Result(code=Code.NOT_FOUND, text="this key is not known")
+NEVER = Result(code=Code.NOT_FOUND, text="this key never came and never will be run", trailers=SEAL)
+CLOSED = Result(
+    code=Code.FAILED_PRECONDITION, text="this key was closed by its compensation or a lookup", trailers=SEAL
+)
 
 
 @dataclass(slots=True)
-class BarrierBooks:
+class BarrierStore:
     """The barrier's rules."""
 
     rows: dict[str, Row] = field(default_factory=dict[str, Row])
     seals: bool = True
 
-    async def answer(self, asked: Asked, work: Callable[[], Awaitable[Said]]) -> Said:
+    async def answer(self, asked: ReceivedCall, work: Callable[[], Awaitable[Result]]) -> Result:
         if asked.direction == "lookup":
             return self._find(asked)
         row = self.rows.get(asked.key)
@@ -105,13 +107,13 @@ class BarrierBooks:
                 return RUNS
             if action.standing is not KeyState.DONE:
                 self.rows[asked.key] = Row(KeyState.DONE, asked.request)
-                return Said()
+                return Result()
         return await self._run(asked, work)
 
     def forget(self) -> None:
         self.rows.clear()
 
-    async def _run(self, asked: Asked, work: Callable[[], Awaitable[Said]]) -> Said:
+    async def _run(self, asked: ReceivedCall, work: Callable[[], Awaitable[Result]]) -> Result:
         row = self.rows[asked.key] = Row(KeyState.RUNNING, asked.request)
         try:
             said = await work()
@@ -127,7 +129,7 @@ class BarrierBooks:
         row.said = said
         return said
 
-    def _find(self, asked: Asked) -> Said:
+    def _find(self, asked: ReceivedCall) -> Result:
         row = self.rows.get(asked.action_key)
         if row is not None and row.standing is KeyState.RUNNING:
             return RUNS
@@ -139,7 +141,7 @@ class BarrierBooks:
         return NEVER
 
 
-def _repeated(row: Row, asked: Asked) -> Said:
+def _repeated(row: Row, asked: ReceivedCall) -> Result:
     if row.standing is KeyState.RUNNING:
         return RUNS
     if row.standing is KeyState.CLOSED:
@@ -148,13 +150,13 @@ def _repeated(row: Row, asked: Asked) -> Said:
 
 
 @dataclass(slots=True)
-class KeyBooks:
+class KeyStore:
     """Runs a key once. Rejections are not stored, and compensations use the action's key."""
 
-    done: dict[str, Said] = field(default_factory=dict[str, Said])
+    done: dict[str, Result] = field(default_factory=dict[str, Result])
     running: set[str] = field(default_factory=set[str])
 
-    async def answer(self, asked: Asked, work: Callable[[], Awaitable[Said]]) -> Said:
+    async def answer(self, asked: ReceivedCall, work: Callable[[], Awaitable[Result]]) -> Result:
         if asked.direction == "lookup":
             return self.done.get(asked.action_key, MISSING)
         if asked.key in self.done:
@@ -177,12 +179,12 @@ class KeyBooks:
 
 
 @dataclass(slots=True)
-class PlainBooks:
+class PlainStore:
     """Runs every call and records only what ran."""
 
-    done: dict[str, Said] = field(default_factory=dict[str, Said])
+    done: dict[str, Result] = field(default_factory=dict[str, Result])
 
-    async def answer(self, asked: Asked, work: Callable[[], Awaitable[Said]]) -> Said:
+    async def answer(self, asked: ReceivedCall, work: Callable[[], Awaitable[Result]]) -> Result:
         if asked.direction == "lookup":
             return self.done.get(asked.action_key, MISSING)
         said = await work()

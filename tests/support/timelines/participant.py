@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from tests.support.scenarios.journal import Entry, Journal, now_s
-from tests.support.timelines.books import Asked, BarrierBooks, Books, Code, KeyBooks, PlainBooks, Said
+from tests.support.timelines.books import BarrierStore, Code, KeyStore, PlainStore, ReceivedCall, Result, Store
 from timeline.v1 import timeline_pb2 as pb
 
 if TYPE_CHECKING:
@@ -35,18 +35,18 @@ class Turn:
     requests a rollback.
     """
 
-    instead: Said | None = None
-    lost: Said | None = None
+    instead: Result | None = None
+    lost: Result | None = None
     abort: str = ""
     before: asyncio.Event | None = None
     after: asyncio.Event | None = None
 
 
 OK = Turn()
-REFUSE = Turn(instead=Said(code=Code.FAILED_PRECONDITION, text="the test says no"))
-FAIL = Turn(instead=Said(code=Code.UNAVAILABLE, text="out of order, and nothing was done"))
-LOSE = Turn(lost=Said(code=Code.UNAVAILABLE, text="done, but the answer is lost"))
-MISSING = Turn(instead=Said(code=Code.NOT_FOUND, text="there is nothing of that"))
+REFUSE = Turn(instead=Result(code=Code.FAILED_PRECONDITION, text="the test says no"))
+FAIL = Turn(instead=Result(code=Code.UNAVAILABLE, text="out of order, and nothing was done"))
+LOSE = Turn(lost=Result(code=Code.UNAVAILABLE, text="done, but the answer is lost"))
+MISSING = Turn(instead=Result(code=Code.NOT_FOUND, text="there is nothing of that"))
 
 
 @dataclass(slots=True)
@@ -57,9 +57,9 @@ class Participant:
     turns: dict[str, list[Turn]] = field(default_factory=dict[str, list[Turn]])
     chance: Callable[[str], Turn] | None = None
     address: str = ""
-    barrier: BarrierBooks = field(default_factory=BarrierBooks)
-    key: KeyBooks = field(default_factory=KeyBooks)
-    plain: PlainBooks = field(default_factory=PlainBooks)
+    barrier: BarrierStore = field(default_factory=BarrierStore)
+    key: KeyStore = field(default_factory=KeyStore)
+    plain: PlainStore = field(default_factory=PlainStore)
     arrived: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     worked: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
 
@@ -79,9 +79,9 @@ class Participant:
     def _effects(self, step: str, direction: str) -> list[Entry]:
         return [entry for entry in self.journal.effects(direction) if entry.step == step]
 
-    def books(self, service: str) -> Books:
+    def books(self, service: str) -> Store:
         """Return a service's store. Services share no keys."""
-        found: dict[str, Books] = {BARRIER: self.barrier, KEY: self.key, PLAIN: self.plain}
+        found: dict[str, Store] = {BARRIER: self.barrier, KEY: self.key, PLAIN: self.plain}
         return found[service]
 
     def handler(self, service: str, method: str) -> Callable[[bytes, Context], Any]:
@@ -116,9 +116,9 @@ class _Call:
     def side(self) -> str:
         return f"{self.metadata['amends-step']}/{self.metadata['amends-direction']}"
 
-    async def answer(self) -> tuple[Said, Turn | None]:
+    async def answer(self) -> tuple[Result, Turn | None]:
         """Return the store's response and the turn that did the work."""
-        asked = Asked(
+        asked = ReceivedCall(
             key=self.metadata["idempotency-key"],
             action_key=self.metadata.get("amends-action-key", ""),
             kind=self.metadata["amends-kind"],
@@ -129,13 +129,13 @@ class _Call:
         said = await self.participant.books(self.service).answer(asked, self._work)
         return said, self.turn
 
-    async def _work(self) -> Said:
+    async def _work(self) -> Result:
         turn = self.turn = self._next_turn()
         if turn.before is not None:
             await turn.before.wait()
         if turn.instead is not None:
             return turn.instead
-        return Said(effect_id=self._take_effect(), abort=turn.abort)
+        return Result(effect_id=self._take_effect(), abort=turn.abort)
 
     def _next_turn(self) -> Turn:
         key = f"{self.metadata['amends-saga-id']}/{self.side}"
@@ -178,7 +178,7 @@ def entry(
     )
 
 
-def _response(method: str, said: Said) -> bytes:
+def _response(method: str, said: Result) -> bytes:
     if method == "Undo":
         return pb.UndoResponse().SerializeToString()
     return pb.DoResponse(effect_id=said.effect_id).SerializeToString()

@@ -64,7 +64,7 @@ class Stage:
             await pause()
         return saga
 
-    async def rests(self, saga_id: str = "s") -> saga_pb2.Saga:
+    async def wait_at_rest(self, saga_id: str = "s") -> saga_pb2.Saga:
         """Wait until the saga ends or needs an operator, then verify it."""
         saga = await self.once(at_rest, saga_id)
         self.judge(saga)
@@ -76,7 +76,7 @@ class Stage:
         if saga.state in ENDED:
             self._seen[saga.saga_id] = saga
 
-    async def look_back(self) -> None:
+    async def verify_unchanged(self) -> None:
         """S8: check that the ended sagas have not changed since they were verified."""
         for saga_id, saga in self._seen.items():
             now = await self.client.get(saga_id)
@@ -116,7 +116,7 @@ async def staged(ledger_url: str, data: Path, **settings: object) -> AsyncGenera
         await announce(here.registry, network.address)
         stage = Stage(here.client, participant, network, journal, here)
         yield stage
-        await stage.look_back()
+        await stage.verify_unchanged()
 
 
 @dataclass(slots=True)
@@ -142,7 +142,7 @@ async def killable(ledger_url: str, data: Path, **settings: str) -> AsyncGenerat
         client = await stack.enter_async_context(SagaClient(process.address, unavailable_timeout=BOUND))
         stage = Stage(client, participant, network, journal)
         yield Killable(stage, process)
-        await stage.look_back()
+        await stage.verify_unchanged()
     assert "Traceback" not in process.log_text(), process.log_text()
 
 

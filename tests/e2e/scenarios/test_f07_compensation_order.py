@@ -12,7 +12,7 @@ from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.oracle import judge
 from tests.support.scenarios.sagas import scene, steps
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("seed", range(3))

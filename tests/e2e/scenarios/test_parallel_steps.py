@@ -17,7 +17,7 @@ from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo, scene
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 TIMEOUT = timedelta(seconds=5)
 

@@ -19,7 +19,7 @@ from tests.support.scenarios.oracle import judge
 from tests.support.scenarios.sagas import Scene, scene, steps
 from tests.support.waiting import pause
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 SHORT = Retry(
     initial_delay=timedelta(milliseconds=20),

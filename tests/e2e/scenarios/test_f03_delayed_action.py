@@ -42,7 +42,7 @@ async def test_f03_delayed_action_is_rejected(rig: Rig, tmp_path: Path) -> None:
     """S4: the null compensation sealed the key, so the handler never runs."""
     async with barred(rig, tmp_path) as scene:
         scene.network.does("b/action", Fate.HELD)
-        saga = await scene.rests(held_back())
+        saga = await scene.wait_at_rest(held_back())
         assert (saga.state, saga.unproven, saga.attention_required) == (COMPENSATED, False, False)
         assert set(await scene.network.deliver("b/action")) == {REFUSED}
         assert scene.ran == ["a/action", "a/compensation"]
@@ -54,7 +54,7 @@ async def test_f03_sealed_lookup_settles_the_step(rig: Rig, tmp_path: Path, *, p
     """S4, S6: it needs no compensation, and a pivot needs no operator."""
     async with barred(rig, tmp_path) as scene:
         scene.network.does("b/action", Fate.HELD)
-        saga = await scene.rests(held_back(pivot=pivot, findable=True))
+        saga = await scene.wait_at_rest(held_back(pivot=pivot, findable=True))
         assert (saga.state, saga.unproven, saga.attention_required) == (COMPENSATED, False, False)
         assert [row.direction for row in saga.intents if row.step == "b"] == [
             saga_pb2.DIRECTION_ACTION,

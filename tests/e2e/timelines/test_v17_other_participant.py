@@ -35,7 +35,7 @@ async def test_v17_compensation_elsewhere_is_unproven(ledger_url: str, tmp_path:
         stage.network.does("b/action", Fate.LATE)
         stage.participant.does("b/compensation", MISSING)
         await stage.start(definition())
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, True)
         (undo,) = (
             each for each in saga.intents if (each.step, each.direction) == ("b", saga_pb2.DIRECTION_COMPENSATION)
@@ -62,7 +62,7 @@ async def test_v17_the_seal_of_another_participant_proves_nothing(ledger_url: st
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("b/action", Fate.LATE)
         await stage.start(looked_up_elsewhere())
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, True)
         assert {(row.direction, row.participant) for row in saga.intents} == {
             (saga_pb2.DIRECTION_ACTION, "key"),

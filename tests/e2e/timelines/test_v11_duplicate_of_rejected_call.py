@@ -37,7 +37,7 @@ async def test_v11_duplicate_is_rejected_too(ledger_url: str, tmp_path: Path, *,
         stage.participant.does("b/action", REFUSE, OK)
         stage.network.does("b/action", Fate.DOUBLED)
         await stage.start(definition(pivot=pivot))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, False)
         outcomes = [each.outcome for intent in saga.intents if intent.step == "b" for each in intent.attempts]
         assert outcomes == [saga_pb2.OUTCOME_REJECTED_SEALED]

@@ -106,7 +106,7 @@ async def test_a_retry_gives_a_fresh_budget(tmp_path: Path) -> None:
         assert (entry.verb, entry.claimed_actor, entry.reason) == ("RetryDeadLetter", "ada", "it is back")
         assert entry.actor.startswith("unauthenticated:ipv4:127.0.0.1:")
         assert entry.dead_letter_id == letter
-        assert await desk.why_not_retry(letter) == (REFUSED, "DEAD_LETTER_CLOSED")
+        assert await desk.retry_error(letter) == (REFUSED, "DEAD_LETTER_CLOSED")
 
 
 @pytest.mark.timeline
@@ -154,7 +154,7 @@ async def test_v18_a_compensation_that_did_not_happen_is_still_owed(ledger_url: 
         letter = await desk.open_letter("a", "compensation")
         failed = await desk.stands("COMPENSATION_FAILED")
         assert failed.compensations_owed == 1
-        assert await desk.why_not_resolve(letter, "DID_NOT_HAPPEN") == (REFUSED, "RESOLUTION_REFUSED")
+        assert await desk.resolve_error(letter, "DID_NOT_HAPPEN") == (REFUSED, "RESOLUTION_REFUSED")
         assert (await desk.saga()).attention_required
         await desk.resolve(letter, "UNDONE_BY_HAND")
         ended = await desk.stands("COMPENSATED")
@@ -169,7 +169,7 @@ async def test_v18_an_unknown_action_that_happened_is_compensated(ledger_url: st
         letter = await desk.open_letter("b")
         await desk.stands("COMPENSATION_FAILED")
         assert not steps.calls("b/compensation"), "nothing is undone with an empty id"
-        code, reason = await desk.why_not_resolve(letter, "HAPPENED")
+        code, reason = await desk.resolve_error(letter, "HAPPENED")
         assert (code, reason) == (grpc.StatusCode.INVALID_ARGUMENT, "RESPONSE_REQUIRED")
         await desk.resolve(letter, "HAPPENED", DoResponse(effect_id="e-7"))
         await desk.stands("COMPENSATED")
@@ -185,8 +185,8 @@ async def test_v19_second_operator_finds_dead_letter_closed(ledger_url: str, tmp
     ):
         letter = await desk.open_letter("a", "compensation")
         await desk.retry(letter)
-        assert await desk.why_not_resolve(letter, "UNDONE_BY_HAND") == (REFUSED, "DEAD_LETTER_CLOSED")
-        assert await desk.why_not_retry(letter) == (REFUSED, "DEAD_LETTER_CLOSED")
+        assert await desk.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "DEAD_LETTER_CLOSED")
+        assert await desk.retry_error(letter) == (REFUSED, "DEAD_LETTER_CLOSED")
         ended = await desk.stands("COMPENSATED")
         assert intent_of(ended, "a", "compensation").state == saga_pb2.Intent.STATE_SUCCEEDED
         assert len(steps.calls("a/compensation")) == 3
@@ -204,8 +204,8 @@ async def test_v20_retries_after_terminate_keep_compensation_order(ledger_url: s
         opened = {letter.step: letter.dead_letter_id for letter in failed.dead_letters}
         assert set(opened) == {"a", "b", "c"}
         assert {letter.reason for letter in failed.dead_letters} == {saga_pb2.DeadLetter.REASON_TERMINATED}
-        assert await desk.why_not_retry(opened["a"]) == (REFUSED, "RETRY_OUT_OF_ORDER")
-        assert await desk.why_not_retry(opened["c"]) == (REFUSED, "NOTHING_TO_REPEAT")
+        assert await desk.retry_error(opened["a"]) == (REFUSED, "RETRY_OUT_OF_ORDER")
+        assert await desk.retry_error(opened["c"]) == (REFUSED, "NOTHING_TO_REPEAT")
         await desk.resolve(opened["c"], "DID_NOT_HAPPEN")
         await desk.retry(opened["b"])
         await desk.once(lambda saga: intent_of(saga, "b", "compensation").state == saga_pb2.Intent.STATE_SUCCEEDED)
@@ -223,7 +223,7 @@ async def test_pivot_resolved_as_not_happened_rolls_back(tmp_path: Path) -> None
         letter = await desk.open_letter("b")
         refusal = await refused(desk.abort())
         assert (refusal.code, refusal.reason) == (REFUSED, "PAST_POINT_OF_NO_RETURN")
-        assert await desk.why_not_resolve(letter, "UNDONE_BY_HAND") == (REFUSED, "RESOLUTION_REFUSED")
+        assert await desk.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "RESOLUTION_REFUSED")
         assert not steps.calls("a/compensation")
         await desk.resolve(letter, "DID_NOT_HAPPEN")
         ended = await desk.stands("COMPENSATED")
@@ -306,7 +306,7 @@ async def test_refused_resolution_makes_no_lookup(tmp_path: Path) -> None:
         letter = await desk.open_letter("b")
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [FOUND]
-        code, reason = await desk.why_not_resolve(letter, "HAPPENED")
+        code, reason = await desk.resolve_error(letter, "HAPPENED")
         assert (code, reason) == (grpc.StatusCode.INVALID_ARGUMENT, "RESPONSE_REQUIRED")
         assert len(steps.calls("b/lookup")) == before
         assert (await desk.saga()).attention_required

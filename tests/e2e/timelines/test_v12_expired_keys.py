@@ -58,21 +58,21 @@ async def test_v12_compensation_is_not_retried_with_expired_key(ledger_url: str,
         stage.participant.does("b/action", REFUSE)
         stage.network.does("a/compensation", Fate.LOST)
         await stage.start(undo_forgotten())
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATION_FAILED
         called = len(stage.journal.begun("a", "compensation"))
         assert stage.participant.effects("a") == 0
         await once_the_window_is_over(saga, "a", "compensation")
         stage.participant.key.forget()
         letter = await stage.desk.open_letter("a", "compensation")
-        assert await stage.desk.why_not_retry(letter) == EXPIRED
+        assert await stage.desk.retry_error(letter) == EXPIRED
         assert len(stage.journal.begun("a", "compensation")) == called
         assert await stage.client.get("s") == saga
         stage.network.does("a/compensation", Fate.PASS)
         stage.participant.does("a/compensation", MISSING)
         await stage.desk.retry(letter, forced=True)
         await eventually(lambda: len(stage.journal.begun("a", "compensation")) > called, what="it is called again")
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert saga.unproven
 
 
@@ -81,12 +81,12 @@ async def test_v12_pivot_is_not_retried_with_expired_key(ledger_url: str, tmp_pa
     async with staged(ledger_url, tmp_path) as stage:
         stage.network.does("p/action", Fate.LOST)
         await stage.start(pivot_forgotten(findable=False))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         called = len(stage.journal.begun("p"))
         await once_the_window_is_over(saga, "p", "action")
         stage.participant.barrier.forget()
         letter = await stage.desk.open_letter("p")
-        assert await stage.desk.why_not_retry(letter) == EXPIRED
+        assert await stage.desk.retry_error(letter) == EXPIRED
         await stage.desk.resolve(letter, "HAPPENED")
         saga = await stage.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
         stage.judge(saga)
@@ -99,7 +99,7 @@ async def test_v12_retry_with_expired_key_uses_lookup(ledger_url: str, tmp_path:
         stage.network.does("p/action", Fate.LOST)
         stage.network.does("p/lookup", Fate.DROPPED)
         await stage.start(pivot_forgotten(findable=True))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         called = len(stage.journal.begun("p"))
         await once_the_window_is_over(saga, "p", "action")
         stage.network.does("p/lookup", Fate.PASS)

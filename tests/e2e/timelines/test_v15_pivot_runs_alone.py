@@ -77,7 +77,7 @@ async def test_v15_the_pivot_waits_for_every_branch(ledger_url: str, tmp_path: P
     async with staged(ledger_url, tmp_path) as stage:
         stage.participant.does("b/action", REFUSE)
         await stage.start(definition())
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.point_of_no_return_passed) == (saga_pb2.Saga.STATE_COMPENSATED, False)
         assert not stage.journal.begun("p")
         assert stage.participant.effects("a") == 0

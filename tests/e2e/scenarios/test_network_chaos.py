@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from amends import SagaHandle, Step
     from timeline.v1.timeline_pb2 import DoRequest
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 MANY = 40
 ATTEMPT = timedelta(milliseconds=300)

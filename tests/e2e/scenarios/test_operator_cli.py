@@ -9,26 +9,27 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.e2e.scenarios.test_people import NO, begun, saga_of
+from tests.support.processes import spawn_async
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from tests.support.scenarios.desk import Desk
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 
 async def run(desk: Desk, *command: str) -> str:
     """Run a command in a subprocess and return its output."""
-    started = await asyncio.create_subprocess_exec(
+    async with spawn_async(
         *(sys.executable, "-c", "from amends.cli import main; raise SystemExit(main())"),
         *(*command, "--coordinator", desk.coordinator.address),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-    )
-    said, complained = await asyncio.wait_for(started.communicate(), 60)
-    assert started.returncode == 0, complained.decode()
+    ) as started:
+        said, stderr = await asyncio.wait_for(started.communicate(), 60)
+    assert started.returncode == 0, stderr.decode()
     return said.decode()
 
 

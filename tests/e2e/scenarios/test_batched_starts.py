@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.scenario, pytest.mark.crash]
+pytestmark = [pytest.mark.scenario, pytest.mark.crash, pytest.mark.slow]
 
 COUNT = 12
 BOUND = timedelta(seconds=60)

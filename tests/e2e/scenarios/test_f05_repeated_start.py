@@ -42,6 +42,7 @@ def changed(*names: str) -> ScenarioSaga:
     return steps(*names, attempt_timeout=timedelta(seconds=3))
 
 
+@pytest.mark.slow
 async def test_f05_repeated_start_returns_ended_saga_without_calls(tmp_path: Path) -> None:
     """S8, S9."""
     async with scene(tmp_path) as stage:

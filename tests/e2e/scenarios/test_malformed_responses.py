@@ -124,6 +124,7 @@ async def test_retry_info_is_obeyed_within_the_policy(tmp_path: Path, delay: Dur
     assert waited_s < 5
 
 
+@pytest.mark.slow
 async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> None:
     unknown, rejected = ("COMPENSATION_FAILED", "UNKNOWN", "PARKED"), ("COMPENSATED", "REJECTED", "")
     no = (b"grpc-status", b"9")

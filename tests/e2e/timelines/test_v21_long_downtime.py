@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.timeline, pytest.mark.crash]
+pytestmark = [pytest.mark.timeline, pytest.mark.crash, pytest.mark.slow]
 
 TWICE_EVERY_BUDGET_S = 2 * (SHORT.total_timeout.total_seconds() if SHORT.total_timeout else 0.0)
 FATES = (Fate.UNHEARD, Fate.HELD)
@@ -45,6 +45,6 @@ async def test_v21_no_healthy_saga_is_rolled_back(ledger_url: str, tmp_path: Pat
         await eventually(lambda: time.monotonic() > killed_s + TWICE_EVERY_BUDGET_S, what="budgets are over")
         await here.process.start()
         for name in names:
-            assert (await stage.rests(name)).state == saga_pb2.Saga.STATE_COMMITTED, name
+            assert (await stage.wait_at_rest(name)).state == saga_pb2.Saga.STATE_COMMITTED, name
             assert len(stage.journal.begun(f"{name[0]}{name}")) == 2
         assert not stage.journal.effects("compensation")

@@ -63,7 +63,7 @@ async def test_v08_compensations_wait_for_in_flight_call(
         await begin_to_roll_back(stage, how, refused)
         assert not [entry for entry in stage.journal.read() if entry.direction == "compensation"]
         lands.set()
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven) == (COMPENSATED, False)
         undone = {entry.step for entry in stage.journal.read() if entry.direction == "compensation"}
         assert undone == {"a"} | ({"b"} if landing is not REFUSE else set()) | ({"c"} if how == "abort" else set())
@@ -79,7 +79,7 @@ async def test_v08_call_is_cancelled_after_grace_period(ledger_url: str, tmp_pat
         stage.network.does("b/action", Fate.HELD)
         await begin_to_roll_back(stage, how, asyncio.Event())
         begun_s = time.monotonic()
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert time.monotonic() - begun_s < SOON_S, "it was cancelled, not left to its deadline"
         assert (saga.state, saga.unproven) == (COMPENSATED, False)
         assert len(stage.journal.begun("b", "compensation")) == 1
@@ -100,7 +100,7 @@ async def test_v08_an_abort_while_the_only_call_is_in_flight(ledger_url: str, tm
         for _ in range(2):
             assert (await stage.desk.abort()).abort_requested
         lands.set()
-        found = await stage.rests()
+        found = await stage.wait_at_rest()
         assert (found.state, found.unproven, found.failure.reason) == (COMPENSATED, False, "ABORTED")
         assert (await stage.desk.abort()).state == COMPENSATED
         assert (stage.participant.ever("a"), stage.participant.effects("a")) == (1, 0)

@@ -42,7 +42,7 @@ async def test_f02_timed_out_step_is_compensated_first(tmp_path: Path, promise: 
     async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
         stage.network.does("b/action", Fate.UNHEARD)
         await stage.start(definition(promise))
-        saga = await stage.rests()
+        saga = await stage.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
         assert saga.unproven is (promise is KEYED)
         attempts = stage.journal.begun("b")

@@ -298,6 +298,7 @@ async def test_unusual_valid_input_is_preserved(delay: Duration, tmp_path: Path)
     assert dict(saga.labels) == labels
 
 
+@pytest.mark.slow
 async def test_large_registration_does_not_block_other_requests(tmp_path: Path) -> None:
     """L2."""
     files = scenario_files()

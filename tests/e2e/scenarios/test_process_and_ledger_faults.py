@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from amends import SagaHandle
     from scenario.v1.scenario_pb2 import ScenarioOutput
 
-pytestmark = [pytest.mark.scenario, pytest.mark.crash]
+pytestmark = [pytest.mark.scenario, pytest.mark.crash, pytest.mark.slow]
 
 BOUND = timedelta(seconds=60)
 MANY = 50
