@@ -1,4 +1,4 @@
-"""The real clock and the real source of new ids: the one place that asks the machine for time and randomness."""
+"""The production `Clock` and `Ids`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from amends_coordinator.core.model.ids import Instant, SagaId
 _ELAPSED_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _RANDOM_BITS = 74
 _COUNTER_BITS = 18
-"""A UUIDv7 has 74 bits beside its time, version and variant. Those made within one millisecond are kept in order by
-counting up, so the random part leaves the highest bit free for that."""
+"""UUIDv7s within one millisecond count up by random steps. The top random bit starts at 0 to prevent overflow."""
 
 
 _SLEW_RATE = 0.99
@@ -42,16 +41,14 @@ class SystemClock:
         return Instant(wall_us)
 
     def elapsed_s(self) -> float:
-        """Seconds by a clock that nobody sets and that counts sleep, where the machine has one (Linux)."""
         return time.clock_gettime(_ELAPSED_CLOCK)
 
     def fraction(self) -> float:
-        """A random number from 0 (included) to 1 (excluded), for jitter."""
         return random.random()
 
 
 class SystemIds:
-    """Ids from the machine's clock and its secure randomness. To be used from one thread."""
+    """Random ids that sort in creation order, even within a millisecond. Not thread-safe."""
 
     def __init__(self) -> None:
         self._last_ms = 0
@@ -59,16 +56,14 @@ class SystemIds:
         self._random = random.Random(secrets.randbits(256))
 
     def saga_id(self) -> SagaId:
-        """A new UUIDv7: ids that are made later sort later, within one process also those of one millisecond."""
         now_ms = time.time_ns() // 1_000_000
         if now_ms > self._last_ms:
             self._last_ms, self._last_random = now_ms, secrets.randbits(_RANDOM_BITS - 1)
-        else:  # the same millisecond, or a clock that was set back: go on counting from the last id
+        else:  # same millisecond, or the clock was set back
             self._last_random += 1 + secrets.randbits(_COUNTER_BITS)
         return SagaId(str(_uuid7(self._last_ms, self._last_random)))
 
     def token(self) -> str:
-        """A new random token of 32 hexadecimal digits."""
         return f"{self._random.getrandbits(128):032x}"
 
 

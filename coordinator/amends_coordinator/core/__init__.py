@@ -1,4 +1,4 @@
-"""Decides what an event means for a saga: tables, rules, values.
+"""The saga state machine.
 
-Pure: no await, clock, randomness, wire format, database, or thread; nothing of ours is imported from outside.
+The core is pure: it uses no I/O, clock, randomness, threads or wire formats, and imports no other amends package.
 """

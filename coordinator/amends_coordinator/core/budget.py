@@ -1,9 +1,7 @@
-"""When a call is repeated, and when it isn't any more.
+"""Retry backoff and budgets.
 
-A budget is a total time and a number of clear refusals. It is charged with what was really tried: an attempt's own time
-and the delay after it. Attempts that were never sent cost nothing, and neither does time in which no node drove the
-saga,
-because nothing is computed from the wall clock between two incarnations.
+A budget limits total time and the number of refusals. Each attempt is charged its duration plus the backoff after it.
+Unsent attempts, attempts interrupted by a coordinator pause, and coordinator downtime cost no time (S12).
 """
 
 from __future__ import annotations
@@ -21,12 +19,12 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import RetryPlan
     from amends_coordinator.core.model.saga import Intent
 
-LARGEST_DOUBLING = 40
-"""Delays stop doubling here, long before a number could overflow; the cap of the policy is reached much earlier."""
+MAX_EXPONENT = 40
+"""Keeps the shift small. Any policy's maximum delay is reached long before."""
 
 
 class Charge(Struct, frozen=True):
-    """What an attempt leaves of the budget: the new counts, the delay before the next one, and whether there is one."""
+    """The budget counters after an attempt, the next backoff, and whether the budget is exhausted."""
 
     refusals: int
     spent_us: int
@@ -36,15 +34,15 @@ class Charge(Struct, frozen=True):
 
 
 def backoff_us(retry: RetryPlan, attempt: int, fraction: float) -> int:
-    """The delay after attempt number `attempt`: doubled each time up to the cap, half of it fixed and half random."""
-    doubled = retry.initial_delay_us << min(attempt - 1, LARGEST_DOUBLING)
+    """Return the capped exponential backoff after `attempt`, with equal jitter."""
+    doubled = retry.initial_delay_us << min(attempt - 1, MAX_EXPONENT)
     delay = min(doubled, retry.maximum_delay_us)
     half = delay // 2
     return half + int((delay - half) * fraction)
 
 
 def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext) -> Charge:
-    """Charge an attempt that did not settle its call to the call's budget."""
+    """Charge an attempt that did not settle its call."""
     delay = backoff_us(retry, max(intent.attempt, 1), at.fraction)
     if answer.retry_delay_us is not None:
         delay = max(delay, min(answer.retry_delay_us, retry.maximum_delay_us))
@@ -59,5 +57,5 @@ def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext) -
 
 
 def stalled(intent: Intent, retry: RetryPlan) -> bool:
-    """Whether a call could not be sent for as long as its whole budget. It stays owed, but holds back nothing else."""
+    """Whether a call could not be sent for as long as its whole budget."""
     return intent.unsent_us >= retry.total_timeout_us

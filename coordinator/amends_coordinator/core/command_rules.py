@@ -1,7 +1,6 @@
-"""Decides the verbs of people (see verbs.py): what each does to the rows of a saga, or why it is refused.
+"""Decides operator commands.
 
-Nothing here makes a call. What may be called again is left waiting with its time come, and the driver announces it; so
-a verb can be decided by any node, and its decision holds no effect that anybody has to carry out.
+A command never makes a call. It marks calls as due and the driver announces them, so any node can decide a command.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.backward import Undoing, go_backward, roll_back, undoing_of_all
+from amends_coordinator.core.backward import UndoStatus, advance_rollback, roll_back, undo_statuses
 from amends_coordinator.core.commands import (
     Command,
     CommandRefusedError,
@@ -22,7 +21,7 @@ from amends_coordinator.core.commands import (
     RunNow,
     Terminate,
 )
-from amends_coordinator.core.draft import TOLD_ONLY, Draft
+from amends_coordinator.core.draft import INFORMATIONAL, Draft
 from amends_coordinator.core.forward import is_done
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.saga import Failure, Intent, Saga
@@ -35,7 +34,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
     StepKind,
 )
-from amends_coordinator.core.settle import ask_lookup, new_intent
+from amends_coordinator.core.settle import new_intent, schedule_lookup
 from amends_coordinator.core.transitions import IntentMove, SagaMove
 
 if TYPE_CHECKING:
@@ -44,15 +43,15 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import DeadLetter
 
-OF_THE_COORDINATOR = frozenset({DeadLetterReason.UNREADABLE, DeadLetterReason.DRIVER_FAILED})
-"""Dead letters about the coordinator's own faults: they are retried, and there is nothing to resolve."""
+COORDINATOR_FAULTS = frozenset({DeadLetterReason.UNREADABLE, DeadLetterReason.DRIVER_FAILED})
+"""Dead letters about the coordinator itself. They can be retried but not resolved."""
 
 
 def accept_abort(saga: Saga, reason: str, now: Instant) -> Saga | None:
-    """The saga's row after an abort was asked for; None where it is refused.
+    """Return the saga after an abort request, or None if the request is refused.
 
-    Decided from the saga's row alone, so that the ledger can do it in one statement. An abort that was accepted before,
-    or that finds the saga rolling back, changes nothing and is accepted again (S10).
+    The rule reads only the saga row, so the ledger can apply it in one statement. A repeated abort, or one that finds
+    the saga rolling back, is accepted and changes nothing (S10).
     """
     if saga.state is SagaState.COMMITTED or (saga.state is SagaState.RUNNING and saga.point_of_no_return_passed):
         return None
@@ -62,134 +61,126 @@ def accept_abort(saga: Saga, reason: str, now: Instant) -> Saga | None:
     return replace(saga, abort_requested=True, failure=failure, due_time=now, updated_time=now, progress_time=now)
 
 
-def is_asked_first(saga: Saga, letter_id: DeadLetterId) -> bool:
-    """Whether the participant is asked before a person's word about this dead letter is taken: its lookup could seal
-    that the action never will run, or say that it did.
-    """
+def needs_lookup_first(saga: Saga, letter_id: DeadLetterId) -> bool:
+    """Whether a lookup could settle this dead letter and must run before an operator resolves it."""
     letter = next((each for each in saga.dead_letters if each.id == letter_id), None)
     if letter is None or letter.step is None or letter.direction is not Direction.ACTION:
         return False
-    if not guards.letter_is_open(letter) or letter.reason in TOLD_ONLY:
+    if not guards.letter_is_open(letter) or letter.reason in INFORMATIONAL:
         return False
     step, action = saga.plan.by_name[letter.step], saga.intent(letter.step, Direction.ACTION)
     may_be_rejected = guards.may_be_rejected(saga.plan, step)
     return action is not None and action.unsettled and step.lookup_seals and may_be_rejected
 
 
-def decide_command(saga: Saga, verb: Command) -> Decision:
-    """What a person's verb does to a saga. The decision has rows to write and no calls; its saga is due now.
+def decide_command(saga: Saga, command: Command) -> Decision:
+    """Decide a command. The decision has no effects and makes the saga due now.
 
-    Args:
-        saga: the saga as it stands in the ledger; the write is to be refused if it has changed since.
-        verb: what is to be done, with the moment at which it is decided.
+    The caller must write it only if `saga` is still the stored version.
 
     Raises:
-        VerbRefusedError: it can't be done as the saga stands; nothing is to be written.
+        CommandRefusedError: The saga's state does not allow the command.
     """
-    draft = Draft(saga, verb.at)
-    match verb:
+    draft = Draft(saga, command.at)
+    match command:
         case RetryDeadLetter():
-            _retry(draft, _letter(draft, verb.letter), forced=verb.forced)
+            _retry(draft, _open_letter(draft, command.letter), forced=command.forced)
         case RequestLookup():
-            _ask_first(draft, _letter(draft, verb.letter))
+            _request_lookup(draft, _open_letter(draft, command.letter))
         case ResolveDeadLetter():
-            _resolve(draft, _letter(draft, verb.letter), verb)
+            _resolve(draft, _open_letter(draft, command.letter), command)
         case RunNow():
             _run_now(draft)
         case Terminate():
-            _terminate(draft, verb)
-    draft.got_on()
-    return replace(draft.finished(verb.at.now), effects=())
+            _terminate(draft, command)
+    draft.mark_progress()
+    return replace(draft.finished(command.at.now), effects=())
 
 
-def _letter(draft: Draft, letter_id: DeadLetterId) -> DeadLetter:
+def _open_letter(draft: Draft, letter_id: DeadLetterId) -> DeadLetter:
     letter = next((each for each in draft.dead_letters if each.id == letter_id), None)
     if letter is None:
         raise CommandRefusedError(Refusal.LETTER_NOT_FOUND, f"saga {draft.saga.id} has no dead letter {letter_id}")
     if not guards.letter_is_open(letter):
         raise CommandRefusedError(
-            Refusal.LETTER_CLOSED, f"dead letter {letter_id} is closed already: look at the saga before you go on"
+            Refusal.LETTER_CLOSED, f"dead letter {letter_id} is already closed; check the saga's current state"
         )
     return letter
 
 
-def _parked(draft: Draft, letter: DeadLetter) -> tuple[StepPlan, Intent]:
-    """The step and the parked call that a dead letter is about."""
+def _parked_call(draft: Draft, letter: DeadLetter) -> tuple[StepPlan, Intent]:
     intent = None if letter.step is None or letter.direction is None else draft.intent(letter.step, letter.direction)
-    if intent is None or letter.reason in TOLD_ONLY or intent.state is not IntentState.PARKED:
+    if intent is None or letter.reason in INFORMATIONAL or intent.state is not IntentState.PARKED:
         raise CommandRefusedError(
-            Refusal.NOTHING_TO_REPEAT, f"dead letter {letter.id} only tells you something; resolve it to close it"
+            Refusal.NOTHING_TO_REPEAT, f"dead letter {letter.id} has no call to retry; resolve it to close it"
         )
     return draft.plan.by_name[intent.step], intent
 
 
 def _retry(draft: Draft, letter: DeadLetter, *, forced: bool) -> None:
-    if letter.reason in OF_THE_COORDINATOR:
+    if letter.reason in COORDINATOR_FAULTS:
         draft.close_dead_letter(letter)
         return
-    step, parked = _parked(draft, letter)
+    step, parked = _parked_call(draft, letter)
     if parked.direction is Direction.COMPENSATION:
         _retry_compensation(draft, step, parked, forced=forced)
     else:
         _retry_action(draft, step, parked, forced=forced)
-    _take_up(draft)
+    _resume_rollback(draft)
 
 
 def _retry_compensation(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool) -> None:
-    undone = [name for name, state in undoing_of_all(draft).items() if state is Undoing.DONE]
+    undone = [name for name, state in undo_statuses(draft).items() if state is UndoStatus.DONE]
     if not guards.may_retry_compensation(undone, draft.plan.descendants[step.name]):
         raise CommandRefusedError(
             Refusal.OUT_OF_ORDER,
-            f"steps that depend on {step.name} are not undone yet; settle their dead letters first, newest first",
+            f"steps that depend on {step.name} are not compensated; settle their dead letters first, newest first",
         )
     expired = guards.key_expired(step.call(parked.direction), parked, draft.at.now)
     if expired and not forced:
-        raise _key_expired(step)
-    _call_again(draft, parked, although_forgotten=expired)
+        raise _key_expired_error(step)
+    _call_again(draft, parked, key_expired=expired)
 
 
 def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool) -> None:
     rolls_back = draft.saga.state in guards.ROLLING_BACK
-    forgotten = guards.key_expired(step.action, parked, draft.at.now)
-    expired = forgotten and not forced
+    window_ended = guards.key_expired(step.action, parked, draft.at.now)
+    expired = window_ended and not forced
     once = step.at_most_once and parked.unsettled
     if not (rolls_back or expired or once):
         _require_predecessors(draft, step)
         _stop_lookup(draft, step)
-        _call_again(draft, parked, although_forgotten=forgotten)
+        _call_again(draft, parked, key_expired=window_ended)
     elif step.lookup is not None and parked.attempt > 0:
         draft.move(parked, IntentMove.GIVEN_UP)
-        ask_lookup(draft, step)
+        schedule_lookup(draft, step)
     elif expired and not rolls_back:
-        raise _key_expired(step)
+        raise _key_expired_error(step)
     else:
         raise CommandRefusedError(
             Refusal.NOTHING_TO_REPEAT,
-            f"the action of {step.name} is not called again now, and it has no lookup; find out what became of it and"
-            " resolve the dead letter",
+            f"action {step.name} cannot be retried and has no lookup; check its outcome and resolve the dead letter",
         )
 
 
 def _require_predecessors(draft: Draft, step: StepPlan) -> None:
-    """All steps that come before it have to be done, not only those just before it: a person may have settled these
-    first.
-    """
-    for name, behind in draft.plan.descendants.items():
+    """Check all ancestors, because an operator may have resolved the direct predecessors out of order."""
+    for name, descendants in draft.plan.descendants.items():
         action = draft.intent(name, Direction.ACTION)
-        if step.name in behind and (action is None or not is_done(draft.plan, action)):
+        if step.name in descendants and (action is None or not is_done(draft.plan, action)):
             raise CommandRefusedError(Refusal.OUT_OF_ORDER, f"{step.name} comes after {name}; settle that one first")
 
 
-def _key_expired(step: StepPlan) -> CommandRefusedError:
+def _key_expired_error(step: StepPlan) -> CommandRefusedError:
     return CommandRefusedError(
         Refusal.KEY_EXPIRED,
-        f"the participant of {step.name} may have forgotten the key by now, and a repeated call could do it twice; find"
-        " out what became of it and resolve the dead letter, or force the retry",
+        f"the idempotency key of {step.name} may have expired, so a retry could run it twice;"
+        " check its outcome and resolve the dead letter, or force the retry",
     )
 
 
-def _call_again(draft: Draft, parked: Intent, *, although_forgotten: bool) -> None:
-    if although_forgotten:
+def _call_again(draft: Draft, parked: Intent, *, key_expired: bool) -> None:
+    if key_expired:
         draft.change(unproven=True)
     again = draft.move(parked, IntentMove.CALL_AGAIN)
     draft.put(
@@ -198,64 +189,66 @@ def _call_again(draft: Draft, parked: Intent, *, although_forgotten: bool) -> No
         spent_us=0,
         unsent_us=0,
         next_attempt_time=draft.at.now,
-        key_forced=although_forgotten or parked.key_forced,
+        key_forced=key_expired or parked.key_forced,
     )
 
 
-def _ask_first(draft: Draft, letter: DeadLetter) -> None:
-    """Have the lookup asked once: a single answer spends its budget."""
-    step, parked = _parked(draft, letter)
-    if not is_asked_first(draft.saga, letter.id):
-        raise CommandRefusedError(Refusal.NOTHING_TO_REPEAT, f"the lookup of {parked.step} can settle nothing here")
-    ask_lookup(draft, step)
+def _request_lookup(draft: Draft, letter: DeadLetter) -> None:
+    """Schedule one lookup attempt by starting with an exhausted budget."""
+    step, parked = _parked_call(draft, letter)
+    if not needs_lookup_first(draft.saga, letter.id):
+        raise CommandRefusedError(Refusal.NOTHING_TO_REPEAT, f"a lookup cannot settle step {parked.step}")
+    schedule_lookup(draft, step)
     lookup, retry = draft.intent(step.name, Direction.LOOKUP), step.call(Direction.LOOKUP).retry
     if lookup is not None:
         draft.put(lookup, refusals=retry.maximum_refusals, spent_us=retry.total_timeout_us)
-    _take_up(draft)
+    _resume_rollback(draft)
 
 
-def _resolve(draft: Draft, letter: DeadLetter, verb: ResolveDeadLetter) -> None:
-    if letter.reason in OF_THE_COORDINATOR:
+def _resolve(draft: Draft, letter: DeadLetter, command: ResolveDeadLetter) -> None:
+    if letter.reason in COORDINATOR_FAULTS:
         raise CommandRefusedError(
-            Refusal.RESOLUTION_REFUSED, "the coordinator itself failed on this saga: retry it, there is nothing to find"
+            Refusal.RESOLUTION_REFUSED, "a coordinator failure cannot be resolved; retry the dead letter instead"
         )
-    if letter.reason in TOLD_ONLY:
+    if letter.reason in INFORMATIONAL:
         draft.close_dead_letter(letter)
         return
-    step, parked = _parked(draft, letter)
+    step, parked = _parked_call(draft, letter)
     if parked.direction is Direction.COMPENSATION:
-        if not guards.may_waive_compensation(verb.resolution):
+        if not guards.may_waive_compensation(command.resolution):
             raise CommandRefusedError(
                 Refusal.RESOLUTION_REFUSED,
-                f"the compensation of {step.name} is still owed: retry it, or undo the step by hand and say so",
+                f"the compensation of {step.name} is still owed; retry it, or undo the step manually"
+                " and resolve it as UNDONE_BY_HAND",
             )
-        _found(draft, parked, verb)
+        _record_resolution(draft, parked, command)
     else:
-        _resolve_action(draft, step, parked, verb)
-    _take_up(draft)
+        _resolve_action(draft, step, parked, command)
+    _resume_rollback(draft)
 
 
-def _resolve_action(draft: Draft, step: StepPlan, parked: Intent, verb: ResolveDeadLetter) -> None:
+def _resolve_action(draft: Draft, step: StepPlan, parked: Intent, command: ResolveDeadLetter) -> None:
     cannot_be_undone = step.kind is not StepKind.COMPENSATABLE
-    if verb.resolution is Resolution.UNDONE_BY_HAND and cannot_be_undone:
+    if command.resolution is Resolution.UNDONE_BY_HAND and cannot_be_undone:
         raise CommandRefusedError(
-            Refusal.RESOLUTION_REFUSED, f"step {step.name} is not one that is undone; say whether it happened"
+            Refusal.RESOLUTION_REFUSED,
+            f"step {step.name} has no compensation; resolve it as HAPPENED or DID_NOT_HAPPEN",
         )
-    if verb.resolution is Resolution.HAPPENED and verb.response is None and _is_response_read(draft, step):
+    if command.resolution is Resolution.HAPPENED and command.response is None and _is_response_read(draft, step):
         raise CommandRefusedError(
-            Refusal.RESPONSE_REQUIRED, f"the response of {step.name} is read later, so it has to be given with this"
+            Refusal.RESPONSE_REQUIRED, f"the response of {step.name} is required because the saga reads it later"
         )
     lookup = draft.intent(step.name, Direction.LOOKUP)
     if lookup is not None and lookup.state is IntentState.PENDING:
-        draft.move(lookup, IntentMove.NOT_WANTED)
-    found = _found(draft, parked, verb)
-    rejected = verb.resolution is not Resolution.HAPPENED and guards.may_be_rejected(draft.plan, step)
+        draft.move(lookup, IntentMove.DROP)
+    found = _record_resolution(draft, parked, command)
+    rejected = command.resolution is not Resolution.HAPPENED and guards.may_be_rejected(draft.plan, step)
     if draft.saga.state is SagaState.RUNNING and rejected:
         failure = Failure(
             step=step.name,
-            reason=f"RESOLVED_{verb.resolution}",
+            reason=f"RESOLVED_{command.resolution}",
             status_code=found.last_code,
-            message=f"{verb.person} found that it {_said(verb.resolution)}",
+            message=f"{command.person} found that it {_describe(command.resolution)}",
             time=draft.at.now,
         )
         roll_back(draft, failure)
@@ -267,49 +260,45 @@ def _is_response_read(draft: Draft, step: StepPlan) -> bool:
     return step.compensation is not None and step.compensation.needs_response
 
 
-def _found(draft: Draft, parked: Intent, verb: ResolveDeadLetter) -> Intent:
-    response = parked.response if verb.response is None else verb.response
+def _record_resolution(draft: Draft, parked: Intent, command: ResolveDeadLetter) -> Intent:
+    response = parked.response if command.response is None else command.response
     return draft.move(
         parked,
-        IntentMove.PERSON_FOUND,
-        resolution=verb.resolution,
-        resolved_by=verb.person,
+        IntentMove.RESOLVE,
+        resolution=command.resolution,
+        resolved_by=command.person,
         response=response,
         unsettled=False,
     )
 
 
-def _said(resolution: Resolution) -> str:
+def _describe(resolution: Resolution) -> str:
     return "did not happen" if resolution is Resolution.DID_NOT_HAPPEN else "was undone by hand"
 
 
 def _run_now(draft: Draft) -> None:
     if draft.saga.state.ended and draft.saga.due_time is None:
-        raise CommandRefusedError(
-            Refusal.SAGA_ENDED, f"saga {draft.saga.id} is {draft.saga.state}: nothing is left to do"
-        )
+        raise CommandRefusedError(Refusal.SAGA_ENDED, f"saga {draft.saga.id} is already {draft.saga.state}")
     for intent in draft.intents:
         if intent.waiting:
             draft.put(intent, next_attempt_time=draft.at.now)
 
 
-def _terminate(draft: Draft, verb: Terminate) -> None:
+def _terminate(draft: Draft, command: Terminate) -> None:
     if draft.saga.state.ended:
-        raise CommandRefusedError(
-            Refusal.SAGA_ENDED, f"saga {draft.saga.id} is {draft.saga.state}: nothing is left to do"
-        )
+        raise CommandRefusedError(Refusal.SAGA_ENDED, f"saga {draft.saga.id} is already {draft.saga.state}")
     if draft.saga.state is SagaState.RUNNING and draft.saga.point_of_no_return_passed:
         for step in draft.plan.steps:
             _terminate_forward(draft, step)
         return
     if draft.saga.state is SagaState.RUNNING:
-        failure = Failure(step=None, reason="TERMINATED", status_code="", message=verb.reason, time=draft.at.now)
+        failure = Failure(step=None, reason="TERMINATED", status_code="", message=command.reason, time=draft.at.now)
         draft.change(failure=draft.saga.failure or failure)
         draft.move_saga(SagaMove.ROLL_BACK)
     for step in draft.plan.steps:
         _terminate_backward(draft, step)
-    _take_up(draft)
-    go_backward(draft)
+    _resume_rollback(draft)
+    advance_rollback(draft)
 
 
 def _terminate_forward(draft: Draft, step: StepPlan) -> None:
@@ -318,7 +307,7 @@ def _terminate_forward(draft: Draft, step: StepPlan) -> None:
         _park_terminated(draft, new_intent(draft, step, Direction.ACTION))
     elif action.state in (IntentState.PENDING, IntentState.UNKNOWN):
         _stop_lookup(draft, step)
-        _park_terminated(draft, _stopped(draft, action))
+        _park_terminated(draft, _cancel_attempt(draft, action))
 
 
 def _terminate_backward(draft: Draft, step: StepPlan) -> None:
@@ -326,15 +315,15 @@ def _terminate_backward(draft: Draft, step: StepPlan) -> None:
     if action is None:
         return
     compensation = draft.intent(step.name, Direction.COMPENSATION)
-    asked = _stop_lookup(draft, step)
+    had_lookup = _stop_lookup(draft, step)
     if action.state is IntentState.PENDING and (step.kind is StepKind.READ_ONLY or _is_nothing_owed(action)):
-        draft.move(action, IntentMove.NOT_WANTED)
-    elif action.state is IntentState.PENDING or (action.state is IntentState.UNKNOWN and asked):
-        _park_terminated(draft, _stopped(draft, action))
+        draft.move(action, IntentMove.DROP)
+    elif action.state is IntentState.PENDING or (action.state is IntentState.UNKNOWN and had_lookup):
+        _park_terminated(draft, _cancel_attempt(draft, action))
     elif step.compensation is not None and guards.owes_undoing(action):
         owed = compensation or new_intent(draft, step, Direction.COMPENSATION)
         if owed.state is IntentState.PENDING:
-            _park_terminated(draft, owed if compensation is None else _stopped(draft, owed))
+            _park_terminated(draft, owed if compensation is None else _cancel_attempt(draft, owed))
 
 
 def _is_nothing_owed(action: Intent) -> bool:
@@ -342,16 +331,16 @@ def _is_nothing_owed(action: Intent) -> bool:
 
 
 def _stop_lookup(draft: Draft, step: StepPlan) -> bool:
-    """Close a lookup that isn't over; answers whether there was one."""
+    """Close a pending lookup and return whether there was one."""
     lookup = draft.intent(step.name, Direction.LOOKUP)
     if lookup is None or lookup.state is not IntentState.PENDING:
         return False
-    draft.move(_stopped(draft, lookup), IntentMove.GIVEN_UP)
+    draft.move(_cancel_attempt(draft, lookup), IntentMove.GIVEN_UP)
     return True
 
 
-def _stopped(draft: Draft, intent: Intent) -> Intent:
-    """A call in flight is not waited for any more: what becomes of it is unknown."""
+def _cancel_attempt(draft: Draft, intent: Intent) -> Intent:
+    """Close an attempt in flight with an unknown outcome."""
     if not intent.in_flight:
         return intent
     answer = Answer(outcome=Outcome.UNKNOWN, message="it was cancelled because the saga was terminated")
@@ -362,6 +351,6 @@ def _park_terminated(draft: Draft, intent: Intent) -> None:
     draft.park(intent, DeadLetterReason.TERMINATED)
 
 
-def _take_up(draft: Draft) -> None:
+def _resume_rollback(draft: Draft) -> None:
     if draft.saga.state is SagaState.COMPENSATION_FAILED:
-        draft.move_saga(SagaMove.TAKEN_UP_AGAIN)
+        draft.move_saga(SagaMove.RESUMED)

@@ -1,39 +1,34 @@
-"""What people do to a saga: abort it, retry or resolve what is parked, have it tried now, terminate it.
-
-A verb is decided by whoever receives it, not by the node that drives the saga, so it never makes a call itself: it only
-writes down what may be done next, and the driver goes on from there. Each acts on the saga as it saw it; the ledger
-applies it only if nobody wrote the saga in between.
-"""
+"""Operator commands and the reasons to refuse them. `command_rules` decides them."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
-from amends_coordinator.core.model.states import Resolution, Word
+from amends_coordinator.core.model.states import FastStrEnum, Resolution
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.events import EventContext
     from amends_coordinator.core.model.ids import DeadLetterId
 
 
-class Refusal(Word):
-    """Why a verb is refused; nothing was changed."""
+class Refusal(FastStrEnum):
+    """Why a command was refused."""
 
-    LETTER_NOT_FOUND = "the saga has no such dead letter"
-    LETTER_CLOSED = "the dead letter is closed already"
-    NOTHING_TO_REPEAT = "there is no call that could be repeated; resolve the dead letter"
-    OUT_OF_ORDER = "calls that have to come first are not settled yet"
-    KEY_EXPIRED = "the participant may have forgotten the key by now: a repeated call could do it twice"
-    RESOLUTION_REFUSED = "this dead letter can't be resolved like that"
-    RESPONSE_REQUIRED = "a later call reads the response, so it has to be given"
-    PAST_POINT_OF_NO_RETURN = "the saga is past its point of no return and only goes forward"
+    LETTER_NOT_FOUND = "the dead letter does not exist"
+    LETTER_CLOSED = "the dead letter is already closed"
+    NOTHING_TO_REPEAT = "there is no call to retry"
+    OUT_OF_ORDER = "other calls must be settled first"
+    KEY_EXPIRED = "the idempotency key may have expired"
+    RESOLUTION_REFUSED = "the resolution does not apply to this dead letter"
+    RESPONSE_REQUIRED = "a later call needs the action's response"
+    PAST_POINT_OF_NO_RETURN = "the saga is past its point of no return"
     SAGA_ENDED = "the saga has ended"
-    ACTION_HAPPENED = "the participant says that the action happened"
+    ACTION_HAPPENED = "the participant reports that the action happened"
 
 
 class CommandRefusedError(Exception):
-    """A verb can't be carried out on the saga as it stands. `refusal` says why; the text says what to do."""
+    """The saga's state does not allow the command. The message says what to do instead."""
 
     def __init__(self, refusal: Refusal, message: str) -> None:
         super().__init__(message)
@@ -42,7 +37,7 @@ class CommandRefusedError(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryDeadLetter:
-    """Give what is parked a fresh budget. `forced`: also where the participant may have forgotten the key."""
+    """Retry a parked call with a fresh budget. `forced` allows this after its idempotency key has expired."""
 
     at: EventContext
     letter: DeadLetterId
@@ -51,7 +46,7 @@ class RetryDeadLetter:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RequestLookup:
-    """Have the lookup of a parked action asked once before a person's word about it is taken."""
+    """Run a parked action's lookup once, before an operator's resolution is accepted."""
 
     at: EventContext
     letter: DeadLetterId
@@ -59,9 +54,7 @@ class RequestLookup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResolveDeadLetter:
-    """Settle what is parked by what `person` found. `response`: the action's, where it happened and something reads
-    it.
-    """
+    """Settle a parked call with an operator's finding and, if later calls read it, the action's `response`."""
 
     at: EventContext
     letter: DeadLetterId
@@ -72,14 +65,14 @@ class ResolveDeadLetter:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunNow:
-    """Try now whatever waits for its time."""
+    """Skip the backoff of every waiting call."""
 
     at: EventContext
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terminate:
-    """Stop the saga where it is: from now on only what a person retries is called."""
+    """Stop the saga. Afterwards only calls that an operator retries are made."""
 
     at: EventContext
     reason: str

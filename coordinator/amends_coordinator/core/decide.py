@@ -1,7 +1,7 @@
-"""The one entrance of the core: `decide(saga, event)` says what an event means.
+"""The core's entry point.
 
-Pure: the same saga and event give the same decision, always. The engine writes the decision's records, waits until they
-are durable, carries out its effects, and feeds what happened back in.
+`decide` is deterministic. The engine writes the decision's records, waits until they are durable, runs its effects and
+feeds the results back as events.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.backward import go_backward, grace_end, roll_back
+from amends_coordinator.core.backward import advance_rollback, grace_end, roll_back
 from amends_coordinator.core.draft import Draft
-from amends_coordinator.core.forward import go_forward, go_on_compensated, waits_for_calls
-from amends_coordinator.core.model.answer import Answer, heard
+from amends_coordinator.core.forward import advance_forward, advance_on_compensated, waits_for_calls
+from amends_coordinator.core.model.answer import Answer, reclassify
 from amends_coordinator.core.model.effects import IgnoreLateAnswer, WakeAt
 from amends_coordinator.core.model.events import (
     Adopted,
@@ -54,23 +54,19 @@ if TYPE_CHECKING:
 
 
 OVERDUE_US = 5_000_000
-"""A saga whose call is in flight is looked at again this long after the call's deadline, should its driver be gone."""
+"""A saga becomes due this long after a call's deadline, in case its driver is gone."""
 
 TIMED_OUT = "TIMED_OUT"
-LATE = "the saga did not end within its timeout"
+TIMEOUT_MESSAGE = "the saga did not end within its timeout"
 ABORTED = "ABORTED"
-FORGOTTEN = "the participant may have forgotten the key by now, so the call can't be repeated"
+KEY_EXPIRED_MESSAGE = "not retried because the idempotency key may have expired"
 
 
 def decide(saga: Saga, event: Event) -> Decision:
-    """What an event means for a saga.
-
-    Args:
-        saga: the saga as it was made durable last.
-        event: what happened, with the moment at which it is decided.
+    """Apply an event to the last durable version of a saga.
 
     Raises:
-        IllegalTransitionError: the event can't happen in this state; a fault of the caller or of amends.
+        IllegalTransitionError: The event is impossible in this state, which indicates a bug.
     """
     draft = Draft(saga, event.at)
     match event:
@@ -109,7 +105,7 @@ def _end_attempt(draft: Draft, intent: Intent, answer: Answer) -> None:
     failure: Failure | None = None
     if intent.direction is ACTION:
         if answer.outcome is not Outcome.SUCCEEDED:
-            answer = heard(step.action, answer)
+            answer = reclassify(step.action, answer)
         failure = settle_action(draft, step, draft.close_attempt(intent, answer), answer)
     elif intent.direction is Direction.LOOKUP:
         failure = settle_lookup(draft, step, draft.close_attempt(intent, answer), answer)
@@ -125,11 +121,11 @@ def _roll_back_for(draft: Draft, failure: Failure | None) -> None:
 
 
 def _fail_binding(draft: Draft, event: BindingFailed) -> None:
-    """A request that can't be built was never sent: the action did not happen; anything else needs a person."""
+    """Handle a request that cannot be built: reject the action if possible, give up a lookup, park anything else."""
     intent = draft.intent(event.step, event.direction)
     if intent is None or not intent.in_flight or intent.attempt != 1:
-        # A later attempt sends the bytes of the first one, so what it is about may have happened already.
-        raise IllegalTransitionError(f"{event.step}/{event.direction} doesn't begin now: its binding can't fail")
+        # Retries reuse the first attempt's bytes, and the call may already have taken effect.
+        raise IllegalTransitionError(f"{event.step}/{event.direction}: only a first attempt can fail to bind")
     message = f"the request can't be built: {event.message}"
     unsent = draft.put(intent, attempt=0, attempts=(), last_error=message)
     failure: Failure | None = None
@@ -141,12 +137,12 @@ def _fail_binding(draft: Draft, event: BindingFailed) -> None:
     else:
         draft.park(unsent, DeadLetterReason.REFUSED)
     if failure is not None and draft.saga.state is RUNNING:
-        _take_back(draft, event.beside)
+        _take_back(draft, event.siblings)
         roll_back(draft, failure)
 
 
 def _take_back(draft: Draft, keys: Iterable[tuple[StepName, Direction]]) -> None:
-    """Calls that were about to be made when their saga began to roll back: they wait again, as if not announced."""
+    """Withdraw attempts that were announced but will not be sent, because the saga now rolls back."""
     for key in keys:
         intent = draft.intent(*key)
         if intent is not None and intent.in_flight:
@@ -154,22 +150,21 @@ def _take_back(draft: Draft, keys: Iterable[tuple[StepName, Direction]]) -> None
 
 
 def _apply_abort(draft: Draft) -> None:
-    """An abort that the ledger has accepted rolls the saga back; its reason stands in the row already."""
+    """Roll back for an accepted abort. The saga row already holds its reason."""
     if draft.saga.abort_requested and guards.abort_applies(draft.saga):
         roll_back(draft, Failure(step=None, reason=ABORTED, status_code="", message="", time=draft.at.now))
 
 
 def _apply_timeout(draft: Draft) -> None:
-    """Before the point of no return the saga's timeout is an abort by the coordinator."""
     if _is_late(draft) and guards.abort_applies(draft.saga):
-        failure = Failure(step=None, reason=TIMED_OUT, status_code="", message=LATE, time=draft.at.now)
+        failure = Failure(step=None, reason=TIMED_OUT, status_code="", message=TIMEOUT_MESSAGE, time=draft.at.now)
         roll_back(draft, failure)
 
 
 def _report_timeout(draft: Draft) -> None:
-    """Behind the point of no return a saga that is late goes on, but a person is told, once."""
+    """Past the point of no return a timeout opens one dead letter, and the saga continues."""
     if _is_late(draft) and draft.saga.point_of_no_return_passed and not _timeout_reported(draft):
-        draft.open_dead_letter(None, None, DeadLetterReason.TIMED_OUT, LATE)
+        draft.open_dead_letter(None, None, DeadLetterReason.TIMED_OUT, TIMEOUT_MESSAGE)
 
 
 def _is_late(draft: Draft) -> bool:
@@ -182,28 +177,27 @@ def _timeout_reported(draft: Draft) -> bool:
 
 
 def _report_failure(draft: Draft, event: DriverFailed) -> None:
-    """Tell a person, once, that the coordinator itself can't get on with the saga."""
-    told = DeadLetterReason.DRIVER_FAILED
-    if not any(letter.reason is told and guards.letter_is_open(letter) for letter in draft.dead_letters):
-        draft.open_dead_letter(None, None, told, event.message)
+    reason = DeadLetterReason.DRIVER_FAILED
+    if not any(letter.reason is reason and guards.letter_is_open(letter) for letter in draft.dead_letters):
+        draft.open_dead_letter(None, None, reason, event.message)
 
 
 def _give_up_forgotten(draft: Draft) -> None:
-    """What waited until the participant may have forgotten its key is not repeated any more."""
+    """Stop retrying calls whose idempotency key expired during their backoff."""
     for found in draft.pending:
         if found.next_attempt_time is None or found.direction is Direction.LOOKUP:
-            continue  # nothing of it waits
+            continue
         intent = draft.intent(found.step, found.direction)
         if intent is None or not intent.waiting:
-            continue  # what was given up before it has begun to roll the saga back, and settled it
+            continue  # an earlier iteration started the rollback, which settled this call
         step = draft.plan.by_name[intent.step]
         if not guards.key_expired(step.call(intent.direction), intent, draft.at.now):
             continue
-        told = draft.put(intent, last_error=f"{intent.last_error} ({FORGOTTEN})")
+        expired = draft.put(intent, last_error=f"{intent.last_error} ({KEY_EXPIRED_MESSAGE})")
         if intent.direction is Direction.COMPENSATION:
-            draft.park(told, DeadLetterReason.BUDGET_SPENT)
+            draft.park(expired, DeadLetterReason.BUDGET_SPENT)
         else:
-            _roll_back_for(draft, give_up_action(draft, step, told, Answer(outcome=Outcome.UNKNOWN)))
+            _roll_back_for(draft, give_up_action(draft, step, expired, Answer(outcome=Outcome.UNKNOWN)))
 
 
 def _clamp_future_times(draft: Draft) -> None:
@@ -226,10 +220,9 @@ def _clamp_future_times(draft: Draft) -> None:
 
 
 def _settle_orphans(draft: Draft, found: Saga) -> None:
-    """What an earlier incarnation had in flight ended unknown; it is repeated at once, whatever the budget says, unless
-    it was to run at most once.
+    """Close the attempts that the previous owner had in flight as unknown, and retry them free of charge.
 
-    Only what was found in flight is an orphan: a lookup that the timeout has just announced is this decision's own.
+    Orphans are taken from `found`, because the draft may hold a lookup that this decision announced.
     """
     for orphan in (intent for intent in found.intents if guards.may_have_been_sent(intent)):
         intent = draft.intent(*orphan.key)
@@ -252,16 +245,16 @@ def _advance(draft: Draft) -> None:
         _apply_abort(draft)
     if draft.at.now >= draft.saga.deadline_time:
         _apply_timeout(draft)
-    if draft.plan.keys_are_forgotten:
+    if draft.plan.has_idempotency_window:
         _give_up_forgotten(draft)
     state = draft.saga.state
     if state is RUNNING:
-        go_forward(draft)
+        advance_forward(draft)
         return
     if state is SagaState.COMPENSATING:
-        go_backward(draft)
+        advance_rollback(draft)
     if draft.saga.state is SagaState.COMPENSATED:
-        go_on_compensated(draft)
+        advance_on_compensated(draft)
 
 
 def _with_wake_up(draft: Draft) -> Decision:
@@ -272,7 +265,6 @@ def _with_wake_up(draft: Draft) -> Decision:
 
 
 def _due_time(draft: Draft) -> Instant | None:
-    """When the saga has to be looked at next, by itself."""
     saga = draft.saga
     state = saga.state
     times: list[Instant] = []
@@ -293,8 +285,6 @@ def _due_time(draft: Draft) -> Instant | None:
 
 
 def _overdue_time(draft: Draft, intent: Intent) -> Instant:
-    """When a call in flight should have ended for some time. One that is overdue already is looked at again later, not
-    at once and for ever.
-    """
+    """An overdue call is checked again after a delay, which avoids a busy loop."""
     timeout_us = draft.plan.by_name[intent.step].call(intent.direction).timeout_us
     return Instant(max(draft.at.now, intent.attempt_start_time + timeout_us) + OVERDUE_US)

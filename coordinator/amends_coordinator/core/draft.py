@@ -1,4 +1,4 @@
-"""A decision while it is being made: collects changed rows and effects, and hands out the finished `Decision`."""
+"""Builds a `Decision` by collecting changed rows and effects."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.events import EventContext
 
 
-TOLD_ONLY = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT})
-"""Dead letters that only tell a person something: no call waits for them."""
+INFORMATIONAL = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT})
+"""Dead letters that block no call."""
 
 
 class IntentChanges(TypedDict, total=False):
-    """Columns of an intent's row that a decision may change; see `Intent`."""
+    """The fields of `Intent` that a decision may change."""
 
     state: IntentState
     attempt: int
@@ -63,7 +63,7 @@ class IntentChanges(TypedDict, total=False):
 
 
 class SagaChanges(TypedDict, total=False):
-    """Columns of a saga's row that a decision may change; see `Saga`."""
+    """The fields of `Saga` that a decision may change."""
 
     state: SagaState
     failure: Failure | None
@@ -74,18 +74,16 @@ class SagaChanges(TypedDict, total=False):
 
 
 class Draft:
-    """The saga under decision. Every change of a row goes through it, so that none is forgotten in the records.
+    """A decision in progress. All changes go through the draft, so the records cannot miss one.
 
-    A row that is changed for the first time is copied; the copy belongs to the draft and is filled in until the
-    decision
-    is finished. What was decided before stays as it is.
+    Rows are immutable. Methods that change an intent return the new row, which the caller must use from then on.
     """
 
     def __init__(self, saga: Saga, at: EventContext) -> None:
         self.plan = saga.plan
         self.at = at
         self.saga = saga
-        """The saga's row so far. Its `intents` are brought up to date by `finished`; read them through `intent`."""
+        """The saga row. Its `intents` are stale until `finished`; use `intent` instead."""
         self._before = saga
         self._intents = {(intent.step, intent.direction): intent for intent in saga.intents}
         self._changed: dict[tuple[StepName, Direction], Intent] = {}
@@ -93,64 +91,57 @@ class Draft:
         self._letters = {letter.id: letter for letter in saga.dead_letters} if saga.dead_letters else {}
         self._letters_changed: dict[DeadLetterId, None] = {}
         self._effects: list[Effect] = []
-        self._got_on = False
+        self._progressed = False
 
     @property
     def intents(self) -> tuple[Intent, ...]:
-        """All intents so far, in the order in which they were announced."""
         return tuple(self._intents.values())
 
     @property
     def actions(self) -> list[Intent]:
-        """The intents of actions so far."""
         return [intent for intent in self._intents.values() if intent.direction is ACTION]
 
     @property
     def pending(self) -> list[Intent]:
-        """The intents so far that are in flight or wait for their time."""
         return [intent for intent in self._intents.values() if intent.state is PENDING]
 
     @property
     def dead_letters(self) -> Collection[DeadLetter]:
-        """All dead letters so far."""
         return self._letters.values()
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
-        """The intent of a step and direction as it is so far."""
         return self._intents.get((step, direction))
 
     def put(self, intent: Intent, **changes: Unpack[IntentChanges]) -> Intent:
-        """Add an intent's row, or change columns of it; answers the row as it is now."""
+        """Add or update an intent and return the new row."""
         key = intent.key
         row = self._changed[key] = self._intents[key] = replace(intent, updated_time=self.at.now, **changes)
         return row
 
     def move(self, intent: Intent, move: IntentMove, **changes: Unpack[IntentChanges]) -> Intent:
-        """Move an intent as the table says, and change columns of it; it waits for nothing any more, and nobody has to
-        look after it if it was parked.
-        """
+        """Apply a state transition, clear the backoff, and close the dead letters of a parked intent."""
         if intent.state is IntentState.PARKED:
             for letter in self.open_letters(intent.step, intent.direction):
                 self.close_dead_letter(letter)
-        self._got_on = True
+        self._progressed = True
         changes["state"] = move_intent(intent.state, move)
         changes["next_attempt_time"] = None
         return self.put(intent, **changes)
 
     def announce(self, intent: Intent, deadline_time: Instant) -> None:
-        """Write down that the next attempt may now be made, and have it made once that is durable."""
+        """Record the next attempt and add the effect that sends it."""
         number = intent.attempt + 1
-        self._got_on = self._got_on or number == 1
+        self._progressed = self._progressed or number == 1
         attempts = (*intent.attempts, Attempt(number=number, node=self.at.node, start_time=self.at.now))
         left_out = intent.attempts_left_out
         if len(attempts) > FIRST_ATTEMPTS_KEPT + LAST_ATTEMPTS_KEPT:
-            attempts, left_out = _cut(attempts, left_out)
+            attempts, left_out = _trim_attempts(attempts, left_out)
         self.put(intent, attempt=number, attempts=attempts, attempts_left_out=left_out, next_attempt_time=None)
         self._announced[intent.step, intent.direction] = None
         self._effects.append(CALL_OF[intent.direction](intent.step, number, deadline_time))
 
     def close_attempt(self, intent: Intent, answer: Answer) -> Intent:
-        """Write down how the newest attempt ended."""
+        """Record the outcome of the latest attempt."""
         *before, last = intent.attempts
         attempts = (
             *before,
@@ -161,18 +152,15 @@ class Draft:
         return self.put(intent, attempts=attempts, last_error=answer.message, last_code=answer.status_code)
 
     def move_saga(self, move: SagaMove) -> None:
-        """Move the saga as the table says."""
-        self._got_on = True
+        self._progressed = True
         self.change(state=move_saga(self.saga.state, move))
 
     def change(self, **changes: Unpack[SagaChanges]) -> None:
-        """Change columns of the saga's row."""
         self.saga = replace(self.saga, **changes)
 
     def open_dead_letter(
         self, step: StepName | None, direction: Direction | None, reason: DeadLetterReason, error: str
     ) -> None:
-        """Ask for a person."""
         number = len(self._letters) + 1
         where = f"{step or '-'}/{direction.value.lower() if direction else '-'}"
         letter = DeadLetter(
@@ -188,37 +176,35 @@ class Draft:
         self.effect(Park(letter))
 
     def close_dead_letter(self, letter: DeadLetter) -> None:
-        """Write down that a dead letter needs nobody any more."""
         self._letters[letter.id] = replace(letter, closed_time=self.at.now)
         self._letters_changed[letter.id] = None
 
     def open_letters(self, step: StepName, direction: Direction) -> tuple[DeadLetter, ...]:
-        """The open dead letters that say that a call is parked."""
+        """Return the open dead letters that block a call."""
         return tuple(
             letter
             for letter in self._letters.values()
             if letter.closed_time is None
             and letter.step == step
             and letter.direction is direction
-            and letter.reason not in TOLD_ONLY
+            and letter.reason not in INFORMATIONAL
         )
 
     def park(self, intent: Intent, reason: DeadLetterReason) -> None:
-        """Stop a call until a person has decided."""
+        """Suspend a call until an operator decides."""
         if intent.state is not IntentState.PARKED:
-            self.move(intent, IntentMove.NEEDS_PERSON)
+            self.move(intent, IntentMove.PARK)
         self.open_dead_letter(intent.step, intent.direction, reason, intent.last_error)
 
     def effect(self, effect: Effect) -> None:
-        """Have something done once the records are durable."""
         self._effects.append(effect)
 
-    def got_on(self) -> None:
-        """Write down that the saga gets on although no state changes: a person has done something."""
-        self._got_on = True
+    def mark_progress(self) -> None:
+        """Advance `progress_time` even if no state changes."""
+        self._progressed = True
 
     def finished(self, due_time: Instant | None) -> Decision:
-        """The decision, with the saga's next due time."""
+        """Return the decision, with the saga's next due time."""
         before, saga = self._before, self.saga
         now = max(self.at.now, saga.created_time)  # list queries and durations rely on this order
         rows_changed = self._changed or self._letters_changed or saga != before
@@ -236,14 +222,16 @@ class Draft:
             dead_letters=tuple(self._letters.values()) if letters_changed else saga.dead_letters,
             due_time=due_time,
             updated_time=now,
-            progress_time=now if self._got_on else saga.progress_time,
+            progress_time=now if self._progressed else saga.progress_time,
             ended_time=now if saga.state.ended and saga.ended_time is None else saga.ended_time,
         )
         return Decision(decided, records, tuple(self._effects), changed=True)
 
 
-def _cut(attempts: tuple[Attempt, ...], left_out: Mapping[str, int]) -> tuple[tuple[Attempt, ...], Mapping[str, int]]:
-    """Attempts that are one too many: the first and the last ones are kept whole, the rest as counts by status code."""
+def _trim_attempts(
+    attempts: tuple[Attempt, ...], left_out: Mapping[str, int]
+) -> tuple[tuple[Attempt, ...], Mapping[str, int]]:
+    """Replace the oldest middle attempt by a count under its status code."""
     oldest = attempts[FIRST_ATTEMPTS_KEPT]
     counts = Counter(left_out)
     counts[oldest.status_code or "NO_ANSWER"] += 1

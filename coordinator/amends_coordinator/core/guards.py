@@ -1,8 +1,7 @@
-"""The rules that keep the promises, one named predicate each.
+"""The safety rules, one predicate each.
 
-Each was found by a timeline that breaks a promise without it. The tests take them away one by one and demand that the
-search finds that timeline again (tests/model/test_guards.py), so the rest of the core asks them through this
-module: `guards.is_proof(…)`.
+tests/model/test_guards.py replaces each predicate in turn and requires the model checker to find a violation. Call them
+through the module, as in `guards.is_proof(...)`, so that the replacement takes effect.
 """
 
 from __future__ import annotations
@@ -35,59 +34,54 @@ REFUSALS = frozenset({Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_
 
 
 def is_open(intent: Intent | None, event: AttemptEnded) -> bool:
-    """Whether an answer is to the attempt that is in flight: one to attempt n never decides attempt n + 1."""
+    """Whether an answer belongs to the attempt in flight. An answer to attempt n never decides attempt n + 1."""
     return intent is not None and intent.in_flight and intent.attempt == event.attempt
 
 
 def is_proof(intent: Intent, outcome: Outcome) -> bool:
-    """Whether a refusal proves that the action did not happen and never will. After an attempt that ended unknown an
-    unsealed one may be the echo of our own success, or the delayed call may still arrive: it means "not yet".
+    """Whether a refusal proves that the action never runs.
+
+    After an unknown attempt, an unsealed refusal may be caused by our own success, or the delayed call may yet arrive.
     """
     return outcome is Outcome.REJECTED_SEALED or (outcome is Outcome.REJECTED and not intent.unsettled)
 
 
 def seal_counts(lookup: Intent, action: Intent) -> bool:
-    """Whether a lookup's seal is about the action: a participant can promise that it never runs a key, not that the one
-    which was called with the action doesn't.
-    """
+    """Whether a lookup's seal covers the action. A participant can seal a key only for itself."""
     return action.participant in ("", lookup.participant)
 
 
 def may_be_rejected(plan: Plan, step: StepPlan) -> bool:
-    """Whether a step can be refused for good; behind the point of no return none can."""
+    """Whether a refusal can be final. Steps after the point of no return are never rejected."""
     return step.name not in plan.forward_only
 
 
 def may_be_guessed(step: StepPlan) -> bool:
-    """Whether an unknown action may be taken as having happened or not. A pivot is never guessed."""
+    """Whether an unknown outcome may be assumed either way. A pivot's may not."""
     return step.kind is not StepKind.PIVOT
 
 
 def may_repeat_action(state: SagaState, step: StepPlan, intent: Intent, now: Instant) -> bool:
-    """Whether an action may be called again: never once the saga rolls back, nor after an unknown attempt if it was to
-    run at most once, nor when the participant may have forgotten the key.
-    """
+    """Whether an action may be retried. A rollback, `at_most_once` and an expired key each forbid it."""
     if state in ROLLING_BACK:
         return False
     return not (intent.unsettled and step.at_most_once) and not key_expired(step.action, intent, now)
 
 
 def key_expired(call: CallPlan, intent: Intent, now: Instant) -> bool:
-    """Whether the participant may have forgotten the key of a call that may have run: repeated, it could run twice."""
+    """Whether a call that may have run is past its idempotency window, so that a retry could run it twice."""
     window_us = call.idempotency_window_us
     return window_us > 0 and intent.unsettled and not intent.key_forced and now > intent.created_time + window_us
 
 
 def finds_its_work(step: StepPlan, action: Intent) -> bool:
-    """Whether the compensation can be called: never with an empty id because the action's response is missing."""
+    """Whether the compensation can identify its work. It is never called with an id from a missing response."""
     compensation = step.compensation
     return compensation is not None and (action.response is not None or compensation.finds_unanswered_work)
 
 
 def settles_late(step: StepPlan, action: Intent, lookup: Intent) -> bool:
-    """Whether a lookup that found nothing and sealed nothing is believed: it began later than anything of the action
-    could still be on its way, and the participant still remembered the key.
-    """
+    """Whether to trust an unsealed NOT_FOUND: the lookup began after `settled_time`, before the key expired."""
     if step.settle_delay_us is None or not may_be_guessed(step):
         return False
     window_us = step.action.idempotency_window_us
@@ -96,55 +90,53 @@ def settles_late(step: StepPlan, action: Intent, lookup: Intent) -> bool:
 
 
 def settled_time(step: StepPlan, action: Intent) -> int:
-    """When nothing of an action's last attempt can be on its way any more, as its `settle_delay` says."""
+    """Return the time after which, according to `settle_delay`, the action's last attempt can no longer arrive."""
     deadline_time = action.attempt_start_time + step.action.timeout_us
-    # An attempt that had to wait for its ledger, its lease or a slot began later than its row says, and so did its
-    # deadline.
+    # An attempt that waited for the ledger, the lease or a slot was sent later than its row says.
     last = action.attempts[-1] if action.attempts else None
     if last is not None and last.outcome is Outcome.UNKNOWN and not last.status_code:
-        deadline_time += (
-            step.action.timeout_us
-        )  # whoever made it is gone: it may have waited for a slot as long as it may
+        deadline_time += step.action.timeout_us  # its node is gone, so assume the longest wait for a slot
     ended_time = None if last is None else last.end_time
     landed_time = deadline_time if ended_time is None else max(deadline_time, ended_time)
     return landed_time + (step.settle_delay_us or 0)
 
 
 def abort_applies(saga: Saga) -> bool:
-    """Whether an abort, or the timeout, rolls the saga back: not past the point of no return (S6, S10)."""
+    """Whether an abort or timeout can still roll the saga back (S6, S10)."""
     return saga.state is RUNNING and not saga.point_of_no_return_passed
 
 
 def soft_abort_applies(plan: Plan, step: StepPlan) -> bool:
-    """Whether a participant that succeeded may still ask for the saga to be rolled back."""
+    """Whether a successful step may still request a rollback."""
     return step.kind is not StepKind.PIVOT and step.name not in plan.forward_only
 
 
 def calls_have_landed(intents: Iterable[Intent]) -> bool:
-    """Whether no action and no lookup is in flight: before that no compensation starts (S5)."""
+    """Whether no action or lookup is in flight, which compensations require (S5)."""
     return not any(i.in_flight and i.direction is not Direction.COMPENSATION for i in intents)
 
 
 def parked_holds_back(policy: FailurePolicy) -> bool:
-    """Whether a compensation that is parked or stalled holds back those of the steps that its step depends on."""
+    """Whether a parked compensation blocks those of earlier steps."""
     return policy is FailurePolicy.HALT
 
 
 def stalled_is_passed_over(policy: FailurePolicy) -> bool:
-    """Whether a call that couldn't be sent for its whole budget stops holding back the older ones."""
+    """Whether a call that could not be sent for its whole budget stops blocking older compensations."""
     return policy is FailurePolicy.CONTINUE
 
 
 def nothing_was_there(step: StepPlan, action: Intent, answer: Answer) -> bool:
-    """Whether a compensation's answer means that there was nothing to undo: only where the action itself was never
-    proven to have happened. The step names the codes; some of them are no refusal where an action says them.
+    """Whether a compensation found nothing to undo. This is accepted only if the action's outcome is unknown.
+
+    The status code decides, because the step may list codes that are not refusals.
     """
     codes = step.call(Direction.COMPENSATION).nothing_to_undo_codes
     return answer.status_code in codes and answer.outcome is not Outcome.NOT_SENT and action.unsettled
 
 
 def rests_on_assumption(step: StepPlan, action: Intent) -> bool:
-    """Whether a step's end is settled neither by OK nor by a seal, where no barrier keeps a late action out."""
+    """Whether an action is still unsettled and no barrier would block it if it arrived late."""
     return action.unsettled and step.kind is not StepKind.READ_ONLY and step.guarantee is not Guarantee.BARRIER
 
 
@@ -160,27 +152,27 @@ def may_double(step: StepPlan, intent: Intent, static_participants: frozenset[st
 
 
 def may_have_been_sent(intent: Intent) -> bool:
-    """Whether a call that an earlier incarnation had in flight may have reached its participant: nobody knows."""
+    """Whether an adopted call may have reached its participant."""
     return intent.in_flight
 
 
 def owes_undoing(intent: Intent) -> bool:
-    """Whether an action happened or may have happened, so that it is to be undone."""
+    """Whether an action happened or may have happened."""
     if intent.state is IntentState.RESOLVED:
         return intent.resolution is Resolution.HAPPENED
     return intent.state in (IntentState.SUCCEEDED, IntentState.UNKNOWN)
 
 
 def letter_is_open(letter: DeadLetter) -> bool:
-    """Whether a person may still act on a dead letter: of two operators one is too late."""
+    """Whether an operator may act on a dead letter. Of two concurrent operators only one succeeds."""
     return letter.closed_time is None
 
 
 def may_retry_compensation(undone: Iterable[StepName], dependents: Iterable[StepName]) -> bool:
-    """Whether a person may have a compensation called again: only after those of all steps that depend on its step."""
+    """Whether all dependent steps are compensated, which an operator's retry requires."""
     return set(dependents) <= set(undone)
 
 
 def may_waive_compensation(resolution: Resolution) -> bool:
-    """Whether a person's word settles a compensation: that it did not happen settles nothing."""
+    """Whether a resolution settles a compensation. One that did not happen is still owed."""
     return resolution is not Resolution.DID_NOT_HAPPEN

@@ -1,6 +1,7 @@
-"""What an attempt's end means for its step: settled, repeated, looked up, given up, or parked.
+"""Applies the outcome of an attempt to its step.
 
-Unknown is a value. It is repeated with the same key, looked up, or compensated; it is never read as a failure.
+An unknown outcome is retried with the same key, looked up or compensated, and never treated as a failure. A function
+that returns a `Failure` asks its caller to roll the saga back.
 """
 
 from __future__ import annotations
@@ -24,30 +25,30 @@ if TYPE_CHECKING:
 
 
 def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> Failure | None:
-    """Apply the end of an action's attempt. Returns why the saga has to roll back, or None."""
+    """Apply an action's answer."""
     if answer.outcome is Outcome.SUCCEEDED:
         return _action_succeeded(draft, step, intent, answer)
     if answer.outcome is not Outcome.NOT_SENT and answer.status_code in step.action.already_done_codes:
-        # The effect is there, ours or another's: the lookup knows. If it doesn't, this was a refusal.
+        # An effect exists. The lookup tells whether it is ours; if not, this was a refusal.
         draft.move(intent, IntentMove.GIVEN_UP)
-        ask_lookup(draft, step)
+        schedule_lookup(draft, step)
         return None
     if guards.may_be_rejected(draft.plan, step) and guards.is_proof(intent, answer.outcome):
         draft.move(intent, IntentMove.REFUSED_FOR_GOOD, unsettled=False)
         return failure_of(draft, intent, answer)
     charged = charge(intent, step.action.retry, answer, draft.at)
-    intent = _charged(draft, intent, answer, charged)
+    intent = _apply_charge(draft, intent, answer, charged)
     if draft.saga.state in guards.ROLLING_BACK and not intent.unsettled:
-        draft.move(intent, IntentMove.NOT_WANTED)
+        draft.move(intent, IntentMove.DROP)
         return None
     if not charged.spent and guards.may_repeat_action(draft.saga.state, step, intent, draft.at.now):
-        repeat_later(draft, intent, charged.delay_us)
+        schedule_retry(draft, intent, charged.delay_us)
         return None
     return give_up_action(draft, step, intent, answer)
 
 
 def give_up_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> Failure | None:
-    """An action is not called again. Returns why the saga has to roll back, or None."""
+    """Stop retrying an action."""
     if not guards.may_be_rejected(draft.plan, step):
         draft.park(intent, reason_to_park(answer))
         return None
@@ -58,18 +59,16 @@ def give_up_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer)
 
 
 def settle_unknown(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
-    """An action's own attempts are over and it is unsettled: look it up, or decide. Returns why to roll back, or
-    None.
-    """
+    """Look up an unsettled action that has no attempts left, or apply `on_unknown`."""
     if step.lookup is None:
         return _decide_unknown(draft, step, action)
     draft.move(action, IntentMove.GIVEN_UP)
-    ask_lookup(draft, step)
+    schedule_lookup(draft, step)
     return None
 
 
-def ask_lookup(draft: Draft, step: StepPlan) -> None:
-    """Have the lookup asked as soon as the saga goes on, with a budget of its own; one that is in flight goes on."""
+def schedule_lookup(draft: Draft, step: StepPlan) -> None:
+    """Schedule the lookup with a fresh budget. An attempt in flight continues."""
     lookup = draft.intent(step.name, Direction.LOOKUP)
     if lookup is not None and lookup.in_flight:
         draft.put(lookup, refusals=0, spent_us=0, unsent_us=0)
@@ -82,7 +81,7 @@ def ask_lookup(draft: Draft, step: StepPlan) -> None:
 
 
 def settle_lookup(draft: Draft, step: StepPlan, lookup: Intent, answer: Answer) -> Failure | None:
-    """Apply the end of a lookup's attempt to the action that it asked about."""
+    """Apply a lookup's answer to the lookup and its action."""
     action = action_of(draft, step)
     if answer.outcome is Outcome.SUCCEEDED:
         draft.move(lookup, IntentMove.ANSWERED_OK, response=answer.response)
@@ -92,24 +91,24 @@ def settle_lookup(draft: Draft, step: StepPlan, lookup: Intent, answer: Answer) 
             answer = replace(answer, outcome=Outcome.REJECTED)
         return _settle_not_found(draft, step, lookup, action, answer)
     charged = charge(lookup, step.call(Direction.LOOKUP).retry, answer, draft.at)
-    lookup = _charged(draft, lookup, answer, charged)
+    lookup = _apply_charge(draft, lookup, answer, charged)
     if not charged.spent:
-        repeat_later(draft, lookup, charged.delay_us)
+        schedule_retry(draft, lookup, charged.delay_us)
         return None
     return give_up_lookup(draft, step, lookup)
 
 
 def give_up_lookup(draft: Draft, step: StepPlan, lookup: Intent) -> Failure | None:
-    """A lookup is not asked again and has proven nothing. Returns why the saga has to roll back, or None."""
+    """Stop retrying a lookup that proved nothing."""
     draft.move(lookup, IntentMove.GIVEN_UP)
     action = action_of(draft, step)
     if action.state is not IntentState.UNKNOWN:
-        return None  # parked: a person had it asked, and decides now
+        return None  # parked: the operator who requested the lookup decides
     return _decide_unknown(draft, step, draft.put(action, unsettled=True))
 
 
 def settle_compensation(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> None:
-    """Apply the end of a compensation's attempt."""
+    """Apply a compensation's answer."""
     if answer.outcome is Outcome.SUCCEEDED:
         draft.move(intent, IntentMove.ANSWERED_OK, response=answer.response)
         return
@@ -118,27 +117,24 @@ def settle_compensation(draft: Draft, step: StepPlan, intent: Intent, answer: An
         return
     call = step.call(Direction.COMPENSATION)
     charged = charge(intent, call.retry, answer, draft.at)
-    intent = _charged(draft, intent, answer, charged)
+    intent = _apply_charge(draft, intent, answer, charged)
     if charged.spent or guards.key_expired(call, intent, draft.at.now):
         draft.park(intent, reason_to_park(answer))
     else:
-        repeat_later(draft, intent, charged.delay_us)
+        schedule_retry(draft, intent, charged.delay_us)
 
 
 def new_intent(draft: Draft, step: StepPlan, direction: Direction) -> Intent:
-    """The row of a call that hasn't been announced before."""
     now = draft.at.now
     method = step.call(direction).method
     return Intent(step=step.name, direction=direction, method=method, created_time=now, updated_time=now)
 
 
-def repeat_later(draft: Draft, intent: Intent, delay_us: int) -> None:
-    """Have a call repeated after a delay."""
+def schedule_retry(draft: Draft, intent: Intent, delay_us: int) -> None:
     draft.put(intent, next_attempt_time=Instant(draft.at.now + delay_us))
 
 
 def failure_of(draft: Draft, intent: Intent, answer: Answer) -> Failure:
-    """The cause of a rollback that an answer gives."""
     reason = answer.reason or answer.status_code or answer.outcome.value
     return Failure(
         step=intent.step,
@@ -150,18 +146,14 @@ def failure_of(draft: Draft, intent: Intent, answer: Answer) -> Failure:
 
 
 def reason_to_park(answer: Answer) -> DeadLetterReason:
-    """Why a person is needed, from the answer that spent the budget."""
+    """Return the dead letter reason for the answer that exhausted the budget."""
     if answer.outcome is Outcome.WIRING_FAULT:
         return DeadLetterReason.NO_HANDLER
     return DeadLetterReason.REFUSED if answer.outcome in guards.REFUSALS else DeadLetterReason.BUDGET_SPENT
 
 
 def action_of(draft: Draft, step: StepPlan) -> Intent:
-    """The intent of the step's action.
-
-    Raises:
-        LookupError: there is none; a lookup or compensation never comes before it.
-    """
+    """Return the action's intent, which exists before any lookup or compensation."""
     action = draft.intent(step.name, Direction.ACTION)
     if action is None:
         raise LookupError(f"step {step.name} has no action intent")
@@ -181,7 +173,7 @@ def _action_succeeded(draft: Draft, step: StepPlan, action: Intent, answer: Answ
 
 
 def _settle_not_found(draft: Draft, step: StepPlan, lookup: Intent, action: Intent, answer: Answer) -> Failure | None:
-    """The lookup found nothing: proof where it is sealed or nothing was unknown before, else "not yet"."""
+    """NOT_FOUND is proof only if it is sealed or no attempt of the action was unknown."""
     if not guards.may_be_rejected(draft.plan, step):
         draft.move(lookup, IntentMove.REFUSED_FOR_GOOD)
         return _repeat_refused_action(draft, step, action, answer)
@@ -194,19 +186,18 @@ def _settle_not_found(draft: Draft, step: StepPlan, lookup: Intent, action: Inte
         draft.move(lookup, IntentMove.REFUSED_FOR_GOOD)
         draft.move(action, IntentMove.REFUSED_FOR_GOOD)
         return failure_of(draft, action, answer)
-    if _is_asked_later(draft, step, action):
+    if _later_lookup_can_settle(draft, step, action):
         later = guards.settled_time(step, action) + 1 - draft.at.now
         delay = backoff_us(step.call(Direction.LOOKUP).retry, lookup.attempt, draft.at.fraction)
-        repeat_later(draft, lookup, max(later, delay))
+        schedule_retry(draft, lookup, max(later, delay))
         return None
     draft.move(lookup, IntentMove.REFUSED_FOR_GOOD)
     if action.state is not IntentState.UNKNOWN:
-        return None  # parked: a person had it asked, and decides now
+        return None  # parked: the operator who requested the lookup decides
     return _decide_unknown(draft, step, action)
 
 
-def _is_asked_later(draft: Draft, step: StepPlan, action: Intent) -> bool:
-    """Whether asking again, late enough, could still prove something."""
+def _later_lookup_can_settle(draft: Draft, step: StepPlan, action: Intent) -> bool:
     if step.settle_delay_us is None or not guards.may_be_guessed(step):
         return False
     window_us = step.action.idempotency_window_us
@@ -215,19 +206,19 @@ def _is_asked_later(draft: Draft, step: StepPlan, action: Intent) -> bool:
 
 
 def _repeat_refused_action(draft: Draft, step: StepPlan, action: Intent, answer: Answer) -> Failure | None:
-    """A step that is never rejected found something there, and it was not ours: that was a refusal."""
+    """Count a refusal for a forward-only step whose lookup showed that the existing effect is not ours."""
     # The coordinator may have been down or paused since the action ended, so only the attempt itself is charged.
     end_time = min(draft.at.now, action.attempt_start_time + step.action.timeout_us)
     charged = charge(action, step.action.retry, answer, structs.replace(draft.at, now=end_time))
     action = draft.put(action, refusals=charged.refusals, spent_us=charged.spent_us)
     if action.state is IntentState.UNKNOWN and not charged.spent:
-        repeat_later(draft, draft.move(action, IntentMove.CALL_AGAIN), charged.delay_us)
+        schedule_retry(draft, draft.move(action, IntentMove.CALL_AGAIN), charged.delay_us)
     elif action.state is IntentState.UNKNOWN:
         draft.park(action, DeadLetterReason.REFUSED)
     return None
 
 
-def _charged(draft: Draft, intent: Intent, answer: Answer, charged: Charge) -> Intent:
+def _apply_charge(draft: Draft, intent: Intent, answer: Answer, charged: Charge) -> Intent:
     return draft.put(
         intent,
         refusals=charged.refusals,
@@ -238,7 +229,7 @@ def _charged(draft: Draft, intent: Intent, answer: Answer, charged: Charge) -> I
 
 
 def _decide_unknown(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
-    """Nothing more can be learnt about an action that may have happened."""
+    """Park or compensate an action whose outcome cannot be determined."""
     if not guards.may_be_rejected(draft.plan, step):
         draft.park(action, DeadLetterReason.BUDGET_SPENT)
         return None
@@ -253,6 +244,6 @@ def _decide_unknown(draft: Draft, step: StepPlan, action: Intent) -> Failure | N
         step=step.name,
         reason="OUTCOME_UNKNOWN",
         status_code=action.last_code,
-        message=action.last_error or "no attempt was answered clearly",
+        message=action.last_error or "no attempt had a definite outcome",
         time=draft.at.now,
     )

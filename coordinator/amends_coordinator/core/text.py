@@ -1,4 +1,4 @@
-"""Error texts from participants, made safe to store, to log and to show on a terminal."""
+"""Makes untrusted error text safe to store, log and print."""
 
 from __future__ import annotations
 
@@ -6,11 +6,7 @@ TEXT_LIMIT_BYTES = 2048
 
 
 def clean_text(text: str) -> str:
-    """The text with control characters and lone surrogates escaped, at most 2 KiB as UTF-8.
-
-    Args:
-        text: anything, for example NUL bytes or terminal escapes.
-    """
+    """Escape control characters and lone surrogates, and truncate to 2 KiB of UTF-8."""
     escaped = "".join(_escaped(character) for character in text[:TEXT_LIMIT_BYTES])
     data = escaped.encode("utf-8")
     if len(data) <= TEXT_LIMIT_BYTES:

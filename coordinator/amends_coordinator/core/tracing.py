@@ -1,8 +1,7 @@
-"""Trace and span ids of a saga, made from what the ledger has of it: the same on every node and after every crash.
+"""Deterministic trace and span ids.
 
-A participant hangs its own span under an attempt's at the moment of the call, long before the saga's spans are emitted.
-So the ids can't be drawn by chance: they are computed from the saga's id and creation, the step, the direction and the
-attempt's number, and whoever emits the spans later computes the same.
+A participant's span refers to the attempt's span long before the coordinator exports it. The ids are therefore derived
+from ledger data and are the same on every node and after a crash.
 """
 
 from __future__ import annotations
@@ -22,10 +21,9 @@ _RANGE = 1 << 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trace:
-    """The trace that a saga belongs to.
+    """A saga's trace context. The ids are hexadecimal; `parent_span_id` is "" if the saga is the root.
 
-    `trace_id` has 32 hexadecimal digits, `parent_span_id` 16 ("": the saga is the root). `sampled`: whether
-    participants are asked to record, and whether the saga is emitted even if it commits.
+    If `sampled`, participants are asked to record, and the saga is exported even if it commits.
     """
 
     trace_id: str
@@ -34,12 +32,12 @@ class Trace:
 
 
 def trace_of(saga: Saga, *, ratio: float, parent_based: bool = True) -> Trace:
-    """The starter's trace, which also says whether it is sampled; without one the saga's own, sampled by chance.
+    """Return the initiator's trace, or else a new one for the saga.
 
     Args:
-        saga: the saga.
-        ratio: of the sagas whose starter has no trace, how many are sampled, from 0 to 1. The saga's id decides, so
-            every node decides alike.
+        saga: The saga.
+        ratio: The fraction of traces to sample. The trace id decides, so all nodes agree.
+        parent_based: Whether the initiator's sampled flag overrides `ratio`.
     """
     if saga.traceparent:
         _, trace_id, parent_span_id, flags = saga.traceparent.split("-")[:4]
@@ -63,13 +61,13 @@ def attempt_span_id(saga: Saga, step: StepName, direction: Direction, number: in
 def attempt_traceparent(
     saga: Saga, step: StepName, direction: Direction, number: int, *, ratio: float, parent_based: bool = True
 ) -> str:
-    """The W3C `traceparent` that goes with an attempt. Arguments as of `trace_of` and `attempt_span_id`."""
+    """Return the W3C `traceparent` of an attempt."""
     trace = trace_of(saga, ratio=ratio, parent_based=parent_based)
     return f"00-{trace.trace_id}-{attempt_span_id(saga, step, direction, number)}-{int(trace.sampled):02x}"
 
 
 def _origin(saga: Saga) -> str:
-    """What makes the saga another than one of the same id in another ledger: when it was made."""
+    """The creation time distinguishes sagas with the same id in different ledgers."""
     return f"{saga.id}/{saga.created_time}"
 
 

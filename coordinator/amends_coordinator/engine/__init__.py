@@ -1,4 +1,4 @@
-"""Drives sagas: feeds events to the core, makes its records durable, carries out its effects; knows who serves what.
+"""Runs sagas: feeds events to the core, writes its decisions and executes their effects.
 
-Tasks and timers, but neither SQL nor gRPC: it knows them through ports only.
+The engine owns tasks and timers. It reaches SQL and gRPC only through ports.
 """

@@ -1,11 +1,6 @@
-"""Carries out what people ask of a saga: loads it, has the core decide, writes the decision with its audit entry, and
-has the saga looked at.
+"""Executes operator commands: load the saga, decide, write with an audit entry, and notify the driver.
 
-A verb is decided on the saga as the ledger has it, at whichever node it was asked of, and applied only if nobody wrote
-the saga meanwhile; else it is decided again on what stands then. It makes no calls: whoever drives the saga does.
-
-Lets what was begun for a client go to its end although the client goes away: what is written must be acted on, and
-told.
+The write is conditional on the version that was loaded. On a conflict the command is decided again.
 """
 
 from __future__ import annotations
@@ -17,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
-from amends_coordinator.core.command_rules import decide_command, is_asked_first
+from amends_coordinator.core.command_rules import decide_command, needs_lookup_first
 from amends_coordinator.core.commands import (
     CommandRefusedError,
     Refusal,
@@ -34,7 +29,7 @@ from amends_coordinator.ports.engine import SagaBusyError
 from amends_coordinator.ports.ledger import AuditEntry, LedgerUnavailableError, StoredSaga, SupersededError, Write
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Coroutine, Mapping
 
     from amends_coordinator.core.commands import Command
     from amends_coordinator.core.model.decision import Decision
@@ -45,131 +40,121 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.engine import Actor
     from amends_coordinator.ports.ledger import AbortAnswer
 
-DECISIONS_AT_MOST = 20
-"""How often a verb is decided again because the saga was written meanwhile, before the person is asked to try again."""
 
-LOOK_INTERVAL_S = 0.05
-"""How often is looked whether a participant that is asked first has answered, in seconds."""
+T = TypeVar("T")
+
+MAX_CONFLICTS = 20
+
+LOOKUP_POLL_INTERVAL_S = 0.05
 
 LOOKUP_MARGIN_S = 3.0
-"""How much longer than the lookup's own timeout is waited for its answer, in seconds: it has to be taken up, to find a
-channel and to be written down.
-"""
+"""Added to the lookup's timeout for adopting the saga, connecting and writing the result."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Asked:
-    """What somebody asks for: the API's method, of what, and what else they said."""
+class CommandRequest:
+    """The parts of a request that go into its audit entry."""
 
     method: str
     saga_id: SagaId
-    person: Actor
+    actor: Actor
     letter_id: DeadLetterId | None = None
     details: Mapping[str, object] = field(default_factory=dict[str, object])
 
 
 class CommandRunner:
-    """Implements `ports.driving.SagaCommands`.
+    """Implements `SagaCommands`. `nudge` is called for each saga that a command has written."""
 
-    Args:
-        around: what the node works with.
-        ids: makes the ids of audit entries.
-        nudge: has a saga looked at that was written past its driver, in memory or by the sweeper.
-    """
-
-    def __init__(self, around: DriverContext, ids: Ids, *, nudge: Callable[[SagaId], None]) -> None:
-        self._around = around
+    def __init__(self, context: DriverContext, ids: Ids, *, nudge: Callable[[SagaId], None]) -> None:
+        self._context = context
         self._ids = ids
         self._nudge = nudge
-        self._unbroken = Unbroken()
+        self._shielded = ShieldedTasks()
 
-    async def abort(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
-        """See the port."""
-        now = self._around.clock.now()
-        cause = Failure(step=None, reason="ABORTED", status_code="", message=clean_text(person.reason), time=now)
-        audit = self._audit(Asked(method="AbortSaga", saga_id=saga_id, person=person), now, self._ids.token())
-        answer = await self._unbroken.run(self._request_abort(saga_id, cause, audit))
+    async def abort(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
+        now = self._context.clock.now()
+        cause = Failure(step=None, reason="ABORTED", status_code="", message=clean_text(actor.reason), time=now)
+        audit = self._audit(CommandRequest(method="AbortSaga", saga_id=saga_id, actor=actor), now, self._ids.token())
+        answer = await self._shielded.run(self._request_abort(saga_id, cause, audit))
         if answer is None:
             return None
         if not answer.accepted:
             raise CommandRefusedError(
                 Refusal.PAST_POINT_OF_NO_RETURN,
-                f"saga {saga_id} is past its point of no return and only goes forward, nothing was changed; undo"
-                " what it does with a saga of its own",
+                f"saga {saga_id} is past its point of no return and cannot be aborted;"
+                " start another saga to reverse its effects",
             )
         return answer.stored
 
-    async def retry(self, letter_id: DeadLetterId, person: Actor, *, forced: bool) -> StoredSaga:
-        """See the port."""
-        asked = await self._about(letter_id, "RetryDeadLetter", person, {"forced": forced})
-        return _there(
-            asked,
-            await self._carry_out(
-                asked, lambda: RetryDeadLetter(at=self._around.moment(), letter=letter_id, forced=forced)
+    async def retry(self, letter_id: DeadLetterId, actor: Actor, *, forced: bool) -> StoredSaga:
+        request = await self._letter_request(letter_id, "RetryDeadLetter", actor, {"forced": forced})
+        return _require_saga(
+            request,
+            await self._execute(
+                request, lambda: RetryDeadLetter(at=self._context.event_context(), letter=letter_id, forced=forced)
             ),
         )
 
     async def resolve(
-        self, letter_id: DeadLetterId, person: Actor, *, resolution: Resolution, response: bytes | None
+        self, letter_id: DeadLetterId, actor: Actor, *, resolution: Resolution, response: bytes | None
     ) -> StoredSaga:
-        """See the port."""
         details = {"resolution": resolution.value, "response_given": response is not None}
-        asked = await self._about(letter_id, "ResolveDeadLetter", person, details)
+        request = await self._letter_request(letter_id, "ResolveDeadLetter", actor, details)
 
-        def verb() -> Command:
+        def command() -> Command:
             return ResolveDeadLetter(
-                at=self._around.moment(),
+                at=self._context.event_context(),
                 letter=letter_id,
                 resolution=resolution,
-                person=clean_text(person.name),
+                person=clean_text(actor.name),
                 response=response,
             )
 
-        # Whoever undid it by hand knows that it happened. The participant's OK would have it undone a second time.
+        # After a manual undo, the lookup's OK would cause a second undo.
         if resolution is not Resolution.UNDONE_BY_HAND:
-            answered = await self._ask_first(asked, letter_id, verb)
-            if answered is not None and _settled_by_answer(answered.saga, letter_id, resolution):
+            answered = await self._look_up_first(request, letter_id, command)
+            if answered is not None and _settled_by_lookup(answered.saga, letter_id, resolution):
                 return answered
-        return _there(asked, await self._carry_out(asked, verb))
+        return _require_saga(request, await self._execute(request, command))
 
-    async def run_now(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
-        """See the port."""
-        asked = Asked(method="RunSagaNow", saga_id=saga_id, person=person)
-        return await self._carry_out(asked, lambda: RunNow(at=self._around.moment()))
+    async def run_now(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
+        request = CommandRequest(method="RunSagaNow", saga_id=saga_id, actor=actor)
+        return await self._execute(request, lambda: RunNow(at=self._context.event_context()))
 
-    async def terminate(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
-        """See the port."""
-        asked = Asked(method="TerminateSaga", saga_id=saga_id, person=person)
-        reason = clean_text(person.reason)
-        return await self._carry_out(asked, lambda: Terminate(at=self._around.moment(), reason=reason))
+    async def terminate(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
+        request = CommandRequest(method="TerminateSaga", saga_id=saga_id, actor=actor)
+        reason = clean_text(actor.reason)
+        return await self._execute(request, lambda: Terminate(at=self._context.event_context(), reason=reason))
 
-    async def _about(self, letter_id: DeadLetterId, method: str, person: Actor, details: Mapping[str, object]) -> Asked:
-        found = await self._around.ledger.load_dead_letter(letter_id)
+    async def _letter_request(
+        self, letter_id: DeadLetterId, method: str, actor: Actor, details: Mapping[str, object]
+    ) -> CommandRequest:
+        found = await self._context.ledger.load_dead_letter(letter_id)
         if found is None:
             raise CommandRefusedError(
                 Refusal.LETTER_NOT_FOUND, f"there is no dead letter {letter_id} in this ledger; list them to see ids"
             )
-        return Asked(method=method, saga_id=found.saga_id, person=person, letter_id=letter_id, details=details)
+        return CommandRequest(method=method, saga_id=found.saga_id, actor=actor, letter_id=letter_id, details=details)
 
-    async def _carry_out(self, asked: Asked, make_verb: Callable[[], Command]) -> StoredSaga | None:
-        """Decide and write until it is written on the saga as it was seen; None where there is no such saga."""
-        stored = await self._around.ledger.load(asked.saga_id)
+    async def _execute(self, request: CommandRequest, make_command: Callable[[], Command]) -> StoredSaga | None:
+        """Decide and write, retrying on version conflicts. Return None if the saga does not exist."""
+        stored = await self._context.ledger.load(request.saga_id)
         audit_id = self._ids.token()
-        for _ in range(DECISIONS_AT_MOST):
+        for _ in range(MAX_CONFLICTS):
             if stored is None:
                 return None
-            verb = make_verb()
-            decision = decide_command(stored.saga, verb)
-            audit = self._audit(asked, verb.at.now, audit_id)
+            command = make_command()
+            decision = decide_command(stored.saga, command)
+            audit = self._audit(request, command.at.now, audit_id)
             try:
-                version = await self._unbroken.run(self._append(stored, decision, audit))
+                version = await self._shielded.run(self._append(stored, decision, audit))
             except SupersededError as superseded:
                 stored = superseded.current
                 continue
             return StoredSaga(saga=decision.saga, version=version, owner=stored.owner)
         raise SagaBusyError(
-            f"saga {asked.saga_id} was written {DECISIONS_AT_MOST} times while this was decided, and nothing was "
-            "changed; try again"
+            f"the command conflicted with {MAX_CONFLICTS} other writes to saga {request.saga_id}"
+            " and changed nothing; try again"
         )
 
     @contextmanager
@@ -183,70 +168,67 @@ class CommandRunner:
 
     async def _request_abort(self, saga_id: SagaId, cause: Failure, audit: AuditEntry) -> AbortAnswer | None:
         with self._nudge_if_unknown(saga_id):
-            answer = await self._around.ledger.request_abort(saga_id, failure=cause, audit=audit)
+            answer = await self._context.ledger.request_abort(saga_id, failure=cause, audit=audit)
         if answer is not None and answer.accepted:
             self._nudge(saga_id)
         return answer
 
     async def _append(self, seen: StoredSaga, decision: Decision, audit: AuditEntry) -> int:
-        """Write, then have the saga's driver and telemetry hear of it: a client that goes away changes none of it."""
         with self._nudge_if_unknown(seen.saga.id):
-            version = await self._around.ledger.append_verb(_write(decision, seen.version), audit)
+            version = await self._context.ledger.append_verb(_write(decision, seen.version), audit)
         self._nudge(seen.saga.id)
-        self._around.emit(decision, before=seen.saga.state)
+        self._context.emit(decision, before=seen.saga.state)
         return version
 
-    async def _ask_first(
-        self, asked: Asked, letter_id: DeadLetterId, make_verb: Callable[[], Command]
+    async def _look_up_first(
+        self, request: CommandRequest, letter_id: DeadLetterId, make_command: Callable[[], Command]
     ) -> StoredSaga | None:
-        """Have the participant asked, where it can settle what the person is about to say; answers the saga once that
-        is known or the time is over. None: it can't.
+        """Run the lookup and return the saga afterwards, or None if a lookup cannot settle the dead letter.
 
         Raises:
-            VerbRefusedError: what the person is about to say would be refused anyway: nobody is asked.
+            CommandRefusedError: The resolution is invalid anyway, so the lookup is skipped.
         """
-        stored = await self._around.ledger.load(asked.saga_id)
-        if stored is None or not is_asked_first(stored.saga, letter_id):
+        stored = await self._context.ledger.load(request.saga_id)
+        if stored is None or not needs_lookup_first(stored.saga, letter_id):
             return None
-        decide_command(stored.saga, make_verb())
+        decide_command(stored.saga, make_command())
         letter = _letter(stored.saga, letter_id)
         if letter is None or letter.step is None:
             return None
-        details = {**asked.details, "participant_asked_first": True}
-        await self._carry_out(
-            replace(asked, details=details), lambda: RequestLookup(at=self._around.moment(), letter=letter_id)
+        details = {**request.details, "participant_asked_first": True}
+        await self._execute(
+            replace(request, details=details), lambda: RequestLookup(at=self._context.event_context(), letter=letter_id)
         )
         timeout_us = stored.saga.plan.by_name[letter.step].call(Direction.LOOKUP).timeout_us
-        return await self._once_answered(asked.saga_id, letter.step, timeout_us / 1e6 + LOOKUP_MARGIN_S)
+        return await self._wait_for_lookup(request.saga_id, letter.step, timeout_us / 1e6 + LOOKUP_MARGIN_S)
 
-    async def _once_answered(self, saga_id: SagaId, step: StepName, bound_s: float) -> StoredSaga | None:
-        """The saga once the step's lookup is over, or as it is when the time is over."""
+    async def _wait_for_lookup(self, saga_id: SagaId, step: StepName, bound_s: float) -> StoredSaga | None:
         loop = asyncio.get_running_loop()
         end_s = loop.time() + bound_s
         while True:
-            await asyncio.sleep(LOOK_INTERVAL_S)
-            stored = await self._around.ledger.load(saga_id)
+            await asyncio.sleep(LOOKUP_POLL_INTERVAL_S)
+            stored = await self._context.ledger.load(saga_id)
             over = stored is None or not _is_pending(stored.saga.intent(step, Direction.LOOKUP))
             if over or loop.time() >= end_s:
                 return stored
 
-    def _audit(self, asked: Asked, now: Instant, audit_id: str) -> AuditEntry:
+    def _audit(self, request: CommandRequest, now: Instant, audit_id: str) -> AuditEntry:
         return AuditEntry(
             id=audit_id,
-            saga_id=asked.saga_id,
-            dead_letter_id=asked.letter_id,
-            verb=asked.method,
-            actor=asked.person.actor,
-            claimed_actor=asked.person.claimed_actor,
-            reason=asked.person.reason,
-            details=json.dumps(dict(asked.details)),
+            saga_id=request.saga_id,
+            dead_letter_id=request.letter_id,
+            verb=request.method,
+            actor=request.actor.actor,
+            claimed_actor=request.actor.claimed_actor,
+            reason=request.actor.reason,
+            details=json.dumps(dict(request.details)),
             created_time=now,
         )
 
 
-def _there(asked: Asked, stored: StoredSaga | None) -> StoredSaga:
+def _require_saga(request: CommandRequest, stored: StoredSaga | None) -> StoredSaga:
     if stored is None:
-        raise LookupError(f"saga {asked.saga_id} has a dead letter, but isn't there: sagas' rows are never removed")
+        raise LookupError(f"saga {request.saga_id} has a dead letter but no row")
     return stored
 
 
@@ -267,12 +249,13 @@ def _is_pending(intent: Intent | None) -> bool:
     return intent is not None and intent.state is IntentState.PENDING
 
 
-def _settled_by_answer(saga: Saga, letter_id: DeadLetterId, resolution: Resolution) -> bool:
-    """Whether the participant's answer settled the dead letter, in agreement with what the person said. If somebody
-    else closed it meanwhile, what the person said is still to be decided on, and refused.
+def _settled_by_lookup(saga: Saga, letter_id: DeadLetterId, resolution: Resolution) -> bool:
+    """Whether the lookup settled the dead letter in agreement with the operator.
+
+    If another operator closed it, the result is False, and the core then refuses the resolution.
 
     Raises:
-        VerbRefusedError: it says the contrary, and the saga goes on from its answer.
+        CommandRefusedError: The lookup contradicts the operator. The saga continues from the lookup's result.
     """
     letter = _letter(saga, letter_id)
     if letter is None or letter.step is None or letter.closed_time is None:
@@ -284,38 +267,32 @@ def _settled_by_answer(saga: Saga, letter_id: DeadLetterId, resolution: Resoluti
     if happened and resolution is not Resolution.HAPPENED:
         raise CommandRefusedError(
             Refusal.ACTION_HAPPENED,
-            f"the participant was asked and says that the action of {letter.step} happened: the saga goes on from its"
-            " answer, and nothing is left to resolve here; look at the saga before you do anything else",
+            f"the participant reports that the action of {letter.step} happened;"
+            " the saga continues from that result, so check its current state",
         )
     if not happened and resolution is Resolution.HAPPENED:
         raise CommandRefusedError(
             Refusal.LETTER_CLOSED,
-            f"the participant was asked and says that the action of {letter.step} never happened and never will: the"
-            " saga goes on from its answer; look at the saga before you do anything else",
+            f"the participant reports that the action of {letter.step} never happened and never will;"
+            " the saga continues from that result, so check its current state",
         )
     return True
 
 
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-T = TypeVar("T")
-
-
-class Unbroken:
-    """Runs work in tasks of its own, which a cancellation of those who wait for it doesn't reach."""
+class ShieldedTasks:
+    """Keeps a write and its notifications running when the client disconnects."""
 
     def __init__(self) -> None:
-        self._going_on: set[asyncio.Task[object]] = set()
+        self._tasks: set[asyncio.Task[object]] = set()
 
     async def run(self, work: Coroutine[object, object, T]) -> T:
-        """What the work answers or raises."""
+        """Run `work` to completion even if the caller is cancelled."""
         task = asyncio.create_task(work)
-        self._going_on.add(task)
+        self._tasks.add(task)
         task.add_done_callback(self._ended)
         return await asyncio.shield(task)
 
     def _ended(self, task: asyncio.Task[object]) -> None:
-        self._going_on.discard(task)
+        self._tasks.discard(task)
         if not task.cancelled():
-            task.exception()  # whoever still waits has it; when nobody does it must not be reported as never looked at
+            task.exception()  # avoids "exception was never retrieved" if the caller is gone

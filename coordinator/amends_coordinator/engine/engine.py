@@ -1,4 +1,4 @@
-"""One node's engine: starts sagas, waits for their ends, and keeps the sweeper and the drivers running."""
+"""Wires up one node's starter, supervisor, sweeper, retention and watch hub."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from amends_coordinator.engine.cluster.retention import Retention
 from amends_coordinator.engine.cluster.sweeper import Sweeper
 from amends_coordinator.engine.commands import CommandRunner
 from amends_coordinator.engine.execution.driver import DriverContext
-from amends_coordinator.engine.execution.quotas import Shares
-from amends_coordinator.engine.execution.starting import Starting
-from amends_coordinator.engine.execution.supervisor import Drivers
+from amends_coordinator.engine.execution.quotas import Quotas
+from amends_coordinator.engine.execution.starting import Starter
+from amends_coordinator.engine.execution.supervisor import Supervisor
 from amends_coordinator.engine.watch import WatchHub
 
 if TYPE_CHECKING:
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.telemetry import Telemetry
 
 
-LARGEST_SHARE = 0.5
-"""The part of the room in memory that the sagas of one participant may take."""
+QUOTA_FRACTION = 0.5
+"""The fraction of `max_running_sagas` that one participant's sagas may use."""
 
 
 class Engine:
-    """Implements `ports.driving.SagaRunner`. `open` it, `run` it, `stop` it, then close the ledger."""
+    """Implements `SagaRunner`. Call `open`, `run` and `stop` in this order, then close the ledger."""
 
-    def __init__(  # noqa: PLR0913 - what it is wired with, each given by name
+    def __init__(  # noqa: PLR0913 - keyword-only dependencies
         self,
         *,
         ledger: ledgers.Ledger,
@@ -49,7 +49,7 @@ class Engine:
         settings: EngineSettings,
         node: NodeId,
     ) -> None:
-        self._around = DriverContext(
+        self._context = DriverContext(
             ledger=ledger,
             participants=participants,
             directory=directory,
@@ -60,82 +60,82 @@ class Engine:
             lease=Lease(clock, ttl_s=settings.lease_ttl_s),
         )
         self._catalog = catalog
-        share = max(1, int(settings.max_running_sagas * LARGEST_SHARE))
-        self._shares = Shares(share, room_made=self._share_has_room)
-        self._drivers = Drivers(
-            self._around,
+        quota = max(1, int(settings.max_running_sagas * QUOTA_FRACTION))
+        self._quotas = Quotas(quota, on_slots_freed=self._quota_freed)
+        self._supervisor = Supervisor(
+            self._context,
             catalog,
-            shares=self._shares,
-            written=self._saga_written,
-            left=self._saga_left,
-            fenced=self._end_fenced,
+            quotas=self._quotas,
+            on_write=self._saga_written,
+            on_unload=self._saga_unloaded,
+            on_fenced=self._node_fenced,
         )
-        self._watching = WatchHub(self._around, self._drivers)
-        self._sweeper = Sweeper(self._around, self._drivers, self._shares)
-        self._starts = Starting(
-            self._around, ids=ids, catalog=catalog, drivers=self._drivers, shares=self._shares, sweeper=self._sweeper
+        self._watch_hub = WatchHub(self._context, self._supervisor)
+        self._sweeper = Sweeper(self._context, self._supervisor, self._quotas)
+        self._starts = Starter(
+            self._context,
+            ids=ids,
+            catalog=catalog,
+            supervisor=self._supervisor,
+            quotas=self._quotas,
+            sweeper=self._sweeper,
         )
-        self._retention = Retention(self._around, emptied=self._drivers.forget_ends)
-        self.commands = CommandRunner(self._around, ids, nudge=self.nudge)
-        """Carries out what people ask of sagas."""
+        self._retention = Retention(self._context, on_purge=self._supervisor.evict_ended)
+        self.commands = CommandRunner(self._context, ids, nudge=self.nudge)
 
     @property
     def last_pass_time(self) -> Instant | None:
-        """When the sweeper finished a pass last; None before the first one."""
+        """When the last sweep finished, or None before the first."""
         return self._sweeper.last_pass_time
 
     async def open(self) -> None:
-        """Take the ledger for this incarnation. Raises what `Ledger.open` raises."""
-        began_s = self._around.clock.elapsed_s()
-        await self._around.ledger.open(self._around.node, plans=self._catalog.plan)
-        self._around.lease.renew(began_s)
+        """Open the ledger for this node. Raises the errors of `Ledger.open`."""
+        began_s = self._context.clock.elapsed_s()
+        await self._context.ledger.open(self._context.node, plans=self._catalog.plan)
+        self._context.lease.renew(began_s)
 
     async def run(self) -> None:
-        """Sweep, and empty old sagas beside it, until `stop`.
+        """Run the sweeper and retention until `stop`.
 
         Raises:
-            NodeFencedError: this incarnation is shut out.
+            NodeFencedError: Another node has fenced this one.
         """
-        emptying = asyncio.create_task(self._retention.run(), name="retention")
+        retention = asyncio.create_task(self._retention.run(), name="retention")
         try:
             await self._sweeper.run()
         finally:
-            emptying.cancel()
-            await asyncio.gather(emptying, return_exceptions=True)
+            retention.cancel()
+            await asyncio.gather(retention, return_exceptions=True)
 
     async def stop(self, grace_s: float) -> None:
-        """Take no new work, let calls under way end within the grace, then let go of every saga. Safe to repeat."""
+        """Refuse new sagas, give calls in flight `grace_s` seconds, then unload all sagas. Idempotent."""
         self._starts.stop()
         self._sweeper.stop()
-        self._watching.stop()
-        await self._drivers.stop(grace_s)
+        self._watch_hub.stop()
+        await self._supervisor.stop(grace_s)
 
     async def start(self, request: StartRequest) -> ledgers.Started:
-        """See `ports.driving.SagaRunner.start`."""
         return await self._starts.start(request)
 
     async def wait(self, saga_id: SagaId, *, timeout_s: float) -> ledgers.StoredSaga | None:
-        """See `ports.driving.SagaRunner.wait`."""
-        return await self._watching.wait(saga_id, timeout_s=timeout_s)
+        return await self._watch_hub.wait(saga_id, timeout_s=timeout_s)
 
     def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[ledgers.StoredSaga]:
-        """See `ports.driving.SagaRunner.watch`."""
-        return self._watching.watch(saga_id, known_version=known_version)
+        return self._watch_hub.watch(saga_id, known_version=known_version)
 
     def nudge(self, saga_id: SagaId) -> None:
-        """Somebody has written this saga past its driver: have it looked at now, in memory or by the sweeper."""
-        self._drivers.nudge(saga_id)
-        self._sweeper.look_now()
+        """Notify the driver, or else the sweeper, that a command has written a saga."""
+        self._supervisor.nudge(saga_id)
+        self._sweeper.sweep_now()
 
-    def _share_has_room(self) -> None:
-        """Sagas that wait in the ledger for one participant can be claimed."""
-        self._sweeper.look_soon()
+    def _quota_freed(self) -> None:
+        self._sweeper.sweep_soon()
 
     def _saga_written(self, stored: ledgers.StoredSaga) -> None:
-        self._watching.publish(stored)
+        self._watch_hub.publish(stored)
 
-    def _saga_left(self) -> None:
-        self._sweeper.room_made()
+    def _saga_unloaded(self) -> None:
+        self._sweeper.on_slots_freed()
 
-    def _end_fenced(self, error: ledgers.NodeFencedError) -> None:
-        self._sweeper.fenced(error)
+    def _node_fenced(self, error: ledgers.NodeFencedError) -> None:
+        self._sweeper.on_fenced(error)

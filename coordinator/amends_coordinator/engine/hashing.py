@@ -1,20 +1,18 @@
-"""The fingerprint of a saga's input that stays when retention has removed the input itself."""
+"""The hash that identifies a saga's input after retention has purged the input."""
 
 from __future__ import annotations
 
 import hashlib
 
 RECIPE = "sha256/deterministic"
-"""The recipe's name is stored with each hash, because protobuf doesn't promise the same bytes across its versions."""
+"""Stored with each hash, because protobuf serialisation may differ between versions."""
 
 
 def is_hash_of(canonical_input: bytes, *, value: bytes, recipe: str) -> bool:
-    """Whether a hash that was kept is that of this input. False also where another release made it by a recipe that
-    this one doesn't know: nothing says then that the inputs are equal.
-    """
+    """Whether a stored hash matches this input. A hash with an unknown recipe never matches."""
     return recipe == RECIPE and value == input_hash(canonical_input)
 
 
 def input_hash(canonical_input: bytes) -> bytes:
-    """The SHA-256 of an input that was serialised deterministically; 32 bytes."""
+    """Return the SHA-256 digest of a deterministically serialised input."""
     return hashlib.sha256(canonical_input).digest()

@@ -7,20 +7,13 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineSettings:
-    """Spans in seconds, sizes in bytes.
+    """The engine's limits and intervals. `Settings` documents the fields that users configure.
 
-    sweep_interval_s: how often the sweeper looks for sagas that need work.
-    heartbeat_interval_s: how often the node writes its sign of life.
-    lease_ttl_s: how long a node without a sign of life keeps its sagas.
-    max_running_sagas: how many sagas are held in memory, at most half of them for one participant; more wait in the
-        ledger.
-    payload_limit_bytes: the largest request that is sent.
-    abort_grace_s: how long calls in flight may go on when their saga begins to roll back.
-    max_watchers: how many may watch a saga at once.
-    idle_unload_s: a saga that waits longer than this leaves memory and comes back by its due time.
-    retention_s: how long an ended saga is kept whole; 0: for ever.
-    trace_ratio: how many of the sagas whose starter has no trace are sampled, from 0 to 1. None: no spans are made of
-        sagas, and participants get the starter's own trace context.
+    Attributes:
+        idle_unload_s: A saga that waits longer than this leaves memory until it is due.
+        retention_s: How long an ended saga keeps its payloads. 0 means forever.
+        trace_ratio: The fraction of traces to sample. None disables spans and forwards the initiator's trace context.
+        trace_parent_based: Whether the initiator's sampled flag overrides `trace_ratio`.
     """
 
     sweep_interval_s: float = 1.0

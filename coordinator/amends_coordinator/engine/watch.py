@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.engine.execution.driver import DriverContext
-    from amends_coordinator.engine.execution.supervisor import Drivers
+    from amends_coordinator.engine.execution.supervisor import Supervisor
 
 POLL_INTERVAL_S = 0.2
 POLL_BATCH_SIZE = 500
@@ -69,9 +69,9 @@ class Subscription:
 class WatchHub:
     """Delivers saga changes to this node's waiters and watchers."""
 
-    def __init__(self, context: DriverContext, drivers: Drivers) -> None:
+    def __init__(self, context: DriverContext, supervisor: Supervisor) -> None:
         self._context = context
-        self._drivers = drivers
+        self._supervisor = supervisor
         self._subscriptions: dict[SagaId, set[Subscription]] = {}
         self._watcher_count = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -137,7 +137,7 @@ class WatchHub:
                 del self._subscriptions[saga_id]
 
     async def _snapshot(self, saga_id: SagaId, subscription: Subscription) -> StoredSaga | None:
-        stored = self._drivers.current(saga_id) or await self._context.ledger.load(saga_id)
+        stored = self._supervisor.current(saga_id) or await self._context.ledger.load(saga_id)
         if stored is not None:
             subscription.offer(stored)
         return stored
@@ -153,7 +153,7 @@ class WatchHub:
     def _start_poll(self) -> None:
         """Poll the next batch in round-robin order, which keeps the query small."""
         self._timer = None
-        ids = sorted(saga_id for saga_id in self._subscriptions if not self._drivers.publishes(saga_id))
+        ids = sorted(saga_id for saga_id in self._subscriptions if not self._supervisor.publishes(saga_id))
         if not ids:
             self._schedule_poll()
             return

@@ -1,4 +1,1 @@
-"""What the engine needs from the outside, and what it offers to the API: Protocols with their guarantees.
-
-No code that does anything; an adapter's own exceptions never pass a port.
-"""
+"""Protocols for what the engine needs and offers. An adapter's own exceptions never cross a port."""

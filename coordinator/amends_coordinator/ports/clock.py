@@ -1,4 +1,4 @@
-"""The ports to time, randomness and new ids. Nothing else in the coordinator asks for them."""
+"""Ports for time, randomness and new ids."""
 
 from __future__ import annotations
 
@@ -8,30 +8,28 @@ from amends_coordinator.core.model.ids import Instant, SagaId
 
 
 class Clock(Protocol):
-    """Tells the time and random fractions."""
+    """A source of time and jitter."""
 
     def now(self) -> Instant:
-        """The time, in microseconds since 1970-01-01T00:00:00Z."""
+        """Return microseconds since the Unix epoch. The value never decreases, but may jump forward."""
         ...
 
     def elapsed_s(self) -> float:
-        """Seconds since some moment, by a clock that nobody sets and that counts the time in which the machine
-        sleeps.
-        """
+        """Return monotonic seconds, including time in suspend."""
         ...
 
     def fraction(self) -> float:
-        """A random number from 0 (included) to 1 (excluded), for jitter."""
+        """Return a random number in [0, 1)."""
         ...
 
 
 class Ids(Protocol):
-    """Makes ids that nobody else makes."""
+    """A source of unique ids."""
 
     def saga_id(self) -> SagaId:
-        """A new UUIDv7: ids that are made later sort later."""
+        """Return a UUIDv7. Later ids sort later."""
         ...
 
     def token(self) -> str:
-        """A new random token of 32 hexadecimal digits."""
+        """Return 32 random hexadecimal digits."""
         ...

@@ -1,6 +1,4 @@
-"""How a static participant is reached: one that knows nothing of us and doesn't announce itself.
-
-The port to what a service says of itself: the descriptors of a participant that doesn't announce itself."""
+"""Connection options and descriptor discovery for static participants, which do not register themselves."""
 
 from __future__ import annotations
 
@@ -8,19 +6,21 @@ import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from google.protobuf.descriptor_pb2 import FileDescriptorSet
+
+
 SECRET_NAME = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,254}")
-"""What a file with a secret may be called: no path, and nothing hidden. So whoever may register a participant can't
-have any other file read.
-"""
+"""Excludes paths and hidden files, so that registering a participant cannot read arbitrary files."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsOptions:
-    """How TLS is spoken. Files are plain names in the directory of secrets; "" where there is none.
+    """TLS settings. Files are named relative to the secrets directory; "" means unset.
 
-    `ca_file` holds the authorities that are trusted ("": gRPC's own list), `client_certificate_file` and
-    `client_key_file` what the coordinator shows of itself, `server_name` whom the participant's certificate has to be
-    for ("": the target's host).
+    `ca_file` defaults to gRPC's root certificates, and `server_name` to the target's host.
     """
 
     ca_file: str = ""
@@ -29,17 +29,18 @@ class TlsOptions:
     server_name: str = ""
 
     def files(self) -> tuple[str, str, str]:
-        """The three files' names, in a fixed order."""
         return (self.ca_file, self.client_certificate_file, self.client_key_file)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StaticConnection:
-    """How one static participant is reached.
+    """How to reach a static participant.
 
-    `target` is a gRPC target; `tls` None: none is spoken; `headers` go with every call, sorted by key; `token_file`
-    names a file in the directory of secrets whose token goes with every call; `capacity` is how many calls the
-    participant takes at once, 0: as many as come.
+    Attributes:
+        tls: None for plaintext.
+        headers: Metadata for every call, sorted by key.
+        token_file: A file in the secrets directory whose token is sent with every call.
+        capacity: The maximum number of concurrent calls. 0 means unlimited.
     """
 
     target: str
@@ -49,23 +50,15 @@ class StaticConnection:
     capacity: int = 0
 
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from google.protobuf.descriptor_pb2 import FileDescriptorSet
-
-
 class NotDescribedError(Exception):
-    """A target doesn't tell its descriptors. The message says why and what to do; asking again is safe."""
+    """The target's descriptors could not be fetched. The message says why; retrying is safe."""
 
 
 class DescriptorSource(Protocol):
-    """Asks a target what it serves. Bounded in time, in files and in bytes."""
+    """Fetches descriptors from a target, with limits on time, files and bytes."""
 
     def faults(self, connection: StaticConnection) -> Mapping[str, str]:
-        """What keeps a connection from being used at all, such as a secret that isn't there: sentences by the path of
-        the field in the connection ("tls.ca_file"). Blocks on the disk.
-        """
+        """Return configuration errors by field path, such as "tls.ca_file". Blocks on disk reads."""
         ...
 
     async def describe(
@@ -76,6 +69,6 @@ class DescriptorSource(Protocol):
         Empty `services` means those the server lists, except health and reflection. Their files may define others.
 
         Raises:
-            NotDescribedError: the target can't be reached, has no reflection, or tells too much or nothing of use.
+            NotDescribedError: The target is unreachable, lacks reflection, or returns too much or unusable data.
         """
         ...

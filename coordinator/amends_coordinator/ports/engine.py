@@ -1,6 +1,4 @@
-"""The ports through which servicers start sagas, wait for them and have people's verbs carried out; the engine
-implements them.
-"""
+"""The engine's interface to the servicers."""
 
 from __future__ import annotations
 
@@ -22,31 +20,27 @@ if TYPE_CHECKING:
 
 
 class StoppingError(Exception):
-    """This coordinator is stopping and takes no new work. Try again elsewhere, or after its restart."""
+    """This coordinator is stopping. Retry elsewhere or after its restart."""
 
 
 class UnknownSagaError(Exception):
-    """There is no saga with this id. Check it, and the coordinator's address."""
+    """No saga has this id. Check the id and the coordinator's address."""
 
 
 class TooManyWatchersError(Exception):
-    """As many watch sagas at this node as may. Try again later, or ask for a higher limit."""
+    """The node's watcher limit is reached. Retry later or raise the limit."""
 
     def __init__(self, limit: int) -> None:
-        super().__init__(f"{limit} streams watch sagas here already, which is the limit (AMENDS_MAX_WATCHERS)")
+        super().__init__(f"the limit of {limit} watch streams is reached (AMENDS_MAX_WATCHERS)")
 
 
 class SagaBusyError(Exception):
-    """The saga was written again and again while a verb was decided on it; nothing was changed. Try again."""
+    """A command kept conflicting with other writes and changed nothing. Retry it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Actor:
-    """Who asks for something to be done to a saga, and why.
-
-    `actor` is who it is, as authenticated; `claimed_actor` who the request says it is ("": it doesn't), which proves
-    nothing; `reason` is in their words.
-    """
+    """Who issued a command and why. `actor` is authenticated; `claimed_actor` is optional and unverified."""
 
     actor: str
     claimed_actor: str
@@ -54,14 +48,12 @@ class Actor:
 
     @property
     def name(self) -> str:
-        """The name to keep with what they found."""
+        """The name to store with a resolution."""
         return self.claimed_actor or self.actor
 
 
 class StartRequest(Struct, frozen=True, kw_only=True):
-    """A saga to start, checked already: `input` is canonical (parsed as the definition's input type and serialised
-    deterministically). `saga_id` None: make a new one.
-    """
+    """A validated start. `input` is serialised deterministically. Without a `saga_id` one is generated."""
 
     saga_id: SagaId | None
     definition: StoredDefinition
@@ -73,92 +65,64 @@ class StartRequest(Struct, frozen=True, kw_only=True):
 
 
 class SagaRunner(Protocol):
-    """Starts sagas and waits for them. May raise what the ledger raises."""
+    """Starts and observes sagas. Ledger errors propagate. No read predates an acknowledged write."""
 
     async def start(self, request: StartRequest) -> Started:
-        """Start a saga; answers once it is durable (S11). An id that exists answers the saga that exists, whatever its
-        definition and input: comparing them is the caller's part. Cancelling it only ends the wait for the answer: what
-        is begun is carried through.
+        """Start a saga and return once it is durable (S11). Cancellation does not stop the start.
+
+        If the id exists, that saga is returned, and the caller must compare its definition and input.
 
         Raises:
-            StoppingError: no new work is taken.
+            StoppingError: The node is stopping.
         """
         ...
 
     async def wait(self, saga_id: SagaId, *, timeout_s: float) -> StoredSaga | None:
-        """The saga once it is committed, compensated, or can't go on without a person (`COMPENSATION_FAILED`); or as it
-        is after `timeout_s` seconds. None: there is no such saga.
-        """
+        """Return the saga once it has ended, is `COMPENSATION_FAILED`, or the timeout passes. None if unknown."""
         ...
 
     def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[StoredSaga]:
-        """The saga as it is, unless that is the version known already, then as it is after each change; changes that
-        follow each other closely, or that come while the last one isn't taken yet, come as one. Ends after the saga has
-        ended and nothing is left to do. To be closed by whoever asked for it. An outage of the ledger holds it up only.
+        """Yield the saga, unless it is at `known_version`, and then its changes until no work is left.
+
+        Changes may be coalesced. A ledger outage only delays the stream. The caller must close the generator.
 
         Raises:
-            UnknownSagaError: there is no such saga.
-            TooManyWatchersError: as many watch as may.
-            StoppingError: the node stops, or is stopping.
+            UnknownSagaError: The saga does not exist.
+            TooManyWatchersError: The watcher limit is reached.
+            StoppingError: The node is stopping.
         """
         ...
 
 
 class SagaCommands(Protocol):
-    """Carries out what people ask of sagas. May raise what the ledger raises.
+    """Operator commands.
 
-    Every method writes who did it and why in the transaction that does it, and answers the saga as it was written. A
-    refusal (`CommandRefusedError`) and a `SagaBusyError` changed nothing, unless said otherwise.
+    Each method writes its audit entry in the same transaction and returns the saga as written, or None for an unknown
+    saga. Each may raise a ledger error, `CommandRefusedError` or `SagaBusyError`. The last two mean nothing changed.
     """
 
-    async def abort(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
-        """Ask a saga to roll back. Repeating it repeats the answer (S10). None: there is no such saga.
-
-        Raises:
-            VerbRefusedError: it is past its point of no return.
-        """
+    async def abort(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
+        """Request a rollback, which is refused past the point of no return. Idempotent (S10)."""
         ...
 
-    async def retry(self, letter_id: DeadLetterId, person: Actor, *, forced: bool) -> StoredSaga:
-        """Give what is parked a fresh budget and close its dead letter. `forced`: also where the participant may have
-        forgotten the key.
-
-        Raises:
-            VerbRefusedError, SagaBusyError.
-        """
+    async def retry(self, letter_id: DeadLetterId, actor: Actor, *, forced: bool) -> StoredSaga:
+        """Retry a parked call with a fresh budget. `forced` allows this after its idempotency key has expired."""
         ...
 
     async def resolve(
-        self, letter_id: DeadLetterId, person: Actor, *, resolution: Resolution, response: bytes | None
+        self, letter_id: DeadLetterId, actor: Actor, *, resolution: Resolution, response: bytes | None
     ) -> StoredSaga:
-        """Settle what is parked by what a person found. Where the participant can settle it, it is asked first: that
-        may take as long as its lookup, and what it says stands.
+        """Settle a parked call with an operator's finding and, if needed, the action's serialised `response`.
 
-        Args:
-            letter_id: the dead letter.
-            person: who found it.
-            resolution: what was found.
-            response: the action's serialised response, where it happened and something reads it.
-
-        Raises:
-            VerbRefusedError: among others, the participant says that the action happened and the person that it didn't;
-                then the saga goes on from the participant's answer.
-            SagaBusyError.
+        A lookup that can settle the call runs first. If it contradicts the operator, the command is refused, but the
+        saga continues from the lookup's result.
         """
         ...
 
-    async def run_now(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
-        """Have tried now whatever waits for its time. None: there is no such saga.
-
-        Raises:
-            VerbRefusedError, SagaBusyError.
-        """
+    async def run_now(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
+        """Skip the backoff of every waiting call."""
         ...
 
-    async def terminate(self, saga_id: SagaId, person: Actor) -> StoredSaga | None:
-        """Stop a saga where it is. None: there is no such saga.
-
-        Raises:
-            VerbRefusedError, SagaBusyError.
-        """
+    async def terminate(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
+        """Stop a saga and park its unfinished calls."""
         ...

@@ -1,4 +1,4 @@
-"""The port to telemetry: what happened, told once. No method may block, raise, or depend on a backend being there."""
+"""The telemetry port. No method may block, raise or depend on a backend."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Telemetry(Protocol):
-    """Hears what the engine does. Saga ids and error texts are for logs, never for metric labels."""
+    """Receives each engine event once. Saga ids and error texts belong in logs, never in metric labels."""
 
     def saga_started(self, saga: Saga) -> None:
         """A saga is durable."""
@@ -30,61 +30,53 @@ class Telemetry(Protocol):
         ...
 
     def attempt_ended(self, saga: Saga, intent: Intent, attempt: Attempt, ended_time: Instant) -> None:
-        """An attempt has ended, with an answer or with none, and that is durable. `intent` and `attempt` are as the
-        ledger has them now. Told once for each attempt whose end this incarnation has seen.
-        """
+        """This node wrote the end of an attempt. `intent` and `attempt` are the stored rows."""
         ...
 
     def dead_letter_opened(self, saga: Saga, letter: DeadLetter) -> None:
-        """A person is needed."""
+        """An operator is needed."""
         ...
 
     def call_not_sent(self, saga: Saga, step: StepName, direction: Direction, answer: Answer) -> None:
-        """A call could not be sent, for example because no participant serves the method just now; it is tried again.
-        Told for each attempt: an adapter that writes it down has to see that an outage doesn't flood it.
-        """
+        """An attempt could not be sent. This is called on every attempt, so adapters must limit their log rate."""
         ...
 
     def late_answer(self, saga: Saga) -> None:
-        """An answer came for a call that was closed already; it was dropped."""
+        """An answer to a closed attempt was dropped."""
         ...
 
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
-        """Driving a saga raised; it will be picked up again."""
+        """A driver raised an exception and will be restarted."""
         ...
 
     def request_refused(self, method: str, reason: str) -> None:
-        """A request to the API ended with an error. `method`: "package.Service/Method", one that is served; `reason`:
-        an `ErrorReason` in lower case.
-        """
+        """An API call failed. `method` is a served "package.Service/Method", `reason` a lower-case `ErrorReason`."""
         ...
 
     def saga_unreadable(self, saga_id: str, error: BaseException) -> None:
-        """A saga's rows make no sense; it is left alone until a person has mended them."""
+        """A saga's rows are corrupt. It is skipped until they are repaired."""
         ...
 
     def ledger_unavailable(self, error: BaseException) -> None:
-        """The sweeper could not reach the ledger; it goes on trying. Told for each pass that fails."""
+        """A sweep could not reach the ledger. This is called for every failed sweep."""
         ...
 
     def sagas_purged(self, count: int) -> None:
-        """Retention has emptied so many ended sagas since it told so last."""
+        """Retention purged `count` sagas since the last report."""
         ...
 
     def retention_failed(self, error: BaseException) -> None:
-        """Retention met what it can't make sense of; it goes on trying."""
+        """Retention raised an unexpected error and will retry."""
         ...
 
     def participant_announced(self, instance: InstanceRow, services: Sequence[str]) -> None:
-        """An instance of a participant serves these services. Told for each renewal, too, and for those that the ledger
-        knew at the start: an adapter that cares has to see whether it is new.
-        """
+        """An instance registered, renewed its lease, or was loaded at startup."""
         ...
 
     def participant_unreadable(self, participant: str, error: BaseException) -> None:
-        """What the ledger has of a participant makes no sense; it is unknown until it is announced or added again."""
+        """A participant's row is corrupt. It is ignored until it registers again."""
         ...
 
     def participant_left(self, participant: str, instance_id: str) -> None:
-        """An instance took itself out. One that dies is not told of: its lease ends, unless it is renewed."""
+        """An instance deregistered. An expired lease is not reported."""
         ...

@@ -1,5 +1,6 @@
 """Pauses and clock steps do not harm healthy sagas."""
 
+import asyncio
 import time
 from datetime import timedelta
 
@@ -93,3 +94,13 @@ async def test_forward_step_purges_nothing_early():
         purged.clear()
         await eventually(lambda: bool(purged), what="a retention pass")
     assert purged[0] == 0
+
+
+async def test_restart_with_an_earlier_clock_resumes_at_once():
+    """L1: every stored time lies a day in the future."""
+    ledger, ahead = MemoryLedger(), SteppedClock()
+    ahead.offset_s = 86_400
+    async with rig(ledger, answer=lambda _: asyncio.Event().wait(), clock=ahead) as stage:
+        await stage.start("s")
+    async with rig(MemoryLedger(ledger.store), node="node-2") as stage:
+        assert (await stage.end("s")).saga.state is SagaState.COMMITTED

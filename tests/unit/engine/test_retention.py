@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.engine.cluster.retention import EMPTIED_AT_ONCE
+from amends_coordinator.engine.cluster.retention import PURGE_BATCH_SIZE
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.support.engine.rig import rig
@@ -31,7 +31,7 @@ class PurgingLedger(MemoryLedger):
         """See the port."""
         if self.faults:
             raise self.faults.pop()
-        assert limit == EMPTIED_AT_ONCE
+        assert limit == PURGE_BATCH_SIZE
         self.emptied.append(await super().purge(ended_before=ended_before, limit=limit))
         return self.emptied[-1]
 
@@ -45,7 +45,7 @@ async def test_ended_sagas_are_emptied_a_few_at_a_time_and_told_together() -> No
         for number in range(MANY):
             await stage.end(f"s-{number}")
         await eventually(lambda: sum(ledger.emptied) == MANY == sum(stage.telemetry.purged), what="all are emptied")
-        assert max(ledger.emptied) <= EMPTIED_AT_ONCE
+        assert max(ledger.emptied) <= PURGE_BATCH_SIZE
         assert all(stage.telemetry.purged)
 
 

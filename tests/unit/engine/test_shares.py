@@ -236,9 +236,9 @@ def test_silence_makes_slow_and_each_answer_lets_one_more_in() -> None:
     assert (free(room, "bank"), free(room, "shop")) == (100, 100)
     for _ in range(9):
         room.heard("bank", LOST)
-    assert (free(room, "bank"), free(room, "shop")) == (shares.PROBING, 100)
+    assert (free(room, "bank"), free(room, "shop")) == (shares.PROBE_LIMIT, 100)
     room.heard("bank", OK)
-    assert free(room, "bank") == shares.PROBING + 1
+    assert free(room, "bank") == shares.PROBE_LIMIT + 1
     for _ in range(100):
         room.heard("bank", OK)
     assert free(room, "bank") == 100
@@ -249,7 +249,7 @@ def test_a_service_that_is_served_at_last_need_not_go_slowly() -> None:
     room = Shares(100, room_made=nothing)
     for _ in range(20):
         room.heard("shop.v1.ShopService", NOT_SENT)
-    assert free(room, "shop.v1.ShopService") == shares.PROBING
+    assert free(room, "shop.v1.ShopService") == shares.PROBE_LIMIT
     found = room.room(is_served=lambda name: name == "shop.v1.ShopService").room
     assert found.left.get("shop.v1.ShopService", found.each) == 100
 

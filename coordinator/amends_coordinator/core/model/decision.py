@@ -1,4 +1,4 @@
-"""What a decision is: the saga after it, the rows to write, and what to do once they are durable."""
+"""The result of deciding an event or a command."""
 
 from __future__ import annotations
 
@@ -14,11 +14,9 @@ from amends_coordinator.core.model.states import Direction
 
 
 class Records(Struct, frozen=True):
-    """The rows that a decision adds or changes, beside the saga's own row. All of them are written together or not at
-    all.
+    """The rows to write in one transaction with the saga row.
 
-    `announced` are the intents of which a new attempt begins; those of them that are called for the first time have no
-    request yet: the engine builds it before it writes them.
+    `announced` are the intents that start a new attempt. The engine adds their requests before it writes them.
     """
 
     intents: tuple[Intent, ...] = ()
@@ -27,13 +25,13 @@ class Records(Struct, frozen=True):
 
 
 class Decision(Struct, frozen=True):
-    """`saga` after the event; `records` to make durable first; `effects` to carry out afterwards (see effects.py)."""
+    """The updated saga, the records to make durable, and the effects to run afterwards."""
 
     saga: Saga
     records: Records
     effects: tuple[Effect, ...]
     changed: bool
-    """Whether the saga's row or any other has to be written."""
+    """Whether anything must be written."""
 
     def with_announced(self, announced: Sequence[Intent]) -> Decision:
         """Return a copy whose announced intents are replaced, in both the saga and the records."""
@@ -43,14 +41,12 @@ class Decision(Struct, frozen=True):
         return replace(self, saga=saga, records=Records(changed, self.records.dead_letters, tuple(announced)))
 
     def followed_by(self, second: Decision) -> Decision:
-        """This decision and `second`, which was made on its saga because one of its calls can't be made: one decision,
-        to be written as one. What the second one says of a row, of a call or of the next wake-up stands.
-        """
+        """Merge in the decision that handled a binding failure of this one. `second` wins on conflicts."""
         keys = {intent.key: None for intent in (*self.records.intents, *second.records.intents)}
         rows = {intent.key: intent for intent in second.saga.intents}
         announced = {intent.key: None for intent in (*self.records.announced, *second.records.announced)}
-        anew = {intent.key for intent in second.records.announced}
-        kept = tuple(effect for effect in self.effects if not _is_overruled(effect, rows, anew))
+        reannounced = {intent.key for intent in second.records.announced}
+        kept = tuple(effect for effect in self.effects if not _is_overruled(effect, rows, reannounced))
         return Decision(
             saga=second.saga,
             records=Records(
@@ -64,10 +60,10 @@ class Decision(Struct, frozen=True):
 
 
 def _is_overruled(
-    effect: Effect, rows: Mapping[tuple[StepName, Direction], Intent], anew: Set[tuple[StepName, Direction]]
+    effect: Effect, rows: Mapping[tuple[StepName, Direction], Intent], reannounced: Set[tuple[StepName, Direction]]
 ) -> bool:
-    """Whether a second decision has a wake-up of its own, or doesn't make a call, or makes it itself."""
+    """Whether the second decision replaces or withdraws this effect."""
     if isinstance(effect, CallAction | CallCompensation | CallLookup):
         key = (effect.step, DIRECTION_OF[type(effect)])
-        return key in anew or not rows[key].in_flight
+        return key in reannounced or not rows[key].in_flight
     return isinstance(effect, WakeAt)

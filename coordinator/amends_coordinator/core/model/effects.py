@@ -1,7 +1,4 @@
-"""What is to be done after a decision, and what must be durable before it.
-
-None of the effects of a decision may be carried out before its records are durable (S1): the intent comes first.
-"""
+"""Work that the engine does for a decision. No effect may run before the decision's records are durable (S1)."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from amends_coordinator.core.model.states import Direction, SagaState
 
 
 class CallAction(Struct, frozen=True):
-    """Call the step's action. The intent with this attempt number must be durable before."""
+    """Call the step's action. The intent with this attempt number must be durable first."""
 
     step: StepName
     attempt: int
@@ -23,7 +20,7 @@ class CallAction(Struct, frozen=True):
 
 
 class CallCompensation(Struct, frozen=True):
-    """Call the step's compensation. The intent with this attempt number must be durable before."""
+    """Call the step's compensation. The intent with this attempt number must be durable first."""
 
     step: StepName
     attempt: int
@@ -31,7 +28,7 @@ class CallCompensation(Struct, frozen=True):
 
 
 class CallLookup(Struct, frozen=True):
-    """Ask what became of the step's action. The intent with this attempt number must be durable before."""
+    """Call the step's lookup. The intent with this attempt number must be durable first."""
 
     step: StepName
     attempt: int
@@ -39,34 +36,32 @@ class CallLookup(Struct, frozen=True):
 
 
 class CancelCall(Struct, frozen=True):
-    """Stop waiting for a call that is in flight; its intent must be durably dropped before."""
+    """Cancel a call in flight. The closed attempt must be durable first."""
 
     step: StepName
     direction: Direction
 
 
 class WakeAt(Struct, frozen=True):
-    """Feed `Woken` back at this time. The saga's `due_time` must be durable before, so that it happens after a crash
-    too.
-    """
+    """Deliver `Woken` at this time. `due_time` must be durable first, so that the wake-up survives a crash."""
 
     time: Instant
 
 
 class Park(Struct, frozen=True):
-    """A person is needed; the dead letter must be durable before anybody is told."""
+    """Report a dead letter, which must be durable first."""
 
     letter: DeadLetter
 
 
 class Finish(Struct, frozen=True):
-    """The saga has ended or can't go on without a person; its state must be durable before anybody is told (S11)."""
+    """Report that the saga has ended or needs an operator. Its state must be durable first (S11)."""
 
     state: SagaState
 
 
 class IgnoreLateAnswer(Struct, frozen=True):
-    """The answer belongs to a call that was closed already: drop and count it. Nothing was recorded."""
+    """Drop and count an answer to a closed attempt. Nothing is written."""
 
     step: StepName
     direction: Direction

@@ -1,6 +1,4 @@
-"""What can happen to a saga. Every event carries the moment at which it is decided: the core has no clock of its
-own.
-"""
+"""The inputs of the state machine."""
 
 from __future__ import annotations
 
@@ -16,9 +14,13 @@ if TYPE_CHECKING:
 
 
 class EventContext(Struct, frozen=True):
-    """When, at which incarnation, and with which random fraction (from 0 to 1, for jitter) an event is decided.
+    """The facts about the outside world that a decision may use.
 
-    `abort_grace_us`: how long calls in flight may go on when their saga begins to roll back.
+    Attributes:
+        fraction: A random number in [0, 1) for jitter.
+        abort_grace_us: How long calls in flight may continue once a rollback starts.
+        interrupted: The coordinator was paused or delayed during the attempt that this event ends.
+        static_participants: The static ones among the participants whose calls may be retried.
     """
 
     now: Instant
@@ -30,25 +32,25 @@ class EventContext(Struct, frozen=True):
 
 
 class Started(Struct, frozen=True):
-    """The saga is new: nothing is announced yet."""
+    """The saga is new and has no intents."""
 
     at: EventContext
 
 
 class Adopted(Struct, frozen=True):
-    """An incarnation takes the saga over. What is in flight was begun by another one: its end will never be heard."""
+    """A driver took the saga over. The answers to its calls in flight will never arrive."""
 
     at: EventContext
 
 
 class Woken(Struct, frozen=True):
-    """The saga's due time has come."""
+    """The saga is due."""
 
     at: EventContext
 
 
 class AttemptEnded(Struct, frozen=True):
-    """An attempt of a call has ended with an answer, or with none."""
+    """An attempt ended, with or without a reply."""
 
     at: EventContext
     step: StepName
@@ -58,20 +60,17 @@ class AttemptEnded(Struct, frozen=True):
 
 
 class BindingFailed(Struct, frozen=True):
-    """The request of an intent that a decision announced can't be built; nothing was sent.
-
-    `beside`: the other calls that the decision announces. They weren't sent either.
-    """
+    """An announced request could not be built. Neither it nor the decision's other calls (`siblings`) were sent."""
 
     at: EventContext
     step: StepName
     direction: Direction
     message: str
-    beside: tuple[tuple[StepName, Direction], ...] = ()
+    siblings: tuple[tuple[StepName, Direction], ...] = ()
 
 
 class DriverFailed(Struct, frozen=True):
-    """The coordinator itself failed on this saga again and again: a person has to be told."""
+    """The saga's driver failed repeatedly."""
 
     at: EventContext
     message: str

@@ -1,9 +1,4 @@
-"""What a saga is to do, as the core sees it: a definition without its protobuf types.
-
-`definitions` compiles a registered definition into a `Plan`; its bindings and descriptors stay there, under the same
-step names.
-
-A registered definition as it is stored: the bytes of an `amends.v1.SagaDefinition` under its name and version."""
+"""A saga definition without its protobuf types. The `definitions` package keeps the bindings and descriptors."""
 
 from __future__ import annotations
 
@@ -14,14 +9,14 @@ from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepNa
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
 
 REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"})
-"""Codes that gRPC libraries never make themselves: the participant's own clear no."""
+"""Codes that gRPC libraries never generate, so they are the participant's own refusal."""
 
 NOTHING_TO_UNDO_CODES = frozenset({"NOT_FOUND"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryPlan:
-    """How often and how long a call is repeated (all spans in microseconds)."""
+    """A call's backoff and budget."""
 
     initial_delay_us: int
     maximum_delay_us: int
@@ -31,14 +26,17 @@ class RetryPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallPlan:
-    """One direction of a step: the method "package.Service/Method", its attempt timeout and its budget.
+    """A step's action, compensation or lookup.
 
-    `needs_response`: its request reads the action's response, so it can't be built when that never arrived.
-    `by_key`: it finds its work by the action's key alone.
-    `rejected_codes`: on an action, the gRPC codes by name that are a clear no.
-    `already_done_codes`: on an action, those that say that the key or its effect is there already: the lookup is asked.
-    `nothing_to_undo_codes`: on a compensation, those that say that there was nothing to undo.
-    `idempotency_window_us`: how long the participant remembers a key, from the first attempt on; 0: for ever.
+    Attributes:
+        method: "package.Service/Method".
+        needs_response: The request reads the action's response.
+        by_key: The method finds its work by the action's idempotency key alone.
+        rejected_codes: The action's status codes that count as a refusal.
+        already_done_codes: The action's status codes that report an existing effect and trigger the lookup.
+        nothing_to_undo_codes: The compensation's status codes that report nothing to undo.
+        idempotency_window_us: How long after the first attempt the participant keeps a key. 0 means forever.
+        guarantee_declared: The guarantee was stated explicitly and is not just the default.
     """
 
     method: str
@@ -54,20 +52,21 @@ class CallPlan:
 
     @property
     def finds_unanswered_work(self) -> bool:
-        """Whether it can be called although the action's response is missing (never with an empty id)."""
+        """Whether the call works without the action's response."""
         return self.by_key or not self.needs_response
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepPlan:
-    """One step. `after` names the steps that must have succeeded before it begins.
+    """One step.
 
-    `guarantee` is what all its calls together promise: the weakest of them, and at most `KEY` unless one participant
-    serves them all. `lookup_seals`: a lookup that finds nothing can promise that the action never will run.
-    `on_unknown`: what happens when nothing more can be learnt about the action. `settle_delay_us`: how long after the
-    last attempt's deadline a lookup that finds nothing is believed although it seals nothing; None: never.
-    `at_most_once`: the action isn't repeated once an attempt ended unknown. `response_read`: a call of a later step,
-    its own compensation or the saga's output reads the action's response.
+    Attributes:
+        after: The steps that must succeed first.
+        guarantee: The weakest guarantee of its calls, and at most `KEY` unless one service has them all.
+        lookup_seals: A NOT_FOUND from the lookup can guarantee that the action never runs.
+        settle_delay_us: How long after the last attempt's deadline an unsealed NOT_FOUND is trusted. None means never.
+        at_most_once: The action is not retried after an unknown outcome.
+        response_read: A later step, the compensation or the saga's output reads the action's response.
     """
 
     name: StepName
@@ -85,11 +84,7 @@ class StepPlan:
     response_read: bool = False
 
     def call(self, direction: Direction) -> CallPlan:
-        """The plan of one direction.
-
-        Raises:
-            KeyError: the step has no such call; the core never asks for one that isn't there.
-        """
+        """Return the plan of one direction, or raise `KeyError` if the step has none."""
         if direction is ACTION:
             return self.action
         plan = self.compensation if direction is Direction.COMPENSATION else self.lookup
@@ -100,10 +95,7 @@ class StepPlan:
 
 @dataclass(frozen=True)
 class Plan:
-    """The steps of a definition in topological order, and what holds for the saga as a whole.
-
-    `on_compensated` are steps that begin once the saga is compensated; their kind is retriable.
-    """
+    """A definition's steps in topological order. `on_compensated` steps are retriable and follow a rollback."""
 
     name: str
     version: DefinitionVersion
@@ -114,23 +106,21 @@ class Plan:
 
     @cached_property
     def by_name(self) -> dict[StepName, StepPlan]:
-        """All steps by name, those that begin once the saga is compensated included."""
+        """All steps by name, including `on_compensated`."""
         return {step.name: step for step in (*self.steps, *self.on_compensated)}
 
     @cached_property
-    def keys_are_forgotten(self) -> bool:
-        """Whether any of the participants remembers keys for some time only."""
+    def has_idempotency_window(self) -> bool:
         calls = [call for step in self.by_name.values() for call in (step.action, step.compensation, step.lookup)]
         return any(call is not None and call.idempotency_window_us > 0 for call in calls)
 
     @cached_property
     def first_steps(self) -> tuple[StepPlan, ...]:
-        """The steps that a saga begins with: they come after no other."""
         return tuple(step for step in self.steps if not step.after)
 
     @cached_property
     def point_of_no_return(self) -> StepName | None:
-        """The step whose intent sets it: the pivot, else the first retriable one, else none (then the commit is it)."""
+        """The pivot, or else the first retriable step. Without either, the commit is the point of no return."""
         for kind in (StepKind.PIVOT, StepKind.RETRIABLE):
             for step in self.steps:
                 if step.kind is kind:
@@ -139,9 +129,7 @@ class Plan:
 
     @cached_property
     def forward_only(self) -> frozenset[StepName]:
-        """The steps that are never rejected: retriable ones, every read-only one behind the point of no return, and
-        those that begin once the saga is compensated.
-        """
+        """The steps that are never rejected: retriable, read-only after the point of no return, `on_compensated`."""
         behind: set[StepName] = set()
         for step in self.steps:
             follows = any(name == self.point_of_no_return or name in behind for name in step.after)
@@ -166,7 +154,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredDefinition:
-    """`content` is the serialised definition with every annotation and default resolved; it never changes."""
+    """A registered definition. `content` is an immutable, fully resolved, serialised `amends.v1.SagaDefinition`."""
 
     name: str
     version: DefinitionVersion

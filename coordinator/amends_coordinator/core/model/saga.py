@@ -1,4 +1,4 @@
-"""A saga as the core sees it: its row, its intents and its dead letters, as values."""
+"""A saga with its intents and dead letters."""
 
 from __future__ import annotations
 
@@ -32,18 +32,16 @@ NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})
 
 STEP_DONE = frozenset({IntentState.SUCCEEDED, IntentState.RESOLVED})
-"""The states of an action whose step counts as done: it succeeded, or a person settled or waived it."""
+"""The states of an action that succeeded or that an operator resolved."""
 
 
 def idempotency_key(saga_id: SagaId, step: StepName, direction: Direction) -> IdempotencyKey:
-    """`{saga_id}/{step}/{action, compensation or lookup}`: the same for every attempt, across nodes and crashes
-    (S2).
-    """
+    """Return the key shared by all attempts of a call, across nodes and crashes (S2)."""
     return IdempotencyKey(f"{saga_id}/{step}/{direction.lower()}")
 
 
 class Failure(Struct, frozen=True, kw_only=True):
-    """The first cause of a saga's rolling back, kept for ever. `step` is None when it was the saga as a whole."""
+    """The first cause of a rollback. `step` is None if no single step caused it."""
 
     step: StepName | None
     reason: str
@@ -53,7 +51,7 @@ class Failure(Struct, frozen=True, kw_only=True):
 
 
 class Attempt(Struct, frozen=True, kw_only=True):
-    """One try of a call. `end_time` is None while it may be on its way; `status_code` is "" where no answer came."""
+    """One attempt of a call. `end_time` is None while it is in flight; `status_code` is "" without a reply."""
 
     number: int
     node: NodeId
@@ -64,15 +62,16 @@ class Attempt(Struct, frozen=True, kw_only=True):
 
 
 class Intent(Struct, frozen=True, kw_only=True):
-    """One row of the ledger: a call that may be made, and what is known of it.
+    """The ledger's record of a call.
 
-    `attempt` is the number of the newest announced attempt, from 1 (0: announced, but its request could not be built).
-    `next_attempt_time` is set while the next attempt waits for its time; a `PENDING` intent without it is in flight.
-    `unsettled`: an attempt ended unknown and nothing has proven since what became of it.
-    `refusals`, `spent_us`: what of the budget is used; `unsent_us`: for how long no attempt could be sent at all.
-    `participant`: name of the participant that the newest attempt goes to; "": none serves the method, or several do.
-    `key_forced`: a person had it repeated although the participant may have forgotten the key.
-    `resolution`, `resolved_by`: what a named person found, where the state is `RESOLVED`.
+    Attributes:
+        participant: The target of the latest attempt, or "" if none or several serve the method.
+        attempt: The latest attempt's number, from 1. It is 0 if none was announced or the request could not be built.
+        next_attempt_time: The end of the backoff. A `PENDING` intent without it is in flight.
+        unsettled: An attempt had an unknown outcome that nothing has since proven.
+        spent_us: The time charged to the budget.
+        unsent_us: How long no attempt could be sent.
+        key_forced: An operator forced a retry after the key's idempotency window.
     """
 
     step: StepName
@@ -100,12 +99,11 @@ class Intent(Struct, frozen=True, kw_only=True):
 
     @property
     def key(self) -> tuple[StepName, Direction]:
-        """Identifies the intent in its saga."""
         return (self.step, self.direction)
 
     @property
     def attempt_start_time(self) -> Instant:
-        """When the newest attempt was announced; the intent's own creation while there is none."""
+        """When the latest attempt was announced, or else when the intent was created."""
         return self.attempts[-1].start_time if self.attempts else self.created_time
 
     @property
@@ -115,12 +113,12 @@ class Intent(Struct, frozen=True, kw_only=True):
 
     @property
     def waiting(self) -> bool:
-        """Whether the next attempt waits for its time."""
+        """Whether the call is in backoff."""
         return self.state is PENDING and self.next_attempt_time is not None
 
 
 class DeadLetter(Struct, frozen=True, kw_only=True):
-    """What only a person can decide. `step` and `direction` are None when it is the saga as a whole."""
+    """A problem that needs an operator. `step` and `direction` are None if it concerns the whole saga."""
 
     id: DeadLetterId
     step: StepName | None
@@ -132,10 +130,9 @@ class DeadLetter(Struct, frozen=True, kw_only=True):
 
 
 class Saga(Struct, frozen=True, kw_only=True):
-    """One saga: its row and everything that hangs on it. `intents` are in the order in which they were announced.
+    """A saga. `intents` are in the order of their creation.
 
-    `progress_time`: when it got on last. An intent was announced for the first time or changed its state, the saga
-    changed its own, or a person did something; repeating a call is none.
+    `progress_time` advances on a first attempt, a state change or an operator command, but not on a retry.
     """
 
     id: SagaId
@@ -162,7 +159,6 @@ class Saga(Struct, frozen=True, kw_only=True):
     baggage: str = ""
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
-        """The intent of a step and direction, or None if it isn't announced."""
         for intent in self.intents:
             if intent.step == step and intent.direction is direction:
                 return intent
@@ -170,16 +166,16 @@ class Saga(Struct, frozen=True, kw_only=True):
 
     @property
     def begun(self) -> bool:
-        """Whether anything was ever announced for it."""
+        """Whether the saga has had its first decision."""
         return bool(self.intents) or self.state is not RUNNING
 
     @property
     def steps_done(self) -> frozenset[StepName]:
-        """The steps whose action succeeded, or was settled or waived by a person; those undone since are among them."""
+        """The steps whose action succeeded or was resolved, including those compensated since."""
         actions = (intent for intent in self.intents if intent.direction is ACTION)
         return frozenset(intent.step for intent in actions if intent.state in STEP_DONE)
 
     @property
     def attention_required(self) -> bool:
-        """Whether at least one dead letter is open, in any state."""
+        """Whether any dead letter is open."""
         return any(letter.closed_time is None for letter in self.dead_letters)

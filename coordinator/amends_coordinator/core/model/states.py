@@ -1,21 +1,18 @@
-"""The closed sets of states, outcomes and kinds. Their values are what stands in the ledger's columns."""
+"""States, outcomes and kinds. The ledger stores these values."""
 
 from __future__ import annotations
 
 from enum import StrEnum
 
 
-class Word(StrEnum):
-    """A word of one of the sets. Hashed like the string that it is: words are keys of tables that are read all the
-    time,
-    and the hash that `Enum` brings along is a function in Python.
-    """
+class FastStrEnum(StrEnum):
+    """A string enum for hot dictionary keys. `Enum.__hash__` is written in Python and slow."""
 
     __hash__ = str.__hash__
 
 
-class SagaState(Word):
-    """Where a saga stands."""
+class SagaState(FastStrEnum):
+    """The lifecycle state of a saga."""
 
     RUNNING = "RUNNING"
     COMMITTED = "COMMITTED"
@@ -25,15 +22,15 @@ class SagaState(Word):
 
     @property
     def ended(self) -> bool:
-        """Whether the state never changes any more (S8)."""
+        """Whether the state is final (S8)."""
         return self in _ENDS
 
 
 _ENDS = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED})
 
 
-class IntentState(Word):
-    """What is known of a call."""
+class IntentState(FastStrEnum):
+    """The state of a call."""
 
     PENDING = "PENDING"
     SUCCEEDED = "SUCCEEDED"
@@ -45,16 +42,16 @@ class IntentState(Word):
     DROPPED = "DROPPED"
 
 
-class Direction(Word):
-    """The side of a step that a call belongs to."""
+class Direction(FastStrEnum):
+    """Which of a step's calls is meant."""
 
     ACTION = "ACTION"
     COMPENSATION = "COMPENSATION"
     LOOKUP = "LOOKUP"
 
 
-class StepKind(Word):
-    """What a step is with respect to the point of no return."""
+class StepKind(FastStrEnum):
+    """How a step relates to the point of no return."""
 
     COMPENSATABLE = "COMPENSATABLE"
     READ_ONLY = "READ_ONLY"
@@ -62,38 +59,38 @@ class StepKind(Word):
     RETRIABLE = "RETRIABLE"
 
 
-class Guarantee(Word):
-    """What a participant's method promises about calls with the same key."""
+class Guarantee(FastStrEnum):
+    """How a method handles calls with the same idempotency key."""
 
     NONE = "NONE"
     KEY = "KEY"
     BARRIER = "BARRIER"
 
 
-class FailurePolicy(Word):
-    """What a parked compensation means for the older ones."""
+class FailurePolicy(FastStrEnum):
+    """Whether a parked compensation blocks older ones."""
 
     CONTINUE = "CONTINUE"
     HALT = "HALT"
 
 
-class OnUnknown(Word):
-    """What is decided about a compensatable step when nothing more can be learnt about its action."""
+class OnUnknown(FastStrEnum):
+    """What to do with a compensatable action whose outcome stays unknown."""
 
     COMPENSATE = "COMPENSATE"
     PARK = "PARK"
 
 
-class Resolution(Word):
-    """What a named person found about a call that only a person could decide."""
+class Resolution(FastStrEnum):
+    """An operator's finding about a parked call."""
 
     HAPPENED = "HAPPENED"
     DID_NOT_HAPPEN = "DID_NOT_HAPPEN"
     UNDONE_BY_HAND = "UNDONE_BY_HAND"
 
 
-class Outcome(Word):
-    """What an answer proves. Unknown is a value: it is never read as a failure."""
+class Outcome(FastStrEnum):
+    """What an attempt proves. `UNKNOWN` is never treated as a failure."""
 
     SUCCEEDED = "SUCCEEDED"
     REJECTED = "REJECTED"
@@ -103,8 +100,8 @@ class Outcome(Word):
     WIRING_FAULT = "WIRING_FAULT"
 
 
-class DeadLetterReason(Word):
-    """Why only a person can go on."""
+class DeadLetterReason(FastStrEnum):
+    """Why an operator is needed."""
 
     REFUSED = "REFUSED"
     BUDGET_SPENT = "BUDGET_SPENT"
@@ -120,6 +117,4 @@ class DeadLetterReason(Word):
 ACTION = Direction.ACTION
 PENDING = IntentState.PENDING
 RUNNING = SagaState.RUNNING
-"""What is asked for many times at every event. To look a member up in its class takes five times as long as a name of a
-module: an `Enum` asks two classes, and a function for what neither has.
-"""
+"""Aliases for the hot path. Looking a member up on its enum takes five times as long."""

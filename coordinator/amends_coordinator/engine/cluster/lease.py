@@ -1,8 +1,7 @@
-"""The node's own lease: for how long it may still call participants without having proven that it isn't shut out.
+"""The lease that allows this node to call participants.
 
-Another process may shut this one out of the ledger once it has seen no sign of life for a whole lease. So a node whose
-last successful write *began* longer ago than that (its ledger was away, or the process or its machine stood still)
-calls nobody until a write has succeeded again. The clock counts the time in which the machine sleeps.
+Another node may fence this one after a whole lease without a heartbeat. So once the last successful write began more
+than a lease ago, this node makes no call until another write succeeds. Time in suspend counts.
 """
 
 from __future__ import annotations
@@ -15,12 +14,7 @@ if TYPE_CHECKING:
 
 
 class Lease:
-    """One incarnation's lease. To be made and used on one event loop.
-
-    Args:
-        clock: tells the time.
-        ttl_s: how long the lease lasts from the beginning of a successful write, in seconds.
-    """
+    """A lease of `ttl_s` seconds from the start of the last successful write. Not thread-safe."""
 
     def __init__(self, clock: Clock, *, ttl_s: float) -> None:
         self._clock = clock
@@ -34,13 +28,13 @@ class Lease:
         return self._clock.elapsed_s() - self._began_s < self._ttl_s
 
     def renew(self, began_s: float) -> None:
-        """Tell of a write that succeeded and began at this time of `Clock.elapsed_s`."""
+        """Record a successful write that began at this `Clock.elapsed_s` time."""
         if began_s > self._began_s:
             self._began_s = began_s
             self._renewed.set()
 
     async def held(self) -> None:
-        """Return as soon as calls may be made."""
+        """Wait until calls may be made."""
         while not self.holds:
             self._renewed.clear()
             await self._renewed.wait()

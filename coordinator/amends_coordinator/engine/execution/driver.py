@@ -1,8 +1,7 @@
-"""Drives one saga: decides one event after the other, writes each decision, and carries out its effects once durable.
+"""Runs one saga: decides its events in order, writes each decision, then executes the effects.
 
-A driver holds its saga only while something is going on. When all that is left is to wait for longer than a few
-seconds, or others wait for its room,
-or the saga has ended, it returns, and the sweeper brings the saga back by its due time.
+A driver returns when its saga ends, has a long wait ahead, or waits while others need its quota. The sweeper loads the
+saga again when it is due.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.engine.execution.pauses import PAUSE_US, PauseDetector
-from amends_coordinator.engine.execution.quotas import place_of, places_of
+from amends_coordinator.engine.execution.quotas import pending_quota_names, quota_name
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
 from amends_coordinator.ports.ledger import LedgerUnavailableError, StoredSaga, SupersededError, Write
 
@@ -42,7 +41,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.cluster.lease import Lease
-    from amends_coordinator.engine.execution.quotas import Standing
+    from amends_coordinator.engine.execution.quotas import QuotaReservation
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import Ledger
@@ -50,24 +49,23 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.telemetry import Telemetry
 
 
-LEDGER_PAUSE_S = 0.5
-"""Pause before a write is sent again to a ledger that can't be reached. The saga holds still meanwhile."""
+LEDGER_RETRY_DELAY_S = 0.5
 
 
-OUTAGE_US = 250_000
-"""A decision that was durable later than this was held up: no attempt's budget is charged for it."""
+SLOW_WRITE_US = 250_000
+"""A write that takes longer is not charged to the attempts that it announces."""
 
 
-_CROWDED = "participant {name} has its share of the sagas in memory; this one waits in the ledger for its turn"
+_QUOTA_FULL = "participant {name} has reached its quota of sagas in memory; this saga is queued in the ledger"
 
 
 class SagaLostError(Exception):
-    """Another incarnation drives this saga now: let go of it, and call nothing more."""
+    """Another node owns the saga now. The driver must make no further call."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class DriverContext:
-    """What every driver of a node works with."""
+    """The dependencies shared by all drivers of a node."""
 
     ledger: Ledger
     participants: Participants
@@ -82,7 +80,7 @@ class DriverContext:
     def pauses(self) -> PauseDetector:
         return PauseDetector(self.clock)
 
-    def moment(self, *, interrupted: bool = False) -> EventContext:
+    def event_context(self, *, interrupted: bool = False) -> EventContext:
         """Return the context for an event that happens now."""
         grace_us = int(self.settings.abort_grace_s * 1e6)
         return EventContext(self.clock.now(), self.node, self.clock.fraction(), grace_us, interrupted)
@@ -96,130 +94,112 @@ class DriverContext:
             self.telemetry.saga_moved(decision.saga)
 
 
-class CallUnderWay:
-    """A call that a task makes. It can be cut short without ending the task, which may have more to do."""
+class ActiveCall:
+    """A call that can be cancelled without ending its task, which may have other work."""
 
-    __slots__ = ("_is_cut", "effect", "key", "task")
+    __slots__ = ("_cancelled", "effect", "key", "task")
 
     def __init__(self, effect: Call, task: asyncio.Task[None] | None = None) -> None:
         self.effect = effect
         self.key = _key(effect)
         self.task = task
-        self._is_cut = False
+        self._cancelled = False
 
-    def cut(self) -> None:
-        """Have the task stop waiting for it."""
-        self._is_cut = True
+    def cancel(self) -> None:
+        self._cancelled = True
         if self.task is not None:
             self.task.cancel()
 
-    def goes_on_without(self) -> bool:
-        """Whether the task, which was cancelled in the middle of the call, was so only for the call's sake: nobody else
-        has asked for its end.
-        """
-        return self._is_cut and self.task is not None and not self.task.uncancel()
+    def absorb_cancellation(self) -> bool:
+        """Clear this call's cancellation and return whether the task may continue."""
+        return self._cancelled and self.task is not None and not self.task.uncancel()
 
 
 class Driver:
-    """One saga in memory. `run` is its whole life; nothing else changes it.
+    """One saga in memory.
 
-    Whoever brings an event decides it: the task of a call that has ended goes on with the decision, its write, and the
-    next call if there is one. While one task decides, others only leave their events with it, so decisions never
-    overlap. The first of the calls is made by `run` itself; so a saga that goes on well is one task from its beginning
-    to its end.
+    The task whose call ended decides the event, writes the decision and makes the next call. While one task is
+    deciding, others only queue their events, so decisions never overlap. A sequential saga without failures thus runs
+    in one task.
 
-    Args:
-        stored: the saga as it was made durable last.
-        definition: its definition, compiled.
-        surroundings: what every driver of the node works with.
-        standing: where the saga counts; the driver keeps it true.
-        settled: called when the saga has ended or can't go on without a person, each time that happens.
-        written: called with the saga's id each time it was written, here or past this driver.
+    `on_write` receives each durable version that the driver writes or loads.
     """
 
     def __init__(
         self,
         stored: StoredSaga,
         definition: CompiledDefinition,
-        surroundings: DriverContext,
+        context: DriverContext,
         *,
-        standing: Standing,
-        written: Callable[[StoredSaga], None],
+        reservation: QuotaReservation,
+        on_write: Callable[[StoredSaga], None],
     ) -> None:
         self._saga = stored.saga
         self._version = stored.version
         self._definition = definition
-        self._around = surroundings
-        self._standing = standing
-        self._written = written
-        self._events: deque[Event | None] = deque()  # None: somebody else wrote the saga
+        self._context = context
+        self._reservation = reservation
+        self._on_write = on_write
+        self._events: deque[Event | None] = deque()  # None requests a reload
         self._deciding = False
         self._to_call: deque[Call] = deque()
-        self._calls: dict[tuple[StepName, Direction], CallUnderWay] = {}
+        self._calls: dict[tuple[StepName, Direction], ActiveCall] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._running: asyncio.Task[None] | None = None  # the task of `run`, as long as something is left to do
-        self._rest: asyncio.Future[None] | None = None  # what it waits for while others drive the saga
+        self._running: asyncio.Task[None] | None = None  # the task of `run`, while work remains
+        self._idle: asyncio.Future[None] | None = None  # `run` waits on this while other tasks work
         self._failure: BaseException | None = None
         self._wake_time: Instant | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._winding_down = False
+        self._draining = False
 
     @property
     def stored(self) -> StoredSaga:
-        """The saga as it was made durable last."""
-        return StoredSaga(saga=self._saga, version=self._version, owner=self._around.node)
+        """The last durable version known to this driver."""
+        return StoredSaga(saga=self._saga, version=self._version, owner=self._context.node)
 
     async def run(self, first: Event | None, effects: tuple[Effect, ...] = ()) -> None:
-        """Drive the saga until it ends or only waits; `stored` says how it stands then.
+        """Run the saga until it ends or goes idle.
 
         Args:
-            first: the event to begin with; None if `effects` of a decision that is durable already are the beginning.
-            effects: those effects.
+            first: The first event, or None for a saga that was inserted with its first decision.
+            effects: The effects of that decision.
 
         Raises:
-            SagaLostError: it isn't this node's any more.
-            NodeFencedError: this node is shut out of the ledger.
+            SagaLostError: Another node owns the saga.
+            NodeFencedError: This node was fenced.
         """
         running = self._running = asyncio.current_task()
         try:
             for effect in effects:
-                self._carry_out(effect)
+                self._apply_effect(effect)
             if first is not None:
-                self._events.appendleft(first)  # before a nudge that came while this was waiting for its turn
+                self._events.appendleft(first)  # ahead of any nudge that arrived earlier
             await self._decide_all()
-            await self._call_on(self._take_call(running))
+            await self._call_loop(self._take_call(running))
             if self._running is not None:
-                self._rest = asyncio.get_running_loop().create_future()
-                await self._rest
+                self._idle = asyncio.get_running_loop().create_future()
+                await self._idle
         except asyncio.CancelledError:
             if self._failure is None or (running is not None and running.uncancel()):
                 raise
             raise self._failure from None
         finally:
-            await self._let_go()
+            await self._shut_down()
 
-    def wind_down(self) -> None:
-        """Let go of the saga as soon as no call is under way: the node is stopping, and the next one goes on with
-        it.
-        """
-        self._winding_down = True
+    def drain(self) -> None:
+        """Return from `run` as soon as no call is in flight, because the node is stopping."""
+        self._draining = True
         if not self._deciding:
-            self._end_if_at_rest()
+            self._exit_if_idle()
 
     def nudge(self) -> None:
-        """Somebody else has written the saga: look at it again and go on with what stands there now.
-
-        A driver that is letting go of it begins nothing any more: the saga is due, and the sweeper takes it up.
-        """
+        """Reload the saga after a command. If the driver is already exiting, the sweeper takes over."""
         self._events.append(None)
         if self._running is not None and not self._deciding:
-            self._spawn(self._go_on(), f"saga {self._saga.id} is looked at again")
+            self._spawn(self._resume(), f"saga {self._saga.id} is looked at again")
 
     async def _decide_all(self) -> None:
-        """Decide the events that wait, one after the other, unless another task is at it: that one takes ours too.
-
-        Calls that the last decision wants are left to whoever asked for the decisions.
-        """
+        """Decide all queued events, unless another task is doing so. The caller starts the last decision's calls."""
         if self._deciding:
             return
         self._deciding = True
@@ -230,61 +210,60 @@ class Driver:
                 await self._decide(self._events.popleft())
         finally:
             self._deciding = False
-        self._end_if_at_rest()
+        self._exit_if_idle()
 
-    def _end_if_at_rest(self) -> None:
-        """End `run` if nothing is left to do, or nothing for longer than a waiting saga may stay in memory."""
+    def _exit_if_idle(self) -> None:
         if self._running is None:
             return
-        if not self._at_rest():
+        if not self._is_idle():
             self._set_timer()
             return
         self._running = None
-        if self._rest is not None and not self._rest.done():
-            self._rest.set_result(None)
+        if self._idle is not None and not self._idle.done():
+            self._idle.set_result(None)
 
-    def _at_rest(self) -> bool:
+    def _is_idle(self) -> bool:
         if self._events or self._calls or self._to_call:
             return False
-        if self._wake_time is None or self._winding_down:
+        if self._wake_time is None or self._draining:
             return True
-        if self._standing.is_in_the_way:
+        if self._reservation.blocks_others:
             return True
-        return self._wake_time - self._around.clock.now() > self._around.settings.idle_unload_s * 1e6
+        return self._wake_time - self._context.clock.now() > self._context.settings.idle_unload_s * 1e6
 
     async def _decide(self, event: Event | None) -> None:
-        """Decide one event, make the decision durable, tell of it, and carry out its effects."""
         if event is None:
-            await self._look_again()
-            event = Woken(self._around.moment())
+            await self._reload()
+            event = Woken(self._context.event_context())
         decision, before = await self._write(event)
         if decision.changed:
             for intent in decision.records.intents:
-                self._around.telemetry.intent_moved(decision.saga, intent)
-            self._around.emit(decision, before=before)
+                self._context.telemetry.intent_moved(decision.saga, intent)
+            self._context.emit(decision, before=before)
             if isinstance(event, AttemptEnded):
-                self._tell_end(event)
+                self._emit_attempt(event)
             self._wake_time = None
-            self._written(self.stored)
+            self._on_write(self.stored)
         for effect in decision.effects:
-            self._carry_out(effect)
+            self._apply_effect(effect)
         if self._saga.state in ROLLING_BACK:
             self._withdraw_actions()
 
     def _withdraw_actions(self) -> None:
-        """Actions that still wait for a slot haven't happened: they end now, and nothing is owed for them."""
+        """End actions that still wait for a slot. They were never sent, so they need no compensation."""
         for step, direction in self._calls:
             if direction is Direction.ACTION:
-                self._around.participants.withdraw(idempotency_key(self._saga.id, step, direction))
+                self._context.participants.withdraw(idempotency_key(self._saga.id, step, direction))
 
     async def _write(self, event: Event) -> tuple[Decision, SagaState]:
-        """Decide and make durable; answers the state that the decision saw, too. An event is decided again when
-        somebody else wrote the saga in between: they have told of what they did.
+        """Decide and write, retrying on version conflicts. Also return the state before the decision.
+
+        A conflicting writer has already reported its own state change.
         """
         while True:
-            limit = self._around.settings.payload_limit_bytes
+            limit = self._context.settings.payload_limit_bytes
             decision = decide_and_bind(
-                self._saga, event, self._definition, self._around.directory, payload_limit_bytes=limit
+                self._saga, event, self._definition, self._context.directory, payload_limit_bytes=limit
             )
             before = self._saga.state
             if not decision.changed:
@@ -292,77 +271,74 @@ class Driver:
             try:
                 self._version = await self._append(decision)
             except SupersededError as superseded:
-                self._take_over(superseded.current)
+                self._replace_saga(superseded.current)
                 continue
-            waited_us = self._around.clock.now() - event.at.now
-            if waited_us > OUTAGE_US:
+            waited_us = self._context.clock.now() - event.at.now
+            if waited_us > SLOW_WRITE_US:
                 decision = postpone_attempts(decision, waited_us)
             self._saga = decision.saga
             return decision, before
 
     async def _append(self, decision: Decision) -> int:
-        """Write until the ledger answers: an answer in hand is never thrown away because the database is down."""
-        records, names = decision.records, places_of(decision.saga)
+        """Retry the write through an outage, so that a received answer is never lost."""
+        records, names = decision.records, pending_quota_names(decision.saga)
         write = Write(
             saga=decision.saga,
             seen_version=self._version,
             intents=records.intents,
             dead_letters=records.dead_letters,
-            waits_for=self._standing.waits_for(names),
+            waits_for=self._reservation.waits_for(names),
         )
         while True:
-            began_s = self._around.clock.elapsed_s()
+            began_s = self._context.clock.elapsed_s()
             try:
-                version = await self._around.ledger.append(write)
-                self._around.lease.renew(began_s)
-                self._standing.move(names)
+                version = await self._context.ledger.append(write)
+                self._context.lease.renew(began_s)
+                self._reservation.move(names)
                 return version
             except LedgerUnavailableError:
-                await asyncio.sleep(LEDGER_PAUSE_S)
+                await asyncio.sleep(LEDGER_RETRY_DELAY_S)
 
-    def _take_over(self, current: StoredSaga) -> None:
-        if current.owner != self._around.node:
+    def _replace_saga(self, current: StoredSaga) -> None:
+        if current.owner != self._context.node:
             raise SagaLostError(f"saga {current.saga.id} is driven by {current.owner or 'nobody'} now")
         self._saga, self._version = current.saga, current.version
-        self._written(current)
-        self._standing.move(places_of(self._saga))
-        self._forget_calls_that_were_closed()
+        self._on_write(current)
+        self._reservation.move(pending_quota_names(self._saga))
+        self._cancel_closed_calls()
 
-    def _forget_calls_that_were_closed(self) -> None:
-        """Stop waiting for calls that whoever wrote the saga has closed: their answers decide nothing any more."""
+    def _cancel_closed_calls(self) -> None:
         for key in [key for key in self._calls if not self._is_in_flight(*key)]:
-            self._calls.pop(key).cut()
+            self._calls.pop(key).cancel()
         self._to_call = deque(effect for effect in self._to_call if self._is_in_flight(*_key(effect)))
 
     def _is_in_flight(self, step: StepName, direction: Direction) -> bool:
         intent = self._saga.intent(step, direction)
         return intent is not None and intent.in_flight
 
-    async def _look_again(self) -> None:
-        """Take the saga over as it stands in the ledger, if it was written by somebody else."""
+    async def _reload(self) -> None:
         while True:
             try:
-                current = await self._around.ledger.load(self._saga.id)
+                current = await self._context.ledger.load(self._saga.id)
             except LedgerUnavailableError:
-                await asyncio.sleep(LEDGER_PAUSE_S)
+                await asyncio.sleep(LEDGER_RETRY_DELAY_S)
                 continue
             if current is not None and current.version != self._version:
-                self._take_over(current)
+                self._replace_saga(current)
             return
 
-    def _tell_end(self, event: AttemptEnded) -> None:
-        """Tell of an attempt's end; the ledger has it already."""
+    def _emit_attempt(self, event: AttemptEnded) -> None:
         if event.answer.outcome is Outcome.NOT_SENT:
-            self._around.telemetry.call_not_sent(self._saga, event.step, event.direction, event.answer)
+            self._context.telemetry.call_not_sent(self._saga, event.step, event.direction, event.answer)
         intent = self._saga.intent(event.step, event.direction)
         if intent is None:
             return
         for attempt in reversed(intent.attempts):
             if attempt.number == event.attempt:
-                self._around.telemetry.attempt_ended(self._saga, intent, attempt, event.at.now)
+                self._context.telemetry.attempt_ended(self._saga, intent, attempt, event.at.now)
                 return
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _apply_effect(self, effect: Effect) -> None:
         match effect:
             case WakeAt():
                 self._wake_time = effect.time
@@ -371,30 +347,30 @@ class Driver:
             case CancelCall():
                 call = self._calls.pop((effect.step, effect.direction), None)
                 if call is not None:
-                    call.cut()
+                    call.cancel()
             case IgnoreLateAnswer():
-                self._around.telemetry.late_answer(self._saga)
+                self._context.telemetry.late_answer(self._saga)
             case _:
-                pass  # Park was told when its row was
+                pass  # `emit` has reported Park and Finish
 
     def _begin_calls(self) -> None:
-        """Make the calls that decisions want, each in a task of its own."""
+        """Start each queued call in its own task."""
         while self._to_call:
             effect = self._to_call.popleft()
-            call = CallUnderWay(effect)
+            call = ActiveCall(effect)
             self._calls[call.key] = call
-            call.task = self._spawn(self._call_on(call), f"saga {self._saga.id} calls {effect.step}")
+            call.task = self._spawn(self._call_loop(call), f"saga {self._saga.id} calls {effect.step}")
 
-    def _take_call(self, task: asyncio.Task[None] | None) -> CallUnderWay | None:
-        """One of the calls that the last decision wants, to be made by this task, which runs now."""
+    def _take_call(self, task: asyncio.Task[None] | None) -> ActiveCall | None:
+        """Assign the next queued call to the current task."""
         if not self._to_call:
             return None
-        call = CallUnderWay(self._to_call.popleft(), task)
+        call = ActiveCall(self._to_call.popleft(), task)
         self._calls[call.key] = call
         return call
 
-    async def _call_on(self, call: CallUnderWay | None) -> None:
-        """Make a call, decide what its answer means, and go on with the next call where there is one."""
+    async def _call_loop(self, call: ActiveCall | None) -> None:
+        """Alternate calls and decisions until a decision needs no call."""
         self._begin_calls()
         while call is not None:
             await self._call(call)
@@ -403,9 +379,9 @@ class Driver:
             if self._to_call:
                 self._begin_calls()
 
-    async def _call(self, call: CallUnderWay) -> None:
-        """Make one attempt and leave its end as an event, unless it is cut short."""
-        effect, context = call.effect, self._around
+    async def _call(self, call: ActiveCall) -> None:
+        """Make one attempt and queue its result, unless it is cancelled."""
+        effect, context = call.effect, self._context
         token, interrupted = context.pauses.enter(), False
         try:
             if not context.lease.holds:
@@ -416,60 +392,58 @@ class Driver:
             request = call_request(self._saga, intent, effect, self._definition, context.settings, now)
             answer = await self._send(request)
         except asyncio.CancelledError:
-            if call.goes_on_without():
+            if call.absorb_cancellation():
                 return
             raise
-        except Exception as error:  # noqa: BLE001 - the port promises never to raise; if it does, nothing is known.
-            self._around.telemetry.driver_failed(self._saga.id, error)
-            answer = Answer(outcome=Outcome.UNKNOWN, message="the coordinator failed while it was calling")
+        except Exception as error:  # noqa: BLE001 - the port must not raise; if it does, the outcome is unknown
+            self._context.telemetry.driver_failed(self._saga.id, error)
+            answer = Answer(outcome=Outcome.UNKNOWN, message="internal coordinator error during the call")
         finally:
             interrupted |= context.pauses.exit(token)
         self._calls.pop(call.key, None)
-        self._events.append(AttemptEnded(context.moment(interrupted=interrupted), *call.key, effect.attempt, answer))
+        self._events.append(
+            AttemptEnded(context.event_context(interrupted=interrupted), *call.key, effect.attempt, answer)
+        )
 
     async def _send(self, request: CallRequest) -> Answer:
-        """Call a participant, unless it has its share of the memory already."""
-        standing = self._standing
-        names = standing.names
-        name = names[0] if len(names) == 1 else place_of(request.participant, request.method)
-        if not standing.admits(name):
-            return Answer(outcome=Outcome.NOT_SENT, message=_CROWDED.format(name=name))
-        answer = await self._around.participants.call(request)
-        standing.heard(name, answer)
+        reservation = self._reservation
+        names = reservation.names
+        name = names[0] if len(names) == 1 else quota_name(request.participant, request.method)
+        if not reservation.admits(name):
+            return Answer(outcome=Outcome.NOT_SENT, message=_QUOTA_FULL.format(name=name))
+        answer = await self._context.participants.call(request)
+        reservation.record_answer(name, answer)
         return answer
 
-    async def _go_on(self) -> None:
+    async def _resume(self) -> None:
         await self._decide_all()
         self._begin_calls()
 
     def _spawn(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
-        """Run something beside `run`, which ends with its exception if it has one."""
+        """Start a child task. `run` raises its exception, if any."""
         task = asyncio.create_task(work, name=name)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is None:
             return
         if self._running is None or self._failure is not None:
-            self._around.telemetry.driver_failed(self._saga.id, error)
+            self._context.telemetry.driver_failed(self._saga.id, error)
             return
         self._failure = error
         self._running.cancel()
 
     def _set_timer(self) -> None:
-        """Have the saga woken at its time. A timer that fires before it is good enough: `_wake` looks at the time
-        again,
-        and a saga that goes on well never needs a second one.
-        """
+        """Arm the wake-up timer. An earlier timer is kept, because `_wake` checks the time again."""
         if self._wake_time is None:
             return
         # Timers are compared in loop time, which does not follow a clock step or a suspend.
         loop = asyncio.get_running_loop()
-        when_s = loop.time() + max(0.0, (self._wake_time - self._around.clock.now()) / 1e6)
+        when_s = loop.time() + max(0.0, (self._wake_time - self._context.clock.now()) / 1e6)
         if self._timer is not None:
             if self._timer.when() <= when_s:
                 return
@@ -478,18 +452,18 @@ class Driver:
 
     def _wake(self) -> None:
         self._timer = None
-        if self._wake_time is None or self._around.clock.now() < self._wake_time:
+        if self._wake_time is None or self._context.clock.now() < self._wake_time:
             self._set_timer()
         else:
-            self._events.append(Woken(self._around.moment()))
-            self._spawn(self._go_on(), f"saga {self._saga.id} wakes")
+            self._events.append(Woken(self._context.event_context()))
+            self._spawn(self._resume(), f"saga {self._saga.id} wakes")
 
-    async def _let_go(self) -> None:
-        """Cancel what is still going on, and wait until it has stopped: no call outlives its driver."""
-        self._standing.leave()
+    async def _shut_down(self) -> None:
+        """Cancel and await all child tasks, so that no call outlives its driver."""
+        self._reservation.release()
         if self._timer is not None:
             self._timer.cancel()
-        self._running = None  # from now on nobody waits for the others: what still fails is told by `_ended`
+        self._running = None  # later failures go to telemetry
         tasks = tuple(self._tasks)
         for task in tasks:
             task.cancel()

@@ -1,23 +1,11 @@
-"""How the room in memory is shared out: how many of the sagas held there have to do with which participant.
+"""Per-participant quotas on the sagas held in memory.
 
-Overview. A saga has to do with the participants of its pending calls: under way, waiting for a slot, or to be repeated
-later. It counts at each of them from the moment it is in memory, and no participant has more than its share: half of
-the room, so that one that is slow, full or hung always leaves the other half to everybody else. A saga that comes to a
-participant whose share is used up makes no call: it goes back to the ledger, which knows what it waits for, and from
-there it is claimed, in its turn, when there is room. New sagas that would begin at such a participant wait in the
-ledger from the start, and nobody waits behind them.
+A loaded saga holds a slot at the participant of each pending call. One participant may use half of the node's capacity,
+so a slow or hung one leaves the rest to the others. A saga that finds a quota full makes no call. It waits in the
+ledger and is claimed in order when slots are free. A saga in backoff unloads at once if others need its slot.
 
-Pace. A participant that has left ten attempts in a row unanswered (it is down, hung or unreachable) gets only a few
-until it answers again; thousands that all try and fail cost everybody's time, and what they learn a few learn too. Each
-answer then lets one more in, so that one that has just come back isn't overrun.
-
-A saga that waits for its next attempt leaves memory at once where others wait for its room, so that they take turns.
-
-Where one saga in memory counts: the participants that its pending calls go to. See `engine.shares`.
-
-What the ledger is told that a saga waits for is its one participant. Where it has several it waits for none of them
-alone, and goes on with those that have room. If none has it waits for the first, so that it comes back in its turn: it
-would be taken up, find no room anywhere and go back again and again, and thousands of these keep everybody waiting.
+After several unanswered attempts in a row, a participant's quota shrinks to a few probing sagas, because thousands of
+failing calls would reveal nothing more. Each reply then adds one slot, so a recovering participant is not overrun.
 """
 
 from __future__ import annotations
@@ -27,167 +15,12 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.states import PENDING, Outcome
 from amends_coordinator.definitions.errors import PayloadError
+from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.ports.ledger import Room
 from amends_coordinator.ports.participants import FULL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-
-    from amends_coordinator.core.model.answer import Answer
-
-UNANSWERED_IN_A_ROW = 10
-"""So many attempts without any answer say that a participant is not there; fewer may be chance."""
-
-PROBING = 16
-"""How many sagas go on trying while a participant is not there."""
-
-ROOM_WORTH_A_PASS = 0.1
-"""The part of a share that has to be free before sagas are claimed early: a claim costs a transaction."""
-
-_NO_ANSWER = frozenset({"", "DEADLINE_EXCEEDED", "UNAVAILABLE"})
-
-
-@dataclass(slots=True)
-class Share:
-    """One participant's part.
-
-    `held`: sagas in memory that count. `unanswered`: attempts in a row that nobody answered. `pace`: how many it may
-    have until it is trusted again; 0: as many as everybody. `behind`: sagas may wait for it in the ledger.
-    """
-
-    held: int = 0
-    unanswered: int = 0
-    pace: int = 0
-    behind: bool = False
-
-    @property
-    def is_blank(self) -> bool:
-        """Whether there is nothing to remember."""
-        return not (self.held or self.unanswered or self.pace or self.behind)
-
-
-class Shares:
-    """The shares of all participants, by name.
-
-    Args:
-        most: the share of one participant.
-        room_made: called when sagas that wait for one in the ledger can be claimed, and it is worth it.
-    """
-
-    def __init__(self, most: int, *, room_made: Callable[[], None]) -> None:
-        self._most = most
-        self._room_made = room_made
-        self._shares: dict[str, Share] = {}
-        self._marks = 0
-
-    def enter(self, name: str) -> bool:
-        """Count a saga at a participant, if there is room for it."""
-        share = self._shares.get(name)
-        if share is None:
-            share = self._shares[name] = Share()
-        if share.held >= self._limit(share):
-            share.behind = True
-            self._marks += 1
-            return False
-        share.held += 1
-        return True
-
-    def leave(self, name: str) -> None:
-        """Count it there no longer."""
-        share = self._shares[name]
-        share.held -= 1
-        if not share.behind:
-            if not share.held and share.is_blank:
-                del self._shares[name]
-        elif not share.unanswered:
-            limit = self._limit(share)
-            if limit - share.held >= max(1, int(limit * ROOM_WORTH_A_PASS)):
-                self._room_made()
-
-    def is_behind(self, name: str) -> bool:
-        """Whether sagas may wait in the ledger for this participant."""
-        share = self._shares.get(name)
-        return share is not None and (share.behind or share.held > self._limit(share))
-
-    def leave_waiting(self, names: Iterable[str]) -> None:
-        """Tell that a saga was just written that waits in the ledger for these participants."""
-        self._marks += 1
-        for name in names:
-            self._shares.setdefault(name, Share()).behind = True
-
-    def heard(self, name: str, answer: Answer) -> None:
-        """Tell how an attempt at a participant ended."""
-        if answer.outcome is not Outcome.SUCCEEDED and not _is_answer(answer):
-            if answer.reason != FULL:
-                self._unanswered(name)
-            return
-        share = self._shares.get(name)
-        if share is None or not (share.unanswered or share.pace):
-            return
-        share.unanswered = 0
-        if share.pace:
-            share.pace = share.pace + 1 if share.pace < self._most else 0
-
-    def _unanswered(self, name: str) -> None:
-        share = self._shares.setdefault(name, Share())
-        share.unanswered += 1
-        if share.unanswered >= UNANSWERED_IN_A_ROW:
-            share.pace = min(PROBING, self._most)
-
-    def _limit(self, share: Share) -> int:
-        return share.pace or self._most
-
-    def room(self, *, is_served: Callable[[str], bool]) -> ClaimRoom:
-        """How many sagas may be claimed just now because of what they wait for.
-
-        Args:
-            is_served: whether one participant serves a service, so that those that had nobody to call, or did not know
-                whom, need not go slowly.
-        """
-        for name, share in self._shares.items():
-            if share.unanswered and is_served(name):
-                share.unanswered = share.pace = 0
-        left = {name: max(0, self._limit(share) - share.held) for name, share in self._shares.items()}
-        return ClaimRoom(Room(each=self._most, left=left), self._marks)
-
-    def claimed(self, room: ClaimRoom, taken: dict[str, int], *, all_that_fit: bool) -> None:
-        """Tell what a claim has found: of which participants' sagas none is left, and of which there may be more.
-
-        Args:
-            room: what the claim was given.
-            taken: how many it took, by participant.
-            all_that_fit: whether it took everything that there was room for.
-        """
-        for name, count in taken.items():
-            if count >= room.room.left.get(name, room.room.each):
-                self._shares.setdefault(name, Share()).behind = True
-        if not all_that_fit or room.marks != self._marks:
-            return
-        for name, share in tuple(self._shares.items()):
-            left = room.room.left.get(name, room.room.each)
-            if share.behind and taken.get(name, 0) < left:
-                share.behind = False
-                if share.is_blank:
-                    del self._shares[name]
-
-
-@dataclass(frozen=True, slots=True)
-class ClaimRoom:
-    """The room that a claim is given, and by which to know whether sagas were left waiting since."""
-
-    room: Room
-    marks: int
-
-
-def _is_answer(answer: Answer) -> bool:
-    """Whether a participant answered at all, whatever it said."""
-    if answer.outcome is Outcome.NOT_SENT:
-        return bool(answer.status_code)
-    return answer.outcome is not Outcome.UNKNOWN or answer.status_code not in _NO_ANSWER
-
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.plan import StepPlan
@@ -196,102 +29,235 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.participants import Directory
 
 
-class Standing:
-    """Where one saga in memory counts.
+THROTTLE_AFTER_ATTEMPTS = 10
 
-    Args:
-        shares: the shares of all.
+PROBE_LIMIT = 16
+
+EARLY_SWEEP_FRACTION = 0.1
+"""The fraction of a limit that must be free before an early sweep, which costs a transaction."""
+
+_NO_ANSWER = frozenset({"", "DEADLINE_EXCEEDED", "UNAVAILABLE"})
+
+
+@dataclass(slots=True)
+class Quota:
+    """One participant's usage.
+
+    Attributes:
+        held: Slots in use.
+        unanswered: Consecutive attempts without a reply.
+        throttle: A reduced limit, or 0 for the normal one.
+        backlogged: Sagas may be waiting for this participant in the ledger.
     """
 
-    __slots__ = ("_entered", "_shares", "names", "turned_away")
+    held: int = 0
+    unanswered: int = 0
+    throttle: int = 0
+    backlogged: bool = False
 
-    def __init__(self, shares: Shares) -> None:
-        self._shares = shares
-        self._entered: tuple[str, ...] = ()
+    @property
+    def is_unused(self) -> bool:
+        return not (self.held or self.unanswered or self.throttle or self.backlogged)
+
+
+class Quotas:
+    """The quotas of all participants. `on_slots_freed` is called when a claim for waiting sagas is worthwhile."""
+
+    def __init__(self, limit: int, *, on_slots_freed: Callable[[], None]) -> None:
+        self._normal_limit = limit
+        self._on_slots_freed = on_slots_freed
+        self._quotas: dict[str, Quota] = {}
+        self._generation = 0
+
+    def acquire(self, name: str) -> bool:
+        """Take a slot, or return False if the quota is full."""
+        quota = self._quotas.get(name)
+        if quota is None:
+            quota = self._quotas[name] = Quota()
+        if quota.held >= self._limit(quota):
+            quota.backlogged = True
+            self._generation += 1
+            return False
+        quota.held += 1
+        return True
+
+    def release(self, name: str) -> None:
+        quota = self._quotas[name]
+        quota.held -= 1
+        if not quota.backlogged:
+            if not quota.held and quota.is_unused:
+                del self._quotas[name]
+        elif not quota.unanswered:
+            limit = self._limit(quota)
+            if limit - quota.held >= max(1, int(limit * EARLY_SWEEP_FRACTION)):
+                self._on_slots_freed()
+
+    def is_backlogged(self, name: str) -> bool:
+        """Whether sagas may be waiting for this participant in the ledger."""
+        quota = self._quotas.get(name)
+        return quota is not None and (quota.backlogged or quota.held > self._limit(quota))
+
+    def mark_backlog(self, names: Iterable[str]) -> None:
+        """Record that a new saga waits for these participants in the ledger."""
+        self._generation += 1
+        for name in names:
+            self._quotas.setdefault(name, Quota()).backlogged = True
+
+    def record_answer(self, name: str, answer: Answer) -> None:
+        """Shrink or grow a participant's limit after an attempt."""
+        if answer.outcome is not Outcome.SUCCEEDED and not _got_reply(answer):
+            if answer.reason != FULL:
+                self._unanswered(name)
+            return
+        quota = self._quotas.get(name)
+        if quota is None or not (quota.unanswered or quota.throttle):
+            return
+        quota.unanswered = 0
+        if quota.throttle:
+            quota.throttle = quota.throttle + 1 if quota.throttle < self._normal_limit else 0
+
+    def _unanswered(self, name: str) -> None:
+        quota = self._quotas.setdefault(name, Quota())
+        quota.unanswered += 1
+        if quota.unanswered >= THROTTLE_AFTER_ATTEMPTS:
+            quota.throttle = min(PROBE_LIMIT, self._normal_limit)
+
+    def _limit(self, quota: Quota) -> int:
+        return quota.throttle or self._normal_limit
+
+    def room(self, *, is_served: Callable[[str], bool]) -> ClaimSlots:
+        """Return the free slots for a claim.
+
+        Args:
+            is_served: Whether exactly one participant serves a service. If so, sagas that had no target for that
+                service are no longer throttled.
+        """
+        for name, quota in self._quotas.items():
+            if quota.unanswered and is_served(name):
+                quota.unanswered = quota.throttle = 0
+        left = {name: max(0, self._limit(quota) - quota.held) for name, quota in self._quotas.items()}
+        return ClaimSlots(Room(each=self._normal_limit, left=left), self._generation)
+
+    def claimed(self, room: ClaimSlots, taken: dict[str, int], *, complete: bool) -> None:
+        """Update the backlog flags after a claim.
+
+        Args:
+            room: The free slots that the claim was given.
+            taken: The number of claimed sagas per participant.
+            complete: The claim was not cut short by its overall limit.
+        """
+        for name, count in taken.items():
+            if count >= room.room.left.get(name, room.room.each):
+                self._quotas.setdefault(name, Quota()).backlogged = True
+        if not complete or room.generation != self._generation:
+            return
+        for name, quota in tuple(self._quotas.items()):
+            left = room.room.left.get(name, room.room.each)
+            if quota.backlogged and taken.get(name, 0) < left:
+                quota.backlogged = False
+                if quota.is_unused:
+                    del self._quotas[name]
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimSlots:
+    """A snapshot of free slots. `generation` reveals whether sagas were queued after it was taken."""
+
+    room: Room
+    generation: int
+
+
+def _got_reply(answer: Answer) -> bool:
+    if answer.outcome is Outcome.NOT_SENT:
+        return bool(answer.status_code)
+    return answer.outcome is not Outcome.UNKNOWN or answer.status_code not in _NO_ANSWER
+
+
+class QuotaReservation:
+    """The quota slots held by one loaded saga."""
+
+    __slots__ = ("_held", "_quotas", "names", "turned_away")
+
+    def __init__(self, quotas: Quotas) -> None:
+        self._quotas = quotas
+        self._held: tuple[str, ...] = ()
         self.names: tuple[str, ...] = ()
-        """The participants that it has to do with."""
-        self.turned_away: tuple[str, ...] = ()
-        """Those of them whose share was used up when it came."""
+        """The participants of the saga's pending calls."""
+        self.denied: tuple[str, ...] = ()
+        """Those of them whose quota was full."""
 
     def move(self, names: tuple[str, ...]) -> None:
-        """Have it count where it stands now. Where it stood already it keeps its place."""
+        """Hold slots at exactly these participants, keeping the slots already held."""
         if names == self.names:
             return
-        before = self._entered
+        before = self._held
         for name in before:
             if name not in names:
-                self._shares.leave(name)
-        entered: list[str] = []
-        turned_away: list[str] = []
+                self._quotas.release(name)
+        held: list[str] = []
+        denied: list[str] = []
         for name in names:
-            (entered if name in before or self._shares.enter(name) else turned_away).append(name)
-        self.names, self._entered, self.turned_away = names, tuple(entered), tuple(turned_away)
+            (held if name in before or self._quotas.acquire(name) else denied).append(name)
+        self.names, self._held, self.denied = names, tuple(held), tuple(denied)
 
     def admits(self, name: str) -> bool:
-        """Whether the saga may call this participant: it has its place there, or gets it now."""
-        if name not in self.turned_away:
+        """Whether the saga holds a slot at this participant or can take one now."""
+        if name not in self.denied:
             return True
-        if not self._shares.enter(name):
+        if not self._quotas.acquire(name):
             return False
-        self._entered += (name,)
-        self.turned_away = tuple(each for each in self.turned_away if each != name)
+        self._held += (name,)
+        self.denied = tuple(each for each in self.denied if each != name)
         return True
 
     @property
-    def is_in_the_way(self) -> bool:
-        """Whether others wait for the room that it takes while it waits itself."""
-        return any(self._shares.is_behind(name) for name in self.names)
+    def blocks_others(self) -> bool:
+        """Whether other sagas wait for a slot that this one holds."""
+        return any(self._quotas.is_backlogged(name) for name in self.names)
 
     def waits_for(self, names: tuple[str, ...]) -> str:
-        """What the ledger is told that it waits for, when it has to do with these."""
-        return names[0] if len(names) == 1 or (names and all(map(self._is_crowded, names))) else ""
+        """Return the participant to store as `Write.waits_for`.
 
-    def heard(self, name: str, answer: Answer) -> None:
-        """Tell how an attempt of the saga at a participant ended."""
-        self._shares.heard(name, answer)
+        A saga with several participants continues at those with free slots. If none has any, it queues for the first.
+        Otherwise it would be loaded and unloaded in a loop, delaying other sagas.
+        """
+        return names[0] if len(names) == 1 or (names and all(map(self._is_contended, names))) else ""
 
-    def leave(self) -> None:
-        """The saga leaves memory. Safe to repeat."""
+    def record_answer(self, name: str, answer: Answer) -> None:
+        self._quotas.record_answer(name, answer)
+
+    def release(self) -> None:
+        """Release all slots. Idempotent."""
         self.move(())
 
-    def _is_crowded(self, name: str) -> bool:
-        """Whether it may make no call there just now, or others wait there for its place."""
-        return name in self.turned_away or self._shares.is_behind(name)
+    def _is_contended(self, name: str) -> bool:
+        return name in self.denied or self._quotas.is_backlogged(name)
 
 
-def participants_of(saga: Saga, definition: CompiledDefinition, directory: Directory) -> tuple[str, ...]:
-    """The participants of a saga's pending calls; of one that has not begun, those that it begins with. Where none is
-    chosen, because none serves the method or several do, the service stands for it.
-    """
+def quota_names(saga: Saga, definition: CompiledDefinition, directory: Directory) -> tuple[str, ...]:
+    """Return the quota names of a saga's pending calls, or of its first steps if it has not begun."""
     if saga.begun:
-        return places_of(saga)
-    places = [_place_to_be(saga, step, definition, directory) for step in saga.plan.first_steps]
-    return tuple(dict.fromkeys(places))
+        return pending_quota_names(saga)
+    names = [_first_quota_name(saga, step, definition, directory) for step in saga.plan.first_steps]
+    return tuple(dict.fromkeys(names))
 
 
-def places_of(saga: Saga) -> tuple[str, ...]:
-    """The participants of the pending calls of a saga that has begun. Asked at every decision."""
-    places = [each.participant or _service(each.method) for each in saga.intents if each.state is PENDING]
-    return tuple(dict.fromkeys(places) if len(places) > 1 else places)
+def pending_quota_names(saga: Saga) -> tuple[str, ...]:
+    """Return the quota names of a saga's pending calls."""
+    names = [each.participant or service_of(each.method) for each in saga.intents if each.state is PENDING]
+    return tuple(dict.fromkeys(names) if len(names) > 1 else names)
 
 
-def place_of(participant: str, method: str) -> str:
-    """Where a call counts: at its participant, or at the service if it has none."""
-    return participant or _service(method)
+def quota_name(participant: str, method: str) -> str:
+    """A call counts against its participant, or against its service if no participant was chosen."""
+    return participant or service_of(method)
 
 
-def _place_to_be(saga: Saga, step: StepPlan, definition: CompiledDefinition, directory: Directory) -> str:
-    service = _service(step.action.method)
+def _first_quota_name(saga: Saga, step: StepPlan, definition: CompiledDefinition, directory: Directory) -> str:
+    service = service_of(step.action.method)
     try:
         named = definition.participant(saga, step.name)
     except PayloadError:
-        named = ""  # the input was damaged: whoever drives the saga finds that out, and tells
-    return named or _only(directory.serving(service)) or service
-
-
-def _service(method: str) -> str:
-    return method.partition("/")[0]
-
-
-def _only(names: Sequence[str]) -> str:
-    return names[0] if len(names) == 1 else ""
+        named = ""  # the driver will report the corrupt input
+    serving = directory.serving(service)
+    return named or (serving[0] if len(serving) == 1 else service)

@@ -1,7 +1,7 @@
-"""Starts sagas: each is inserted with its first decision and driven from there on, all in one task of its own.
+"""Starts sagas. One task inserts a saga with its first decision and then drives it.
 
-Whoever asked for the start only waits to hear that the saga is durable. Their going away changes nothing: what is on
-its way into the ledger would otherwise stand there until a sweep finds it.
+The caller waits only until the insert is durable. Cancelling the caller does not cancel the task, because the saga
+would then sit in the ledger until a sweep finds it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.events import Started
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Saga
-from amends_coordinator.engine.execution.quotas import Standing, participants_of
+from amends_coordinator.engine.execution.quotas import QuotaReservation, quota_names
 from amends_coordinator.engine.execution.requests import decide_and_bind
 from amends_coordinator.engine.hashing import RECIPE, input_hash
 from amends_coordinator.ports.engine import StoppingError
@@ -29,125 +29,133 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.cluster.sweeper import Sweeper
     from amends_coordinator.engine.execution.driver import DriverContext
-    from amends_coordinator.engine.execution.quotas import Shares
-    from amends_coordinator.engine.execution.supervisor import Drivers
+    from amends_coordinator.engine.execution.quotas import Quotas
+    from amends_coordinator.engine.execution.supervisor import Supervisor
     from amends_coordinator.ports import ledger as ledgers
     from amends_coordinator.ports.clock import Ids
     from amends_coordinator.ports.engine import StartRequest
 
-    Heard: TypeAlias = asyncio.Future[ledgers.Started]
-    SagaRunner: TypeAlias = Coroutine[object, object, None]
-    Begun: TypeAlias = tuple[ledgers.Started, Decision | None, SagaRunner | None]
+    StartFuture: TypeAlias = asyncio.Future[ledgers.Started]
+    DriverWork: TypeAlias = Coroutine[object, object, None]
+    Inserted: TypeAlias = tuple[ledgers.Started, Decision | None, DriverWork | None]
 
 
-class Starting:
-    """One node's starts."""
+class Starter:
+    """Starts this node's new sagas."""
 
     def __init__(
         self,
-        around: DriverContext,
+        context: DriverContext,
         *,
         ids: Ids,
         catalog: Catalog,
-        drivers: Drivers,
-        shares: Shares,
+        supervisor: Supervisor,
+        quotas: Quotas,
         sweeper: Sweeper,
     ) -> None:
-        self._around = around
+        self._context = context
         self._ids = ids
         self._catalog = catalog
-        self._drivers = drivers
-        self._shares = shares
+        self._supervisor = supervisor
+        self._quotas = quotas
         self._sweeper = sweeper
-        self._under_way: dict[Heard, asyncio.Task[None]] = {}
-        self._coming = 0  # on their way into the ledger, and into memory then
+        self._tasks: dict[StartFuture, asyncio.Task[None]] = {}
+        self._inserting = 0  # these count against `max_running_sagas`
         self._stopping = False
 
     def stop(self) -> None:
-        """Take no new work, and drive nothing that is on its way. Safe to repeat."""
+        """Refuse new sagas and do not drive those being inserted. Idempotent."""
         self._stopping = True
 
     async def start(self, request: StartRequest) -> ledgers.Started:
-        """See `ports.driving.SagaRunner.start`."""
+        """See `SagaRunner.start`."""
         if self._stopping:
             raise StoppingError("this coordinator is stopping and takes no new work")
         definition = self._catalog.compiled(request.definition)
         saga = self._new_saga(request, definition.plan)
-        heard: Heard = asyncio.get_running_loop().create_future()
-        self._under_way[heard] = asyncio.create_task(self._carry_out(saga, definition, heard), name=f"saga {saga.id}")
-        return await heard
+        result: StartFuture = asyncio.get_running_loop().create_future()
+        self._tasks[result] = asyncio.create_task(self._run(saga, definition, result), name=f"saga {saga.id}")
+        return await result
 
-    async def _carry_out(self, saga: Saga, definition: CompiledDefinition, heard: Heard) -> None:
-        """Start a saga, let it be heard, and drive it if that is to be done here."""
-        driving: SagaRunner | None = None
+    async def _run(self, saga: Saga, definition: CompiledDefinition, result: StartFuture) -> None:
+        work: DriverWork | None = None
         try:
-            started, decision, driving = await self._begin(saga, definition)
+            started, decision, work = await self._begin(saga, definition)
             if started.started:
-                self._around.telemetry.saga_started(started.stored.saga)
+                self._context.telemetry.saga_started(started.stored.saga)
             if started.started and decision is not None:
-                self._around.emit(decision, before=saga.state)
-            if not heard.done():
-                heard.set_result(started)
-        except Exception as error:  # noqa: BLE001 - whatever it is, it is for whoever asked for the start
-            if not heard.done():
-                heard.set_exception(error)
+                self._context.emit(decision, before=saga.state)
+            if not result.done():
+                result.set_result(started)
+        except Exception as error:  # noqa: BLE001 - passed to the caller
+            if not result.done():
+                result.set_exception(error)
         finally:
-            heard.cancel()  # if this was cancelled itself
-            del self._under_way[heard]
-        if driving is not None:
-            await driving
+            result.cancel()  # takes effect only if this task was cancelled
+            del self._tasks[result]
+        if work is not None:
+            await work
 
-    async def _begin(self, saga: Saga, definition: CompiledDefinition) -> Begun:
-        names = participants_of(saga, definition, self._around.directory)
-        standing = Standing(self._shares)
-        if self._sweeper.behind or len(self._drivers) + self._coming >= self._around.settings.max_running_sagas:
-            waits_for = standing.waits_for(names)
-            return await self._leave_waiting(saga, definition, waits_for, tell=self._sweeper.leave_waiting)
-        standing.move(names)
-        if standing.turned_away or standing.is_in_the_way:
-            waits_for = standing.waits_for(names)
-            standing.leave()
-            return await self._leave_waiting(
-                saga, definition, waits_for, tell=lambda: self._shares.leave_waiting(names)
-            )
-        self._coming += 1
-        self._drivers.coming(saga.id)
+    async def _begin(self, saga: Saga, definition: CompiledDefinition) -> Inserted:
+        names = quota_names(saga, definition, self._context.directory)
+        reservation = QuotaReservation(self._quotas)
+        if (
+            self._sweeper.backlogged
+            or len(self._supervisor) + self._inserting >= self._context.settings.max_running_sagas
+        ):
+            waits_for = reservation.waits_for(names)
+            return await self._enqueue(saga, definition, waits_for, notify=self._sweeper.mark_backlog)
+        reservation.move(names)
+        if reservation.denied or reservation.blocks_others:
+            waits_for = reservation.waits_for(names)
+            reservation.release()
+            return await self._enqueue(saga, definition, waits_for, notify=lambda: self._quotas.mark_backlog(names))
+        self._inserting += 1
+        self._supervisor.begin_insert(saga.id)
         try:
-            return await self._begin_here(saga, definition, standing)
+            return await self._begin_here(saga, definition, reservation)
         finally:
-            self._drivers.has_come(saga.id)
-            self._coming -= 1
+            self._supervisor.end_insert(saga.id)
+            self._inserting -= 1
 
-    async def _leave_waiting(
-        self, saga: Saga, definition: CompiledDefinition, waits_for: str, *, tell: Callable[[], None]
-    ) -> Begun:
-        """Insert a saga that the sweeper takes up once there is room, in its turn."""
+    async def _enqueue(
+        self, saga: Saga, definition: CompiledDefinition, waits_for: str, *, notify: Callable[[], None]
+    ) -> Inserted:
+        """Insert a saga without an owner. The sweeper claims it when there is capacity."""
         started = await self._insert(saga, definition, owner=None, waits_for=waits_for)
         if started.started:
-            tell()
+            notify()
         return started, None, None
 
-    async def _begin_here(self, saga: Saga, definition: CompiledDefinition, standing: Standing) -> Begun:
-        """Insert a saga with its first decision, and have its driver ready."""
-        limit = self._around.settings.payload_limit_bytes
+    async def _begin_here(self, saga: Saga, definition: CompiledDefinition, reservation: QuotaReservation) -> Inserted:
+        """Insert a saga with its first decision and create its driver."""
+        limit = self._context.settings.payload_limit_bytes
         is_driven = False
         try:
             decision = decide_and_bind(
-                saga, Started(self._around.moment()), definition, self._around.directory, payload_limit_bytes=limit
+                saga,
+                Started(self._context.event_context()),
+                definition,
+                self._context.directory,
+                payload_limit_bytes=limit,
             )
             started = await self._insert(
-                decision.saga, definition, owner=self._around.node, waits_for=standing.waits_for(standing.names)
+                decision.saga, definition, owner=self._context.node, waits_for=reservation.waits_for(reservation.names)
             )
-            is_driven = started.started and not self._stopping  # else whoever opens the ledger next takes it up
+            is_driven = started.started and not self._stopping  # otherwise the next node adopts it
         finally:
             if not is_driven:
-                standing.leave()
+                reservation.release()
         if not is_driven:
             return started, decision, None
-        return started, decision, self._drivers.take(started.stored, definition, decision.effects, standing=standing)
+        return (
+            started,
+            decision,
+            self._supervisor.take(started.stored, definition, decision.effects, reservation=reservation),
+        )
 
     def _new_saga(self, request: StartRequest, plan: Plan) -> Saga:
-        now = self._around.clock.now()
+        now = self._context.clock.now()
         return Saga(
             id=request.saga_id or self._ids.saga_id(),
             plan=plan,
@@ -180,7 +188,7 @@ class Starting:
             participants=tuple(sorted(definition.chosen_participants(saga.input))),
             waits_for=waits_for,
         )
-        began_s = self._around.clock.elapsed_s()
-        started = await self._around.ledger.start(new)
-        self._around.lease.renew(began_s)
+        began_s = self._context.clock.elapsed_s()
+        started = await self._context.ledger.start(new)
+        self._context.lease.renew(began_s)
         return started

@@ -1,8 +1,7 @@
-"""The drivers of a node: starts them, keeps and watches their tasks, and takes up again those that fail.
+"""Starts, tracks and restarts a node's drivers.
 
-Nothing that one driver raises reaches the others (L2). A saga whose driver failed is loaded anew and taken up again
-after a pause that doubles each time; until then the sweeper leaves it alone. One that fails again and again gets a dead
-letter besides, so that a person hears of it.
+One driver's failure never affects another (L2). Its saga is reloaded with exponential backoff, during which the sweeper
+skips it. Repeated failures also open a dead letter.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.errors import DamagedPayloadError, DescriptorError, PayloadError
 from amends_coordinator.engine.execution.driver import Driver, SagaLostError
-from amends_coordinator.engine.execution.quotas import Standing, participants_of
+from amends_coordinator.engine.execution.quotas import QuotaReservation, quota_names
 from amends_coordinator.ports.ledger import (
     LedgerError,
     NodeFencedError,
@@ -39,62 +38,57 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.driver import DriverContext
-    from amends_coordinator.engine.execution.quotas import Shares
+    from amends_coordinator.engine.execution.quotas import Quotas
 
-FIRST_PAUSE_S = 0.1
-LONGEST_PAUSE_S = 30.0
-LARGEST_DOUBLING = 20
+INITIAL_BACKOFF_S = 0.1
+MAX_BACKOFF_S = 30.0
+MAX_EXPONENT = 20
 UNREADABLE_PAUSE_S = 60.0
 FAILURES_BEFORE_DEAD_LETTER = 5
-ENDS_REMEMBERED = 1_000
-LARGEST_END_REMEMBERED_BYTES = 16_384
+ENDED_CACHE_SIZE = 1_000
+MAX_CACHED_BYTES = 16_384
 
 
 @dataclass(frozen=True, slots=True)
 class Failures:
-    """How often in a row the driver of a saga has failed, and what it said last."""
+    """A driver's consecutive failures and its last error."""
 
     count: int
     last: str
 
 
-class Drivers:
-    """All sagas that this node holds in memory.
+class Supervisor:
+    """Owns the sagas that this node holds in memory.
 
     Args:
-        around: what every driver works with.
-        catalog: the compiled definitions.
-        shares: how the room in memory is shared out.
-        settled: called each time a saga has ended or can't go on without a person, as it was made durable then.
-        written: called with a saga's id each time it was written, and each time a driver takes it up.
-        left: called each time a driver has let go of a saga: its id, and the saga as it was made durable last (None
-            where the driver failed).
-        fenced: called when the ledger says that this node is shut out.
+        on_write: Receives each durable version that a driver writes or loads.
+        on_unload: Called when a driver has exited.
+        on_fenced: Called when a write finds this node fenced.
     """
 
     def __init__(
         self,
-        around: DriverContext,
+        context: DriverContext,
         catalog: Catalog,
         *,
-        shares: Shares,
-        written: Callable[[StoredSaga], None],
-        left: Callable[[], None],
-        fenced: Callable[[NodeFencedError], None],
+        quotas: Quotas,
+        on_write: Callable[[StoredSaga], None],
+        on_unload: Callable[[], None],
+        on_fenced: Callable[[NodeFencedError], None],
     ) -> None:
-        self._around = around
+        self._context = context
         self._catalog = catalog
-        self._shares = shares
-        self._written = written
-        self._left = left
-        self._fenced = fenced
+        self._quotas = quotas
+        self._on_write = on_write
+        self._on_unload = on_unload
+        self._on_fenced = on_fenced
         self._tasks: dict[SagaId, asyncio.Task[None]] = {}
         self._in_memory: dict[SagaId, Driver] = {}
         self._current: set[SagaId] = set()  # written only by their drivers since the insert
         self._ended: OrderedDict[SagaId, StoredSaga] = OrderedDict()
         self._failures: dict[SagaId, Failures] = {}
-        self._pauses: dict[SagaId, asyncio.TimerHandle] = {}
-        self._coming: dict[SagaId, int] = {}  # how many requests are inserting a saga
+        self._restarts: dict[SagaId, asyncio.TimerHandle] = {}
+        self._inserting: dict[SagaId, int] = {}  # concurrent inserts per saga
         self._nudged: set[SagaId] = set()
         self._stopping = False
 
@@ -103,8 +97,8 @@ class Drivers:
 
     @property
     def held(self) -> frozenset[SagaId]:
-        """The sagas that are driven now, or will be taken up again after a pause."""
-        return frozenset((*self._tasks, *self._pauses))
+        """The sagas that have a driver or are waiting for a restart."""
+        return frozenset((*self._tasks, *self._restarts))
 
     def current(self, saga_id: SagaId) -> StoredSaga | None:
         """Return the saga from memory if the ledger cannot hold a newer version.
@@ -123,92 +117,85 @@ class Drivers:
         definition: CompiledDefinition,
         effects: tuple[Effect, ...],
         *,
-        standing: Standing,
+        reservation: QuotaReservation,
     ) -> Coroutine[object, object, None]:
-        """Drive a saga that the running task has begun, from the effects of its first decision on: in that task, which
-        has to await what this answers.
-        """
+        """Register the current task as the driver of a saga it inserted. The task must await the result."""
         task = asyncio.current_task()
         if task is not None:
             self._tasks[stored.saga.id] = task
-        return self._take(stored, definition, None, effects, standing=standing)
+        return self._register(stored, definition, None, effects, reservation=reservation)
 
-    def _take(
+    def _register(
         self,
         stored: StoredSaga,
         definition: CompiledDefinition,
         first: Event | None,
         effects: tuple[Effect, ...],
         *,
-        standing: Standing,
+        reservation: QuotaReservation,
     ) -> Coroutine[object, object, None]:
-        """Have a driver from this moment on, so that a stop and those who wait find it; answers its work."""
+        """Register the driver before it runs, so that `stop` and readers can find it."""
         saga_id = stored.saga.id
-        driver = Driver(stored, definition, self._around, standing=standing, written=self._written)
+        driver = Driver(stored, definition, self._context, reservation=reservation, on_write=self._on_write)
         if self._stopping:
-            driver.wind_down()
+            driver.drain()
         if saga_id in self._nudged:
             driver.nudge()
         elif first is None:
             self._current.add(saga_id)
         self._in_memory[saga_id] = driver
-        self._written(stored)
-        return self._watch(saga_id, driver, first, effects)
+        self._on_write(stored)
+        return self._supervise(saga_id, driver, first, effects)
 
     def nudge(self, saga_id: SagaId) -> None:
-        """Somebody has written this saga past its driver: have that look at it, if it is here. One whose drivers have
-        failed is taken up again at once, as if none had: a person has done something about it.
-        """
+        """Report a command's write. A failed driver restarts at once, because the operator may have fixed the cause."""
         driver = self._in_memory.get(saga_id)
-        pause = self._pauses.get(saga_id)
+        restart = self._restarts.get(saga_id)
         self._current.discard(saga_id)
         if driver is not None:
             driver.nudge()
-        elif pause is not None:
-            pause.cancel()
+        elif restart is not None:
+            restart.cancel()
             self._failures.pop(saga_id, None)
-            self._take_up(saga_id)
-        elif saga_id in self._coming:
+            self._restart(saga_id)
+        elif saga_id in self._inserting:
             self._nudged.add(saga_id)
 
-    def coming(self, saga_id: SagaId) -> None:
-        """A saga is being inserted. Until it `has_come` its nudges are kept for its driver, which decides nothing
-        before its first calls have ended. (One that is taken up from the ledger decides at once, and hears then that it
-        was written.)
-        """
-        self._coming[saga_id] = self._coming.get(saga_id, 0) + 1
+    def begin_insert(self, saga_id: SagaId) -> None:
+        """Buffer nudges until `end_insert`.
 
-    def has_come(self, saga_id: SagaId) -> None:
-        """It was inserted and has a driver, or neither."""
-        left = self._coming.pop(saga_id) - 1
+        A new driver would not notice a command before its first call ends. An adopting driver decides at once.
+        """
+        self._inserting[saga_id] = self._inserting.get(saga_id, 0) + 1
+
+    def end_insert(self, saga_id: SagaId) -> None:
+        left = self._inserting.pop(saga_id) - 1
         if left:
-            self._coming[saga_id] = left
+            self._inserting[saga_id] = left
         else:
             self._nudged.discard(saga_id)
 
     async def adopt(self, stored: StoredSaga) -> tuple[str, ...]:
-        """Drive a saga that nobody in this process drives: what it has in flight nobody here will hear of. Answers the
-        participants that it has to do with. While the node stops it is left to whoever opens the ledger next.
-        """
+        """Start a driver for a claimed saga, unless the node is stopping, and return the saga's quota names."""
         definition = await self._definition_of(stored.saga)
-        names = participants_of(stored.saga, definition, self._around.directory)
+        names = quota_names(stored.saga, definition, self._context.directory)
         if stored.saga.id not in self._tasks and not self._stopping:
-            standing = Standing(self._shares)
-            standing.move(names)
-            work = self._take(stored, definition, Adopted(self._around.moment()), (), standing=standing)
+            reservation = QuotaReservation(self._quotas)
+            reservation.move(names)
+            work = self._register(
+                stored, definition, Adopted(self._context.event_context()), (), reservation=reservation
+            )
             self._tasks[stored.saga.id] = asyncio.create_task(work, name=f"saga {stored.saga.id}")
         return names
 
     async def stop(self, grace_s: float) -> None:
-        """Let calls under way end for `grace_s` seconds, then cancel them; sagas that only wait are let go of at
-        once.
-        """
-        self._stopping = True  # one that fails from now on is taken up by whoever opens the ledger next
-        for pause in self._pauses.values():
-            pause.cancel()
-        self._pauses.clear()
+        """Unload idle sagas, give calls in flight `grace_s` seconds, then cancel them."""
+        self._stopping = True  # failed drivers are now left to the next node
+        for restart in self._restarts.values():
+            restart.cancel()
+        self._restarts.clear()
         for driver in self._in_memory.values():
-            driver.wind_down()
+            driver.drain()
         tasks = tuple(self._tasks.values())
         if tasks:
             await asyncio.wait(tasks, timeout=grace_s)
@@ -217,106 +204,105 @@ class Drivers:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _watch(self, saga_id: SagaId, driver: Driver, first: Event | None, effects: tuple[Effect, ...]) -> None:
+    async def _supervise(
+        self, saga_id: SagaId, driver: Driver, first: Event | None, effects: tuple[Effect, ...]
+    ) -> None:
         try:
             await driver.run(first, effects)
             self._failures.pop(saga_id, None)
-            self._remember_end(driver.stored)
+            self._cache_if_final(driver.stored)
         except SagaLostError:
             self._failures.pop(saga_id, None)
         except NodeFencedError as error:
-            self._fenced(error)
+            self._on_fenced(error)
         except (UnreadableSagaError, DamagedPayloadError, PayloadError) as error:
-            await self.set_aside(saga_id, error)
+            await self.quarantine(saga_id, error)
         except Exception as error:  # noqa: BLE001 - one saga's fault must not stop the others.
             self._failed(saga_id, error)
         finally:
             self._in_memory.pop(saga_id, None)
             self._tasks.pop(saga_id, None)
             self._current.discard(saga_id)
-            self._left()
+            self._on_unload()
 
-    def _remember_end(self, stored: StoredSaga) -> None:
-        """Keep the last ends for those who ask right after a start: ends never change (S8)."""
+    def _cache_if_final(self, stored: StoredSaga) -> None:
+        """Cache a saga for a wait that follows its start, but only if no command can change it any more."""
         saga = stored.saga
         is_final = saga.state.ended and saga.due_time is None and not saga.attention_required
-        if is_final and _payload_bytes(saga) <= LARGEST_END_REMEMBERED_BYTES:
+        if is_final and _payload_bytes(saga) <= MAX_CACHED_BYTES:
             self._ended[stored.saga.id] = stored
-            if len(self._ended) > ENDS_REMEMBERED:
+            if len(self._ended) > ENDED_CACHE_SIZE:
                 self._ended.popitem(last=False)
 
-    def forget_ends(self, ended_before: Instant) -> None:
-        """Forget the sagas that ended before an instant: retention has emptied them in the ledger."""
+    def evict_ended(self, ended_before: Instant) -> None:
+        """Evict cached sagas that retention has purged."""
         for saga_id in [each for each, stored in self._ended.items() if _has_ended(stored.saga, ended_before)]:
             del self._ended[saga_id]
 
     def _failed(self, saga_id: SagaId, error: Exception) -> None:
-        self._around.telemetry.driver_failed(saga_id, error)
+        self._context.telemetry.driver_failed(saga_id, error)
         if self._stopping:
             return
         count = self._failures[saga_id].count if saga_id in self._failures else 0
         self._failures[saga_id] = Failures(count + 1, repr(error))
-        pause_s = min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(count, LARGEST_DOUBLING))
-        self._pauses[saga_id] = asyncio.get_running_loop().call_later(pause_s, self._take_up, saga_id)
+        delay_s = min(MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2 ** min(count, MAX_EXPONENT))
+        self._restarts[saga_id] = asyncio.get_running_loop().call_later(delay_s, self._restart, saga_id)
 
-    async def set_aside(self, saga_id: SagaId, error: Exception) -> None:
-        """Leave a saga alone that can't be read, and have a person hear of it. It is looked at again after a while, and
-        at once when they have done something about it.
-        """
-        self._around.telemetry.saga_unreadable(saga_id, error)
+    async def quarantine(self, saga_id: SagaId, error: Exception) -> None:
+        """Open a dead letter for an unreadable saga. It is reloaded after a delay or a command."""
+        self._context.telemetry.saga_unreadable(saga_id, error)
         if self._stopping:
             return
         loop = asyncio.get_running_loop()
-        self._pauses[saga_id] = loop.call_later(UNREADABLE_PAUSE_S, self._take_up, saga_id)
-        with suppress(LedgerError):  # it is told when it is looked at again
-            await self._around.ledger.put_dead_letter(
+        self._restarts[saga_id] = loop.call_later(UNREADABLE_PAUSE_S, self._restart, saga_id)
+        with suppress(LedgerError):  # the next reload tries again
+            await self._context.ledger.put_dead_letter(
                 saga_id,
                 reason=DeadLetterReason.UNREADABLE,
                 last_error=clean_text(str(error)),
-                now=self._around.clock.now(),
+                now=self._context.clock.now(),
             )
 
-    def _take_up(self, saga_id: SagaId) -> None:
-        self._pauses.pop(saga_id, None)
+    def _restart(self, saga_id: SagaId) -> None:
+        self._restarts.pop(saga_id, None)
         if saga_id not in self._tasks:
             self._tasks[saga_id] = asyncio.create_task(self._reload(saga_id), name=f"reload saga {saga_id}")
 
     async def _reload(self, saga_id: SagaId) -> None:
         try:
-            stored = await self._around.ledger.load(saga_id)
-            if stored is None or stored.saga.due_time is None or stored.owner != self._around.node:
+            stored = await self._context.ledger.load(saga_id)
+            if stored is None or stored.saga.due_time is None or stored.owner != self._context.node:
                 self._tasks.pop(saga_id, None)
                 self._failures.pop(saga_id, None)
                 return
             failures = self._failures.get(saga_id)
             if failures is not None and failures.count >= FAILURES_BEFORE_DEAD_LETTER:
-                stored = await self._ask_for_a_person(stored, failures)
+                stored = await self._open_dead_letter(stored, failures)
             self._tasks.pop(saga_id, None)
             await self.adopt(stored)
         except UnreadableSagaError as error:
             self._tasks.pop(saga_id, None)
-            await self.set_aside(saga_id, error)
-        except Exception as error:  # noqa: BLE001 - as above: told, and tried again.
+            await self.quarantine(saga_id, error)
+        except Exception as error:  # noqa: BLE001 - reported and retried
             self._tasks.pop(saga_id, None)
             self._failed(saga_id, error)
 
-    async def _ask_for_a_person(self, stored: StoredSaga, failures: Failures) -> StoredSaga:
-        """Open a dead letter, unless one is, that says that the coordinator fails on this saga. It goes on trying."""
-        message = clean_text(f"the coordinator failed on it {failures.count} times, last with {failures.last}")
-        decision = decide(stored.saga, DriverFailed(self._around.moment(), message))
+    async def _open_dead_letter(self, stored: StoredSaga, failures: Failures) -> StoredSaga:
+        message = clean_text(f"the saga's driver failed {failures.count} times; last error: {failures.last}")
+        decision = decide(stored.saga, DriverFailed(self._context.event_context(), message))
         if not decision.changed:
             return stored
         letters = decision.records.dead_letters
         write = Write(saga=decision.saga, seen_version=stored.version, dead_letters=letters)
-        version = await self._around.ledger.append(write)
-        self._around.emit(decision, before=stored.saga.state)
+        version = await self._context.ledger.append(write)
+        self._context.emit(decision, before=stored.saga.state)
         return StoredSaga(saga=decision.saga, version=version, owner=stored.owner)
 
     async def _definition_of(self, saga: Saga) -> CompiledDefinition:
         found = self._catalog.find(saga.plan.name, saga.plan.version)
         if found is not None:
             return found
-        stored = await self._around.ledger.get_definition(saga.plan.name, saga.plan.version)
+        stored = await self._context.ledger.get_definition(saga.plan.name, saga.plan.version)
         if stored is None:
             raise UnknownPlanError(f"saga {saga.id} runs {saga.plan.name} {saga.plan.version}: not in the ledger")
         try:
@@ -330,6 +316,5 @@ def _has_ended(saga: Saga, before: Instant) -> bool:
 
 
 def _payload_bytes(saga: Saga) -> int:
-    """How much memory a saga's payloads take; the rest of it is small."""
     calls = sum(len(intent.request) + len(intent.response or b"") for intent in saga.intents)
     return len(saga.input) + len(saga.output or b"") + calls
