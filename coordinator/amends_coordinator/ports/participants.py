@@ -57,8 +57,7 @@ class Participants(Protocol):
 
     * Participant and network failures are returned as an `Answer`, never raised.
     * `NOT_SENT` means that no channel received the request, or that the participant reported not starting it.
-    * No instance gets more concurrent calls than its capacity. A call queues for at most its timeout, then is
-      `NOT_SENT`.
+    * Calls beyond an instance's capacity queue for at most their timeout and are then `NOT_SENT`.
     * A `SUCCEEDED` response parses as the method's response type.
     * Cancelling the awaiting task cancels the RPC.
     """

@@ -1,1 +1,1 @@
-"""The engine over real gRPC and a real ledger, in the test's own process where a test has to look inside."""
+"""The engine in the test process, with real gRPC and a real ledger."""

@@ -1,4 +1,4 @@
-"""What sagas cost the ledger: transactions counted over real gRPC, real participants and a real SQLite file."""
+"""Counts SQLite transactions per saga."""
 
 from __future__ import annotations
 
@@ -27,43 +27,38 @@ LEDGER = "ledger.db"
 
 
 class CountingLedger(SqlLedger):
-    """The real ledger, which tells how many decisions were given to it."""
+    """Counts the decisions that it receives."""
 
     given = 0
 
     async def start(self, new: NewSaga) -> Started:
-        """See the port."""
         self.given += 1
         return await super().start(new)
 
     async def append(self, write: Write) -> int:
-        """See the port."""
         self.given += 1
         return await super().append(write)
 
 
-class Together(Nothing):
-    """Answers at once; holding, it answers all calls that have come when it is told to."""
+class GatedServicer(Nothing):
+    """Can hold calls and then answer them all at once."""
 
     def __init__(self) -> None:
         self.holding, self.waiting, self._go_on = False, 0, asyncio.Event()
 
     async def Do(self, request: DoRequest, context: Context) -> DoResponse:
-        """Perhaps wait, and do nothing."""
         if self.holding:
             self.waiting += 1
             await self._go_on.wait()
         return await super().Do(request, context)
 
     def answer(self) -> None:
-        """Answer them."""
         self._go_on.set()
         self.waiting, self._go_on = 0, asyncio.Event()
 
 
 @asynccontextmanager
 async def running(data: Path, *, does: Nothing) -> AsyncGenerator[tuple[SagaClient, CountingLedger]]:
-    """A coordinator, a participant, and a client; nothing but sagas writes to the ledger."""
     settings = Settings.load(
         ledger_url=f"sqlite:///{data / LEDGER}",
         port=0,
@@ -88,7 +83,6 @@ async def running(data: Path, *, does: Nothing) -> AsyncGenerator[tuple[SagaClie
 
 
 async def all_decided(ledger: CountingLedger, *, times: int) -> None:
-    """Wait until each saga has decided so often."""
     await eventually(lambda: ledger.given == AT_ONCE * times, what=f"all have decided {times} times")
 
 
@@ -101,12 +95,9 @@ async def test_a_saga_costs_one_transaction_for_each_step_and_one_more(tmp_path:
         assert ledger.statistics.commits - before <= DECISIONS
 
 
-async def test_sixty_four_sagas_at_once_share_transactions(tmp_path: Path) -> None:
-    """L2: group commit; what is decided while the disk works goes into one transaction.
-
-    However fast or slow this machine is: all 64 have decided before the disk goes on.
-    """
-    together = Together()
+async def test_concurrent_sagas_share_transactions(tmp_path: Path) -> None:
+    """L2: the write is blocked until all 64 have decided, so machine speed does not matter."""
+    together = GatedServicer()
     async with running(tmp_path, does=together) as (client, ledger):
         assert isinstance(await client.run(SAGA, ScenarioInput()), Committed)
         together.holding, ledger.given, before = True, 0, ledger.statistics

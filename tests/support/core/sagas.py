@@ -1,4 +1,4 @@
-"""Sagas for the core's tests, in seconds and with few words."""
+"""Builders for plans and sagas. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -16,12 +16,11 @@ SECOND = 1_000_000
 
 
 def at(seconds: float, *, node: str = "node-1", fraction: float = 0.0) -> EventContext:
-    """A moment so many seconds after the epoch of the tests."""
     return EventContext(Instant(round(seconds * SECOND)), NodeId(node), fraction)
 
 
 def retry(*, total_s: float = 10, refusals: int = 2, initial_s: float = 2, maximum_s: float = 8) -> RetryPlan:
-    """A budget; without jitter its delays are 1 s, 2 s, 4 s, 4 s ..."""
+    """Build a budget whose default delays, without jitter, are 1 s, 2 s, 4 s, 4 s and so on."""
     return RetryPlan(
         initial_delay_us=round(initial_s * SECOND),
         maximum_delay_us=round(maximum_s * SECOND),
@@ -31,7 +30,7 @@ def retry(*, total_s: float = 10, refusals: int = 2, initial_s: float = 2, maxim
 
 
 class StepOptions(TypedDict, total=False):
-    """What few steps choose; see `StepPlan` and `CallPlan`. `window_s` is the action's and the compensation's."""
+    """Less common options. `window_s` applies to the action and the compensation."""
 
     after: Iterable[str]
     lookup_seals: bool
@@ -56,9 +55,6 @@ def step(
     budget: RetryPlan | None = None,
     **options: Unpack[StepOptions],
 ) -> StepPlan:
-    """One step; only a compensatable one has a compensation. `saga_of` puts it behind the one before it, unless `after`
-    is given.
-    """
     chosen = budget or retry()
     window_us = round(options.get("window_s", 0) * SECOND)
     undo = CallPlan(
@@ -96,14 +92,12 @@ def step(
 
 
 def read(name: str) -> StepPlan:
-    """A read-only step."""
     return step(name, StepKind.READ_ONLY)
 
 
 def pivot(
     name: str, *, lookup: bool = False, budget: RetryPlan | None = None, **options: Unpack[StepOptions]
 ) -> StepPlan:
-    """A pivot."""
     return step(name, StepKind.PIVOT, lookup=lookup, budget=budget, **options)
 
 
@@ -115,7 +109,6 @@ def retriable(
     budget: RetryPlan | None = None,
     **options: Unpack[StepOptions],
 ) -> StepPlan:
-    """A retriable step."""
     return step(name, StepKind.RETRIABLE, guarantee=guarantee, lookup=lookup, budget=budget, **options)
 
 
@@ -125,7 +118,7 @@ def saga_of(
     timeout_s: float = 100,
     on_compensated: tuple[StepPlan, ...] = (),
 ) -> Saga:
-    """A saga that has not begun, whose steps follow each other."""
+    """Build a new saga whose steps run in sequence unless they set `after`."""
     chain: list[StepPlan] = []
     for one in steps:
         chain.append(replace(one, after=(chain[-1].name,)) if chain and not one.after else one)
@@ -139,7 +132,7 @@ def saga_with(
     timeout_s: float = 100,
     on_compensated: tuple[StepPlan, ...] = (),
 ) -> Saga:
-    """A saga that has not begun, whose steps come after what each of them says."""
+    """Build a new saga whose steps are ordered only by `after`."""
     plan = Plan("order", DefinitionVersion("0" * 16), steps, round(timeout_s * SECOND), policy, on_compensated)
     now = Instant(0)
     return Saga(

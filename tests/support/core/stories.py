@@ -1,4 +1,4 @@
-"""Stories: what happens to a saga and what is decided, as a text that a person can read and a test can check.
+"""Runs readable transcripts of events and decisions against the core.
 
 A line at the margin is an event, the indented lines below it are the whole decision:
 
@@ -10,10 +10,10 @@ A line at the margin is an event, the indented lines below it are the whole deci
 
 Events are `start`, `wake` (at the due time), `adopt`, `driver fails`, `binding of STEP DIRECTION fails`, and answers: a
 step, the direction if it isn't its action, `#n` if it isn't the newest attempt, then `OK`, a gRPC code, `garbage` or
-`not sent`, then perhaps `sealed`, `executed=no`, `abort=WORD`, `reason=WORD` or `retry_in=SECONDS`. People `abort`,
+`not sent`, then perhaps `sealed`, `executed=no`, `abort=WORD`, `reason=WORD` or `retry_in=SECONDS`. Operators `abort`,
 `terminate`, `run now`, and act on the newest dead letter of a call (or of the `saga`): `retry reserve action`, with
-`forced` behind it or not, `ask reserve action`, `resolve reserve action HAPPENED`, with `response=WORD` behind it or
-not. A second passes before each event; `[12s]` before it says when it happens instead.
+`forced` optional, `ask reserve action`, `resolve reserve action HAPPENED`, with `response=WORD` optional.
+A second passes before each event; `[12s]` before it says when it happens instead.
 """
 
 from __future__ import annotations
@@ -60,34 +60,34 @@ from tests.support.core.sagas import SECOND, at
 WHEN = re.compile(r"\[([\d.]+)s\] (.*)")
 BINDING = re.compile(r"binding of (\w+) (\w+) fails")
 ANSWER = re.compile(r"(?P<step>\w+)(?: (?P<direction>action|lookup|compensation))?(?: #(?P<attempt>\d+))? (?P<said>.+)")
-VERB = re.compile(r"(?P<verb>retry|ask|resolve) (?:saga|(?P<step>\w+) (?P<direction>\w+))(?P<rest>.*)")
+COMMAND = re.compile(r"(?P<verb>retry|ask|resolve) (?:saga|(?P<step>\w+) (?P<direction>\w+))(?P<rest>.*)")
 PERSON = "rosa"
 
 
 def play(saga: Saga, story: str) -> Saga:
-    """Feed a story's events to the core and compare what it decides with what the story says; answers the last saga."""
+    """Replay a transcript, assert that the decisions match, and return the final saga."""
     expected = [line for line in textwrap.dedent(story).splitlines() if line.strip()]
-    told: list[str] = []
+    actual: list[str] = []
     now_s = -1.0
     for line in expected:
         if line.startswith(" "):
             continue
         when = WHEN.fullmatch(line)
         now_s = float(when[1]) if when else now_s + 1
-        said = when[2] if when else line
-        told.append(line)
-        if said == "abort":
+        text = when[2] if when else line
+        actual.append(line)
+        if text == "abort":
             saga, words = _abort(saga, now_s)
-        elif (verb := _verb(saga, said, now_s)) is not None:
-            saga, words = _asked(saga, verb)
+        elif (command := _command(saga, text, now_s)) is not None:
+            saga, words = _run_command(saga, command)
         else:
-            event, now_s = _event(saga, said, now_s)
+            event, now_s = _event(saga, text, now_s)
             before = repr(saga)
             decision = decide(saga, event)
             assert repr(saga) == before, "decide changed its input"
             saga, words = decision.saga, [*_decided(saga, decision)]
-        told += [f"  {word}" for word in words]
-    assert told == expected, "\n".join(("the core told this story:", *told))
+        actual += [f"  {word}" for word in words]
+    assert actual == expected, "\n".join(("actual transcript:", *actual))
     return saga
 
 
@@ -98,12 +98,12 @@ def _abort(saga: Saga, now_s: float) -> tuple[Saga, list[str]]:
     return aborted, ["accepted" if aborted is not saga else "accepted, nothing changes"]
 
 
-def _verb(saga: Saga, said: str, now_s: float) -> Command | None:
-    if said == "run now":
+def _command(saga: Saga, text: str, now_s: float) -> Command | None:
+    if text == "run now":
         return RunNow(at=at(now_s))
-    if said == "terminate":
+    if text == "terminate":
         return Terminate(at=at(now_s), reason="enough")
-    found = VERB.fullmatch(said)
+    found = COMMAND.fullmatch(text)
     if found is None:
         return None
     letter = _newest_letter(saga, found["step"], found["direction"])
@@ -129,9 +129,9 @@ def _newest_letter(saga: Saga, step: str | None, direction: str | None) -> DeadL
     return letters[-1].id if letters else DeadLetterId("there is none")
 
 
-def _asked(saga: Saga, verb: Command) -> tuple[Saga, list[str]]:
+def _run_command(saga: Saga, command: Command) -> tuple[Saga, list[str]]:
     try:
-        decision = decide_command(saga, verb)
+        decision = decide_command(saga, command)
     except CommandRefusedError as error:
         return saga, [f"refused: {error.refusal.name}"]
     return decision.saga, [*_decided(saga, decision)]
@@ -162,11 +162,11 @@ def _answered(saga: Saga, line: str, now_s: float) -> AttemptEnded:
     return AttemptEnded(at(now_s), name, direction, int(found["attempt"] or newest), answer(found["said"]))
 
 
-def answer(said: str) -> Answer:
-    """An answer from its words: a code, then what came with it."""
-    if said == "not sent":
+def answer(text: str) -> Answer:
+    """Parse a status code and its options."""
+    if text == "not sent":
         return Answer(outcome=Outcome.NOT_SENT, message="no connection")
-    code, *rest = said.split()
+    code, *rest = text.split()
     extras = {name: value for name, _, value in (word.partition("=") for word in rest)}
     trailers = {SEALED_TRAILER: "1" if "sealed" in extras else "", EXECUTED_TRAILER: extras.get("executed", "")}
     status_code = "OK" if code == "garbage" else code
@@ -184,7 +184,7 @@ def answer(said: str) -> Answer:
 
 
 def _decided(before: Saga, decision: Decision) -> Iterator[str]:
-    """A decision in words: rows, saga, dead letters, calls."""
+    """Render a decision: rows, saga, dead letters, calls."""
     after = decision.saga
     for intent in decision.records.intents:
         yield from _row(before.intent(*intent.key), intent)

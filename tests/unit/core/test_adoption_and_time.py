@@ -1,4 +1,4 @@
-"""Stories of crashes and timeouts: what another incarnation finds, and what the clock decides."""
+"""Transcripts of crashes, timeouts and clock skew."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.support.core.sagas import SECOND, at, pivot, read, retriable, retry, 
 from tests.support.core.stories import answer, play
 
 
-def test_action_in_flight_is_repeated_after_a_crash() -> None:
-    """S12: it ended unknown, costs nothing however long nobody drove the saga, and rolls nothing back."""
+def test_action_in_flight_is_retried_after_a_crash() -> None:
+    """S12: downtime is not charged to the budget."""
     saga = play(
         saga_of(step("reserve"), timeout_s=1_000_000),
         """
@@ -38,8 +38,8 @@ def test_action_in_flight_is_repeated_after_a_crash() -> None:
     assert saga.intents[0].spent_us == 5 * SECOND
 
 
-def test_waiting_action_keeps_waiting_after_a_crash() -> None:
-    """S12, L1: an adoption neither hurries nor forgets what waits."""
+def test_backoff_survives_a_crash() -> None:
+    """S12, L1."""
     play(
         saga_of(step("reserve"), timeout_s=1000),
         """
@@ -55,8 +55,8 @@ def test_waiting_action_keeps_waiting_after_a_crash() -> None:
     )
 
 
-def test_compensation_in_flight_is_repeated_after_a_crash() -> None:
-    """S2, L1: with the same key, in both rolling-back phases."""
+def test_compensation_in_flight_is_retried_after_a_crash() -> None:
+    """S2, L1."""
     play(
         saga_of(step("order"), step("reserve")),
         """
@@ -80,8 +80,8 @@ def test_compensation_in_flight_is_repeated_after_a_crash() -> None:
     )
 
 
-def test_lookup_in_flight_is_repeated_after_a_crash() -> None:
-    """S2: a question may be asked twice."""
+def test_lookup_in_flight_is_retried_after_a_crash() -> None:
+    """S2."""
     play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2))),
         """
@@ -96,8 +96,8 @@ def test_lookup_in_flight_is_repeated_after_a_crash() -> None:
     )
 
 
-def test_past_the_point_there_is_only_forward_after_a_crash() -> None:
-    """S6, S12: long after the saga's timeout the pivot is called again, and a person is told."""
+def test_pivot_is_retried_after_a_crash_despite_the_timeout() -> None:
+    """S6, S12."""
     play(
         saga_of(step("reserve"), pivot("ship"), timeout_s=10),
         """
@@ -117,8 +117,8 @@ def test_past_the_point_there_is_only_forward_after_a_crash() -> None:
     )
 
 
-def test_adoption_after_the_deadline_settles_what_was_in_flight() -> None:
-    """S4, S12: the timeout comes first; the action isn't repeated any more, it may have happened."""
+def test_adoption_after_the_deadline_compensates_the_action_in_flight() -> None:
+    """S4, S12."""
     play(
         saga_of(step("reserve", needs_response=False), timeout_s=10),
         """
@@ -132,8 +132,8 @@ def test_adoption_after_the_deadline_settles_what_was_in_flight() -> None:
     )
 
 
-def test_adoption_after_the_deadline_asks_the_lookup_once() -> None:
-    """S2: the lookup that the timeout announces belongs to this decision and is not taken for an orphan of it."""
+def test_adoption_after_the_deadline_runs_one_lookup() -> None:
+    """S2: the new lookup must not be mistaken for an orphan."""
     saga = play(
         saga_of(step("reserve", lookup=True), timeout_s=10),
         """
@@ -154,8 +154,8 @@ def test_adoption_after_the_deadline_asks_the_lookup_once() -> None:
     assert [intent.attempt for intent in saga.intents] == [1, 1, 1]
 
 
-def test_timeout_asks_the_lookup_on() -> None:
-    """S4: a lookup that waits when the saga rolls back is still asked; only the action isn't repeated."""
+def test_lookup_continues_after_the_timeout() -> None:
+    """S4."""
     play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2)), timeout_s=3),
         """
@@ -199,8 +199,8 @@ def test_timeout_waits_for_the_call_in_flight() -> None:
     )
 
 
-def test_refusal_of_the_call_in_flight_owes_nothing() -> None:
-    """S4: what is refused, not sent or miswired while the saga rolls back never happened and is dropped."""
+def test_refusal_during_rollback_needs_no_compensation() -> None:
+    """S4."""
     for said, state in (("UNIMPLEMENTED", "DROPPED"), ("not sent", "DROPPED"), ("NOT_FOUND", "REJECTED")):
         play(
             saga_of(step("reserve"), timeout_s=10),
@@ -216,8 +216,8 @@ def test_refusal_of_the_call_in_flight_owes_nothing() -> None:
         )
 
 
-def test_timeout_drops_what_waits_and_was_never_sent() -> None:
-    """S4: every attempt was answered clearly or never left, so nothing is owed."""
+def test_timeout_drops_an_unsent_action() -> None:
+    """S4."""
     saga = play(
         saga_of(step("reserve"), timeout_s=2),
         """
@@ -233,8 +233,8 @@ def test_timeout_drops_what_waits_and_was_never_sent() -> None:
     assert not saga.unproven
 
 
-def test_timeout_drops_a_read_only_step_at_once() -> None:
-    """S5: a question in flight is cancelled; nothing waits for it."""
+def test_timeout_cancels_a_read_only_step() -> None:
+    """S5."""
     play(
         saga_of(step("reserve"), read("check"), timeout_s=10),
         """
@@ -254,8 +254,8 @@ def test_timeout_drops_a_read_only_step_at_once() -> None:
     )
 
 
-def test_timeout_behind_the_point_only_tells_a_person_once() -> None:
-    """S6: the saga goes on forward."""
+def test_timeout_past_the_point_of_no_return_opens_one_dead_letter() -> None:
+    """S6."""
     saga = play(
         saga_of(retriable("capture"), timeout_s=10),
         """
@@ -272,8 +272,8 @@ def test_timeout_behind_the_point_only_tells_a_person_once() -> None:
     assert saga.state is SagaState.RUNNING
 
 
-def test_saga_that_begins_too_late_does_nothing() -> None:
-    """S4: nothing was announced, so nothing is owed."""
+def test_saga_started_after_its_deadline_makes_no_call() -> None:
+    """S4."""
     play(
         saga_of(step("reserve"), timeout_s=10),
         """
@@ -283,16 +283,16 @@ def test_saga_that_begins_too_late_does_nothing() -> None:
     )
 
 
-def test_action_never_outlasts_its_saga() -> None:
-    """S10: before the point of no return an action's deadline is never later than its saga's; behind it, it may be."""
+def test_saga_deadline_caps_actions_only_before_the_pivot() -> None:
+    """S10."""
     first = decide(saga_of(step("reserve"), pivot("ship"), timeout_s=3), Started(at(0)))
     assert first.effects[0] == CallAction(StepName("reserve"), 1, at(3).now)
     second = decide(first.saga, AttemptEnded(at(1), StepName("reserve"), Direction.ACTION, 1, answer("OK")))
     assert second.effects[0] == CallAction(StepName("ship"), 1, at(6).now)
 
 
-def test_undoing_has_its_full_time() -> None:
-    """S10: a compensation has its own deadline, however late the saga is."""
+def test_compensation_gets_its_full_timeout() -> None:
+    """S10."""
     first = decide(saga_of(step("reserve"), step("pay"), timeout_s=3), Started(at(0)))
     second = decide(first.saga, AttemptEnded(at(1), StepName("reserve"), Direction.ACTION, 1, answer("OK")))
     third = decide(second.saga, AttemptEnded(at(4), StepName("pay"), Direction.ACTION, 1, answer("NOT_FOUND")))
@@ -301,8 +301,8 @@ def test_undoing_has_its_full_time() -> None:
     assert third.effects[0] == CallCompensation(StepName("reserve"), 1, at(9).now)
 
 
-def test_overdue_call_is_looked_at_again_later() -> None:
-    """L1: a call that outlasts its saga is waited for, some seconds at a time, and not looked at again at once."""
+def test_overdue_call_causes_no_busy_loop() -> None:
+    """L1."""
     saga = play(
         saga_of(step("reserve"), timeout_s=10),
         """

@@ -1,4 +1,4 @@
-"""Stories of sagas that roll back: who is undone, in which order, and what a person has to decide."""
+"""Transcripts of rollbacks."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.support.core.sagas import at, pivot, read, retry, saga_of, step
 from tests.support.core.stories import answer, play
 
 
-def test_third_is_rejected_and_the_others_undone_newest_first() -> None:
-    """S4, S5: a clear refusal owes nothing; what happened is undone, each after the one that followed it."""
+def test_rejection_compensates_earlier_steps_in_reverse() -> None:
+    """S4, S5."""
     saga = play(
         saga_of(step("order"), step("reserve"), pivot("ship")),
         """
@@ -46,8 +46,8 @@ def test_third_is_rejected_and_the_others_undone_newest_first() -> None:
     assert (saga.failure.step, saga.failure.message) == ("ship", "it said FAILED_PRECONDITION")
 
 
-def test_unsealed_refusal_after_silence_proves_nothing() -> None:
-    """S4: it may be the echo of our own success, so the step is compensated although it was "refused"."""
+def test_unsealed_refusal_after_unknown_is_compensated() -> None:
+    """S4: our own first attempt may have caused the refusal."""
     saga = play(
         saga_of(step("reserve", needs_response=False, budget=retry(refusals=2, total_s=60))),
         """
@@ -74,8 +74,8 @@ def test_unsealed_refusal_after_silence_proves_nothing() -> None:
     assert saga.unproven
 
 
-def test_sealed_refusal_after_silence_proves_it() -> None:
-    """S4: the participant promises never to run the key, so nothing is owed and nothing is unproven."""
+def test_sealed_refusal_after_unknown_needs_no_compensation() -> None:
+    """S4."""
     saga = play(
         saga_of(step("reserve")),
         """
@@ -119,8 +119,8 @@ def test_sealed_lookup_proves_that_nothing_happened() -> None:
     assert not saga.unproven
 
 
-def test_not_found_from_a_participant_that_did_not_look_means_nothing() -> None:
-    """S4: with `amends-executed: no` neither a lookup's nor a compensation's NOT_FOUND says anything."""
+def test_not_found_with_executed_no_proves_nothing() -> None:
+    """S4."""
     play(
         saga_of(step("reserve", lookup=True, by_key=True, budget=retry(total_s=2))),
         """
@@ -143,8 +143,8 @@ def test_not_found_from_a_participant_that_did_not_look_means_nothing() -> None:
     )
 
 
-def test_unsealed_lookup_means_not_yet() -> None:
-    """S4: after an unsealed NOT_FOUND the step may still happen; a compensation by key finds its work and is called."""
+def test_unsealed_not_found_leads_to_compensation_by_key() -> None:
+    """S4."""
     saga = play(
         saga_of(step("reserve", lookup=True, by_key=True, budget=retry(total_s=2))),
         """
@@ -188,8 +188,8 @@ def test_lookup_that_never_answers_gives_up() -> None:
     )
 
 
-def test_compensation_that_needs_the_missing_response_is_never_called() -> None:
-    """S4: the action parks instead, a person is told, and the steps before it are undone all the same."""
+def test_action_parks_if_its_compensation_needs_the_missing_response() -> None:
+    """S4: earlier steps are still compensated."""
     saga = play(
         saga_of(step("order"), step("reserve", budget=retry(total_s=2))),
         """
@@ -213,8 +213,8 @@ def test_compensation_that_needs_the_missing_response_is_never_called() -> None:
     assert [intent.direction for intent in saga.intents if intent.step == "reserve"] == ["ACTION"]
 
 
-def test_barrier_makes_the_end_proven() -> None:
-    """S4: under a barrier no late action can stand behind its compensation, so nothing is assumed."""
+def test_rollback_under_a_barrier_is_proven() -> None:
+    """S4: the barrier blocks a late action."""
     saga = play(
         saga_of(step("reserve", needs_response=False, guarantee=Guarantee.BARRIER, budget=retry(total_s=2))),
         """
@@ -232,8 +232,8 @@ def test_barrier_makes_the_end_proven() -> None:
     assert not saga.unproven
 
 
-def test_step_asks_for_an_abort() -> None:
-    """S4, S10: a step that succeeded and asks to roll back is undone too; here its lookup passes on the wish."""
+def test_step_that_requests_an_abort_is_compensated() -> None:
+    """S4, S10: the lookup delivers the request here."""
     play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2)), step("pay")),
         """
@@ -254,8 +254,8 @@ def test_step_asks_for_an_abort() -> None:
     )
 
 
-def test_read_only_step_asks_for_an_abort() -> None:
-    """S4: there is nothing to undo of it, but what came before is undone."""
+def test_read_only_step_can_request_an_abort() -> None:
+    """S4."""
     play(
         saga_of(step("reserve"), read("check"), pivot("ship")),
         """
@@ -273,7 +273,7 @@ def test_read_only_step_asks_for_an_abort() -> None:
 
 
 def test_unsettled_read_only_step_counts_as_rejected() -> None:
-    """S4: whatever became of it, there is nothing to undo and nothing unproven."""
+    """S4."""
     saga = play(
         saga_of(step("reserve"), read("check")),
         """
@@ -294,8 +294,8 @@ def test_unsettled_read_only_step_counts_as_rejected() -> None:
     assert not saga.unproven
 
 
-def test_a_step_with_nothing_to_undo_does_not_let_older_ones_pass() -> None:
-    """S5: the order goes through a read-only step: what is older waits for what is newer on its other side."""
+def test_compensation_order_holds_across_a_read_only_step() -> None:
+    """S5."""
     play(
         saga_of(step("order"), read("check"), step("reserve"), read("weigh")),
         """
@@ -350,7 +350,7 @@ def test_pivot_rejected_by_its_sealed_lookup_is_undone() -> None:
 
 
 def test_late_answers_are_dropped() -> None:
-    """S8: an answer to attempt n never decides attempt n + 1, and nothing said after the end is heard."""
+    """S8."""
     saga = play(
         saga_of(step("reserve", budget=retry(total_s=60))),
         """
@@ -387,8 +387,8 @@ def test_late_answers_are_dropped() -> None:
         ("DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED", "it said DEADLINE_EXCEEDED"),
     ],
 )
-def test_first_cause_is_told(said: str, reason: str, status_code: str, message: str) -> None:
-    """S8: why a saga rolled back is its first cause, in the participant's own words, with the step and the time."""
+def test_failure_records_the_first_cause(said: str, reason: str, status_code: str, message: str) -> None:
+    """S8."""
     saga = decide(saga_of(step("reserve", needs_response=False, budget=retry(total_s=2))), Started(at(0))).saga
     saga = decide(saga, AttemptEnded(at(3), StepName("reserve"), Direction.ACTION, 1, answer(said))).saga
     assert saga.failure == Failure(
@@ -396,8 +396,8 @@ def test_first_cause_is_told(said: str, reason: str, status_code: str, message: 
     )
 
 
-def test_rows_keep_what_was_answered() -> None:
-    """S11: the responses of a lookup and of a compensation are kept in their rows."""
+def test_lookup_and_compensation_responses_are_stored() -> None:
+    """S11."""
     saga = play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2)), read("check")),
         """

@@ -1,4 +1,4 @@
-"""Stories of requests that can't be built: what was never sent did not happen."""
+"""Transcripts of requests that cannot be built."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from tests.support.core.sagas import pivot, retriable, retry, saga_of, step
 from tests.support.core.stories import play
 
 
-def test_requests_that_cannot_be_built() -> None:
-    """S1, S4: an action whose request can't be built never happened; a compensation like that needs a person."""
+def test_binding_failure_rejects_an_action_and_parks_a_compensation() -> None:
+    """S1, S4."""
     saga = play(
         saga_of(step("order"), step("reserve")),
         """
@@ -51,8 +51,8 @@ def test_lookup_that_cannot_be_built_proves_nothing() -> None:
     )
 
 
-def test_requests_behind_the_point_that_cannot_be_built() -> None:
-    """S6: a pivot that was never sent clears the point again; a retriable step parks."""
+def test_binding_failure_rejects_a_pivot_and_parks_a_retriable_step() -> None:
+    """S6."""
     play(
         saga_of(step("reserve"), pivot("ship")),
         """

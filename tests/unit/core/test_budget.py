@@ -1,4 +1,4 @@
-"""Budgets: when a call is repeated, and what is charged for it."""
+"""Retry backoff and budgets."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ REFUSED = Answer(outcome=Outcome.REJECTED, status_code="NOT_FOUND")
 
 
 def an_intent(*, attempt: int = 1, started: int = 0) -> Intent:
-    """An action of which one attempt is in flight since `started`."""
     now = Instant(started)
     attempts = (Attempt(number=attempt, node=NodeId("node-1"), start_time=now),)
     return Intent(
@@ -89,8 +88,8 @@ def test_time_and_delay_are_charged() -> None:
     assert (spent.spent_us, spent.spent) == (4 * SECOND, True)
 
 
-def test_refusals_are_counted() -> None:
-    """L1: clear refusals and wiring faults spend a budget by their number, unknown ends don't."""
+def test_refusals_and_wiring_faults_count_but_unknown_outcomes_do_not() -> None:
+    """L1."""
     plan = retry(total_s=1000, refusals=2)
     for outcome in (Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT):
         answer = Answer(outcome=outcome)
@@ -101,8 +100,8 @@ def test_refusals_are_counted() -> None:
     assert (unknown.refusals, unknown.spent) == (1, False)
 
 
-def test_what_was_not_sent_costs_nothing() -> None:
-    """L1: it only makes the call stalled once it lasts as long as a whole budget, and one real attempt ends that."""
+def test_unsent_attempts_stall_a_call_without_spending_its_budget() -> None:
+    """L1."""
     plan = retry(total_s=4)
     intent = replace(an_intent(), spent_us=3 * SECOND, unsent_us=2 * SECOND)
     charged = charge(intent, plan, NOT_SENT, at(1))
@@ -121,8 +120,8 @@ def test_retry_info_is_obeyed_up_to_the_cap(asked_s: int | None, waits_s: int) -
     assert charge(an_intent(), retry(maximum_s=8), answer, at(0)).delay_us == waits_s * SECOND
 
 
-def test_clock_that_goes_backwards_refunds_nothing() -> None:
-    """L1: two nodes' clocks differ; an attempt never takes less than no time."""
+def test_backward_clock_refunds_nothing() -> None:
+    """L1."""
     charged = charge(an_intent(started=50 * SECOND), retry(), UNKNOWN, at(40))
     assert charged.spent_us == charged.delay_us
 

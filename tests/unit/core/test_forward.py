@@ -1,4 +1,4 @@
-"""Stories of sagas that go forward: to the end, through silence and refusals, past the point of no return."""
+"""Transcripts of sagas that move forward."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from tests.support.core.sagas import pivot, read, retriable, retry, saga_of, ste
 from tests.support.core.stories import play
 
 
-def test_everything_goes_well() -> None:
-    """S1, S3: one step after the other, each announced with the record of the one before it."""
+def test_steps_run_in_order_and_commit() -> None:
+    """S1, S3."""
     saga = play(
         saga_of(step("order"), step("reserve"), pivot("ship"), retriable("capture")),
         """
@@ -34,8 +34,8 @@ def test_everything_goes_well() -> None:
     assert saga.failure is None
 
 
-def test_silence_is_repeated_with_the_same_row() -> None:
-    """S2: no answer, garbage and a busy participant all mean "try again"; the row and its key stay the same."""
+def test_retries_reuse_the_intent_and_key() -> None:
+    """S2."""
     saga = play(
         saga_of(step("reserve", budget=retry(total_s=60))),
         """
@@ -69,8 +69,8 @@ def test_silence_is_repeated_with_the_same_row() -> None:
     assert not saga.intents[0].unsettled
 
 
-def test_without_any_guarantee_a_repetition_is_unproven() -> None:
-    """S4: with guarantee NONE an attempt after an unknown one may have doubled the effect, whatever it answers."""
+def test_retry_without_a_guarantee_is_unproven() -> None:
+    """S4."""
     play(
         saga_of(step("reserve", guarantee=Guarantee.NONE)),
         """
@@ -89,8 +89,8 @@ def test_without_any_guarantee_a_repetition_is_unproven() -> None:
     )
 
 
-def test_repeating_what_was_never_sent_or_clearly_refused_assumes_nothing() -> None:
-    """S4: without any guarantee, too: only an unknown attempt may have had an effect."""
+def test_retry_of_an_unsent_or_refused_call_stays_proven() -> None:
+    """S4."""
     saga = play(
         saga_of(retriable("capture", guarantee=Guarantee.NONE)),
         """
@@ -113,8 +113,8 @@ def test_repeating_what_was_never_sent_or_clearly_refused_assumes_nothing() -> N
     assert not saga.unproven
 
 
-def test_unknown_action_is_found_by_its_lookup() -> None:
-    """S3: the budget is spent, the lookup knows the response, and the saga goes on as if nothing had happened."""
+def test_lookup_recovers_an_unknown_action() -> None:
+    """S3."""
     saga = play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2)), step("pay")),
         """
@@ -136,8 +136,8 @@ def test_unknown_action_is_found_by_its_lookup() -> None:
     assert saga.intents[0].response == b"done"
 
 
-def test_pivot_without_lookup_is_never_guessed() -> None:
-    """S6: nobody can say what became of the pivot, so a person must; the saga stays RUNNING and undoes nothing."""
+def test_unknown_pivot_without_lookup_parks() -> None:
+    """S6."""
     saga = play(
         saga_of(step("reserve"), pivot("ship"), retriable("capture"), timeout_s=50),
         """
@@ -186,8 +186,8 @@ def test_pivot_parks_after_a_lookup_that_proves_nothing() -> None:
     )
 
 
-def test_retriable_is_repeated_then_parked() -> None:
-    """S3, S6: a refusal behind the pivot is no rejection, sealed or not; a person decides when the budget is spent."""
+def test_refused_retriable_step_is_retried_then_parked() -> None:
+    """S3, S6."""
     saga = play(
         saga_of(pivot("ship"), retriable("capture"), retriable("notify")),
         """
@@ -209,8 +209,8 @@ def test_retriable_is_repeated_then_parked() -> None:
     assert saga.state is SagaState.RUNNING
 
 
-def test_first_retriable_is_the_point_where_there_is_no_pivot() -> None:
-    """S6: with no pivot the intent of the first retriable step is the point of no return."""
+def test_first_retriable_step_is_the_point_of_no_return_without_a_pivot() -> None:
+    """S6."""
     play(
         saga_of(step("reserve"), retriable("capture"), timeout_s=5),
         """
@@ -233,8 +233,8 @@ def test_first_retriable_is_the_point_where_there_is_no_pivot() -> None:
     )
 
 
-def test_read_only_behind_the_pivot_counts_as_retriable() -> None:
-    """S6: it is repeated and then parked, and never rolls the saga back."""
+def test_read_only_step_after_the_pivot_is_retriable() -> None:
+    """S6."""
     play(
         saga_of(pivot("ship"), read("track")),
         """
@@ -256,7 +256,7 @@ def test_read_only_behind_the_pivot_counts_as_retriable() -> None:
 
 
 def test_outage_parks_nothing() -> None:
-    """L1: a retriable step whose participant is down waits for ever; a person is told once that the saga is late."""
+    """L1: only the saga's timeout opens a dead letter."""
     saga = play(
         saga_of(retriable("capture"), timeout_s=5),
         """
@@ -281,8 +281,8 @@ def test_outage_parks_nothing() -> None:
     assert saga.intents[0].spent_us == 0
 
 
-def test_abort_by_a_step_behind_the_point_comes_too_late() -> None:
-    """S6: a pivot or retriable step that asks for an abort only tells a person."""
+def test_abort_requested_after_the_pivot_only_opens_a_dead_letter() -> None:
+    """S6."""
     saga = play(
         saga_of(pivot("ship"), retriable("capture")),
         """

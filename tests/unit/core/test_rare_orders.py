@@ -1,4 +1,4 @@
-"""Stories of rare orders of events, each of which the core once got wrong."""
+"""Regression transcripts for rare event orders."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ from tests.support.core.sagas import SECOND, pivot, retriable, retry, saga_of, s
 from tests.support.core.stories import play
 
 
-def test_terminated_past_the_point_and_rolled_back_all_the_same() -> None:
-    """S4, L1: what the termination had parked before it ever began is dropped with its dead letter, and nothing of it
-    is owed.
-    """
+def test_rollback_after_termination_drops_unstarted_steps() -> None:
+    """S4, L1."""
     play(
         saga_of(step("order"), pivot("pay"), retriable("ship")),
         """
@@ -45,10 +43,8 @@ def test_terminated_past_the_point_and_rolled_back_all_the_same() -> None:
     )
 
 
-def test_a_key_is_forgotten_while_another_step_answers() -> None:
-    """S2, S4: what waits is not repeated with a key that may be forgotten, whatever it is that has the saga looked
-    at.
-    """
+def test_expired_key_is_noticed_on_a_sibling_answer() -> None:
+    """S2, S4."""
     play(
         saga_with((step("order", window_s=8), step("pay", needs_response=False))),
         """
@@ -67,8 +63,8 @@ def test_a_key_is_forgotten_while_another_step_answers() -> None:
     )
 
 
-def test_an_action_that_began_after_the_abort_was_asked_for() -> None:
-    """L1: it is cancelled after the grace, too."""
+def test_action_started_after_the_abort_request_is_cancelled_after_the_grace() -> None:
+    """L1."""
     saga = play(
         saga_with((step("order"),)),
         """
@@ -125,10 +121,8 @@ def test_a_retried_compensation_waits_for_a_lookup() -> None:
     )
 
 
-def test_a_settle_delay_counts_from_the_end_of_an_attempt_that_began_late() -> None:
-    """S4: an attempt that had to wait for its ledger ends later than its row says; what a lookup says before the delay
-    after that is over proves nothing.
-    """
+def test_settle_delay_counts_from_the_end_of_a_delayed_attempt() -> None:
+    """S4."""
     play(
         saga_with((step("order", lookup=True, settle_delay_s=5, budget=retry(total_s=1)),)),
         """
@@ -143,10 +137,8 @@ def test_a_settle_delay_counts_from_the_end_of_an_attempt_that_began_late() -> N
     )
 
 
-def test_a_settle_delay_allows_for_the_slot_that_an_attempt_may_have_waited_for() -> None:
-    """S4: a call waits for a slot for at most its timeout before it leaves; of one whose coordinator is gone nobody
-    knows for how long it did.
-    """
+def test_settle_delay_of_an_orphan_includes_the_longest_slot_wait() -> None:
+    """S4."""
     play(
         saga_with((step("order", lookup=True, settle_delay_s=5, at_most_once=True),)),
         """

@@ -1,4 +1,4 @@
-"""Rows and decisions: what is kept of attempts, what a decision carries, and how two become one."""
+"""The contents of decisions and their records."""
 
 from __future__ import annotations
 
@@ -27,14 +27,13 @@ RESERVE = StepName("reserve")
 
 
 def started(saga: Saga) -> Saga:
-    """The saga with its first step announced."""
     return decide(saga, Started(at(0))).saga
 
 
 @pytest.mark.parametrize("move", SagaMove)
 @pytest.mark.parametrize("state", SagaState)
-def test_saga_moves_are_those_of_the_table(state: SagaState, move: SagaMove) -> None:
-    """S8: what is absent from the table is illegal."""
+def test_only_listed_saga_transitions_are_legal(state: SagaState, move: SagaMove) -> None:
+    """S8."""
     target = SAGA_TRANSITIONS.get((state, move))
     if target is None:
         with pytest.raises(IllegalTransitionError, match=state.value):
@@ -45,8 +44,8 @@ def test_saga_moves_are_those_of_the_table(state: SagaState, move: SagaMove) -> 
 
 @pytest.mark.parametrize("move", IntentMove)
 @pytest.mark.parametrize("state", IntentState)
-def test_intent_moves_are_those_of_the_table(state: IntentState, move: IntentMove) -> None:
-    """S8: what is absent from the table is illegal."""
+def test_only_listed_intent_transitions_are_legal(state: IntentState, move: IntentMove) -> None:
+    """S8."""
     target = INTENT_TRANSITIONS.get((state, move))
     if target is None:
         with pytest.raises(IllegalTransitionError, match=state.value):
@@ -82,8 +81,8 @@ def test_first_and_last_attempts_are_kept_whole() -> None:
     assert intent.attempts[-1].end_time is None
 
 
-def test_row_tells_how_each_attempt_ended() -> None:
-    """S11: node, times, code and outcome of each; the last error stays readable after a success."""
+def test_intent_records_every_attempt() -> None:
+    """S11: the last error is kept after a success."""
     saga = started(saga_of(step("reserve"), step("pay")))
     saga = decide(saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("DEADLINE_EXCEEDED"))).saga
     assert (saga.intents[0].last_error, saga.intents[0].last_code) == ("it said DEADLINE_EXCEEDED", "DEADLINE_EXCEEDED")
@@ -112,8 +111,8 @@ def test_saga_starts_once() -> None:
         decide(ended_without_a_call, Started(at(3)))
 
 
-def test_binding_fails_only_where_the_first_attempt_begins() -> None:
-    """S1, S4: later attempts send the bytes of the first one, so their binding can't make it undone."""
+def test_only_a_first_attempt_can_fail_to_bind() -> None:
+    """S1, S4."""
     saga = started(saga_of(step("reserve"), step("pay")))
     with pytest.raises(IllegalTransitionError, match="pay/ACTION"):
         decide(saga, BindingFailed(at(1), StepName("pay"), Direction.ACTION, "no such field"))
@@ -132,8 +131,8 @@ def test_request_is_filled_in_everywhere() -> None:
     assert decision.saga.intents[0].request == b"request"
 
 
-def test_what_was_decided_before_is_never_filled_in() -> None:
-    """S11: rows that are durable stay as they are; a decision changes copies of its own."""
+def test_decide_leaves_its_input_unchanged() -> None:
+    """S11."""
     before = started(saga_of(step("reserve"), step("pay")))
     kept = replace(before, intents=tuple(replace(intent) for intent in before.intents))
     decision = decide(before, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("OK")))
@@ -142,8 +141,8 @@ def test_what_was_decided_before_is_never_filled_in() -> None:
     assert before == kept
 
 
-def test_decision_whose_call_cannot_be_made_becomes_one_with_the_next() -> None:
-    """S1: the call and the wake-up that the first part wanted are gone; what it recorded is written with the second."""
+def test_binding_failure_merges_into_the_original_decision() -> None:
+    """S1."""
     saga = started(saga_of(step("reserve"), step("pay")))
     first = decide(saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("OK")))
     pay = first.records.announced[0]
@@ -160,8 +159,8 @@ def test_decision_whose_call_cannot_be_made_becomes_one_with_the_next() -> None:
     assert both.changed
 
 
-def test_effects_of_a_beginning_and_of_an_end() -> None:
-    """S1, S11, L1: a call comes with a due time, in case its driver dies; an end asks for nothing more."""
+def test_effects_of_start_and_commit() -> None:
+    """S1, S11, L1: a call sets a due time in case its driver dies."""
     first = decide(saga_of(step("reserve", budget=retry()), timeout_s=100), Started(at(0)))
     assert first.effects == (CallAction(RESERVE, 1, at(5).now), WakeAt(at(10).now))
     last = decide(first.saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("OK")))
@@ -169,8 +168,8 @@ def test_effects_of_a_beginning_and_of_an_end() -> None:
     assert last.saga.due_time is None
 
 
-def test_what_changes_nothing_writes_nothing() -> None:
-    """L2: waking too early, or adopting a saga that only waits, costs the ledger nothing."""
+def test_early_wake_up_and_idle_adoption_write_nothing() -> None:
+    """L2."""
     saga = started(saga_of(step("reserve")))
     waiting = decide(saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("UNAVAILABLE"))).saga
     for event in (Woken(at(1.5)), Adopted(at(1.5))):
@@ -180,8 +179,8 @@ def test_what_changes_nothing_writes_nothing() -> None:
         assert decision.effects == (WakeAt(at(2).now),)
 
 
-def test_calls_beside_one_that_cannot_be_made_are_not_made() -> None:
-    """S1, S6: none of them was sent when the saga begins to roll back, so nothing is owed for them."""
+def test_binding_failure_withdraws_sibling_calls() -> None:
+    """S1, S6."""
     saga = saga_with((step("reserve", needs_response=False), step("pay"), read("check")))
     first = decide(saga, Started(at(0)))
     reserve, *beside = first.records.announced
@@ -197,8 +196,8 @@ def test_calls_beside_one_that_cannot_be_made_are_not_made() -> None:
     ]
 
 
-def test_a_repeated_call_beside_one_that_cannot_be_made() -> None:
-    """S4: it isn't repeated, and what its first attempt may have done is undone."""
+def test_binding_failure_compensates_a_sibling_instead_of_retrying_it() -> None:
+    """S4."""
     saga = started(saga_with((step("reserve", needs_response=False), step("book"), step("pay", after=("book",)))))
     saga = decide(saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("UNAVAILABLE"))).saga
     first = decide(saga, AttemptEnded(at(2), StepName("book"), Direction.ACTION, 1, answer("OK")))

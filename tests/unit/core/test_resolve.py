@@ -1,4 +1,4 @@
-"""Stories of dead letters that a named person resolves: every row of the table, and every refusal."""
+"""Transcripts of every resolution of a parked action."""
 
 from __future__ import annotations
 
@@ -12,22 +12,18 @@ QUICK = retry(total_s=2)
 
 
 def with_pivot() -> Saga:
-    """A saga whose pivot's response is read later."""
     return saga_of(step("reserve"), pivot("ship", budget=QUICK, response_read=True), retriable("capture"))
 
 
 def with_parking(*, response_read: bool = False) -> Saga:
-    """A saga whose second step waits for a person when nobody knows what became of it."""
     return saga_of(step("order"), parking(response_read=response_read), step("pay"))
 
 
 def parking(*, response_read: bool) -> StepPlan:
-    """A compensatable step that is never guessed."""
     return step("reserve", on_unknown=OnUnknown.PARK, budget=QUICK, response_read=response_read)
 
 
 def with_retriables() -> Saga:
-    """A saga that can't go back."""
     budget = retry(refusals=1)
     return saga_of(retriable("capture", budget=budget), retriable("notify", budget=budget))
 
@@ -62,8 +58,8 @@ def test_pivot_happened() -> None:
     assert (ship.resolution, ship.resolved_by, ship.response) == (Resolution.HAPPENED, PERSON, b"done")
 
 
-def test_pivot_did_not_happen() -> None:
-    """S6: a named person's word clears the point of no return, and the saga rolls back."""
+def test_pivot_resolved_as_not_happened_rolls_back() -> None:
+    """S6."""
     saga = play(
         with_pivot(),
         """
@@ -92,8 +88,8 @@ def test_pivot_did_not_happen() -> None:
     assert saga.failure.message == "rosa found that it did not happen"
 
 
-def test_pivot_is_not_undone_by_hand() -> None:
-    """S6: nobody undoes a pivot."""
+def test_pivot_cannot_be_undone_by_hand() -> None:
+    """S6."""
     play(
         with_pivot(),
         """
@@ -112,8 +108,8 @@ def test_pivot_is_not_undone_by_hand() -> None:
     )
 
 
-def test_running_and_it_happened() -> None:
-    """S3: a compensatable step counts as succeeded, and what follows it begins."""
+def test_happened_lets_a_running_saga_continue() -> None:
+    """S3."""
     play(
         with_parking(response_read=True),
         """
@@ -140,8 +136,8 @@ def test_running_and_it_happened() -> None:
     )
 
 
-def test_running_and_it_did_not_happen() -> None:
-    """S4: it counts as rejected, and nothing is owed for it."""
+def test_did_not_happen_rejects_the_step() -> None:
+    """S4."""
     saga = play(
         with_parking(),
         """
@@ -167,8 +163,8 @@ def test_running_and_it_did_not_happen() -> None:
     assert not saga.unproven
 
 
-def test_running_and_it_was_undone_by_hand() -> None:
-    """S4: it happened and was undone; the saga rolls back the rest."""
+def test_undone_by_hand_rolls_back_the_other_steps() -> None:
+    """S4."""
     saga = play(
         with_parking(),
         """
@@ -195,8 +191,8 @@ def test_running_and_it_was_undone_by_hand() -> None:
     assert saga.failure.message == "rosa found that it was undone by hand"
 
 
-def test_rolling_back_and_it_happened() -> None:
-    """V18, S4: it is compensated; the response that its compensation reads has to be given."""
+def test_happened_during_rollback_is_compensated() -> None:
+    """V18, S4: the response that the compensation reads is required."""
     play(
         with_parking(),
         """
@@ -231,8 +227,8 @@ def test_rolling_back_and_it_happened() -> None:
     )
 
 
-def test_rolling_back_and_it_did_not_happen() -> None:
-    """S4: nothing is owed."""
+def test_did_not_happen_during_rollback_needs_no_compensation() -> None:
+    """S4."""
     play(
         with_parking(),
         """
@@ -262,8 +258,8 @@ def test_rolling_back_and_it_did_not_happen() -> None:
     )
 
 
-def test_rolling_back_and_it_was_undone_by_hand() -> None:
-    """S4: nothing is owed any more."""
+def test_undone_by_hand_during_rollback_needs_no_compensation() -> None:
+    """S4."""
     play(
         with_parking(),
         """
@@ -316,8 +312,8 @@ def test_retriable_happened() -> None:
     )
 
 
-def test_waived_retriable() -> None:
-    """V14, S3: a named person waives it, and the saga commits with that name."""
+def test_waived_retriable_step_records_the_operator_and_commits() -> None:
+    """V14, S3."""
     saga = play(
         with_retriables(),
         """
@@ -340,8 +336,8 @@ def test_waived_retriable() -> None:
     assert saga.intents[0].resolved_by == PERSON
 
 
-def test_retriable_is_not_undone_by_hand() -> None:
-    """S6: behind the point of no return nothing is undone."""
+def test_retriable_step_cannot_be_undone_by_hand() -> None:
+    """S6."""
     play(
         with_retriables(),
         """

@@ -1,4 +1,4 @@
-"""Stories of retries, of lookups that are asked before a person is believed, and of running now."""
+"""Transcripts of operator retries, lookups before a resolution, and RunSagaNow."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ def test_action_is_never_repeated_while_the_saga_rolls_back() -> None:
     )
 
 
-def test_lookup_is_asked_again_while_the_saga_rolls_back() -> None:
-    """S4: what it finds is undone."""
+def test_retry_during_rollback_runs_the_lookup() -> None:
+    """S4."""
     play(
         saga_of(step("reserve", lookup=True, budget=QUICK)),
         """
@@ -85,8 +85,8 @@ def test_lookup_is_asked_again_while_the_saga_rolls_back() -> None:
     )
 
 
-def test_at_most_once_is_never_repeated() -> None:
-    """S12: what was to run at most once and may have run isn't called again by anybody."""
+def test_at_most_once_action_cannot_be_retried() -> None:
+    """S12."""
     play(
         saga_of(pivot("ship", at_most_once=True)),
         """
@@ -102,8 +102,8 @@ def test_at_most_once_is_never_repeated() -> None:
     )
 
 
-def test_at_most_once_is_looked_up() -> None:
-    """S12: but asked about."""
+def test_retry_of_an_at_most_once_action_runs_the_lookup() -> None:
+    """S12."""
     play(
         saga_of(pivot("ship", at_most_once=True, lookup=True, budget=QUICK)),
         """
@@ -131,8 +131,8 @@ def test_at_most_once_is_looked_up() -> None:
     )
 
 
-def test_forgotten_key_is_not_repeated() -> None:
-    """V12, S2: once the participant may have forgotten the key, only by force, and then unproven."""
+def test_expired_action_key_needs_force_and_is_unproven() -> None:
+    """V12, S2."""
     saga = play(
         saga_of(retriable("capture", window_s=20, budget=QUICK), timeout_s=1000),
         """
@@ -158,8 +158,8 @@ def test_forgotten_key_is_not_repeated() -> None:
     assert saga.unproven
 
 
-def test_forgotten_key_of_a_compensation() -> None:
-    """V12, S2: the same for a compensation."""
+def test_expired_compensation_key_needs_force_and_is_unproven() -> None:
+    """V12, S2."""
     saga = play(
         saga_of(step("reserve", window_s=20, budget=QUICK), step("pay")),
         """
@@ -193,8 +193,8 @@ def test_forgotten_key_of_a_compensation() -> None:
     assert saga.unproven
 
 
-def test_forgotten_key_that_waited() -> None:
-    """S2: what waited until the key may be forgotten is given up, not repeated."""
+def test_key_that_expires_during_backoff_is_not_retried() -> None:
+    """S2."""
     play(
         saga_of(step("reserve", window_s=4, needs_response=False, budget=retry(total_s=99))),
         """
@@ -261,8 +261,8 @@ def test_compensations_are_retried_newest_first() -> None:
     )
 
 
-def test_lookup_seals_before_a_person_is_believed() -> None:
-    """S6: asked first, it says that the action never will run; the person's word isn't needed."""
+def test_sealed_lookup_makes_the_resolution_unnecessary() -> None:
+    """S6."""
     saga = play(
         saga_of(SEALING),
         """
@@ -293,8 +293,8 @@ def test_lookup_seals_before_a_person_is_believed() -> None:
     assert not saga.attention_required
 
 
-def test_lookup_contradicts_a_person() -> None:
-    """S3, S8: it says that the action happened, and closes the dead letter by itself."""
+def test_successful_lookup_closes_the_dead_letter() -> None:
+    """S3, S8."""
     play(
         saga_of(SEALING),
         """
@@ -323,8 +323,8 @@ def test_lookup_contradicts_a_person() -> None:
     )
 
 
-def test_lookup_is_asked_only_once_for_a_person() -> None:
-    """L1: silence doesn't keep a person waiting."""
+def test_requested_lookup_gets_one_attempt() -> None:
+    """L1."""
     play(
         saga_of(SEALING),
         """
@@ -353,8 +353,8 @@ def test_lookup_is_asked_only_once_for_a_person() -> None:
     )
 
 
-def test_retry_while_the_lookup_is_asked() -> None:
-    """S2: the lookup isn't waited for any more, and its answer decides nothing."""
+def test_retry_abandons_the_lookup_in_flight() -> None:
+    """S2."""
     play(
         saga_of(SEALING),
         """
@@ -387,8 +387,8 @@ def test_retry_while_the_lookup_is_asked() -> None:
     )
 
 
-def test_lookup_that_is_in_flight_is_not_called_twice() -> None:
-    """S2: two people have it asked; one call serves both."""
+def test_two_lookup_requests_share_one_call() -> None:
+    """S2."""
     play(
         saga_of(SEALING),
         """
@@ -417,8 +417,8 @@ def test_lookup_that_is_in_flight_is_not_called_twice() -> None:
     )
 
 
-def test_lookup_of_a_retriable_step_settles_nothing() -> None:
-    """S6: it never seals, so it isn't asked before a person is believed."""
+def test_lookup_of_a_retriable_step_cannot_be_requested() -> None:
+    """S6: it never seals."""
     play(
         saga_of(retriable("capture", lookup=True, budget=QUICK)),
         """
@@ -436,8 +436,8 @@ def test_lookup_of_a_retriable_step_settles_nothing() -> None:
     )
 
 
-def test_resolved_while_the_lookup_is_asked() -> None:
-    """S8: the lookup isn't wanted any more, and its answer decides nothing."""
+def test_resolution_abandons_the_lookup_in_flight() -> None:
+    """S8."""
     play(
         saga_of(SEALING),
         """
@@ -467,8 +467,8 @@ def test_resolved_while_the_lookup_is_asked() -> None:
     )
 
 
-def test_run_now() -> None:
-    """L1: what waits is tried now; of an ended saga nothing is left to try."""
+def test_run_now_skips_backoff_and_refuses_an_ended_saga() -> None:
+    """L1."""
     play(
         saga_of(step("reserve")),
         """

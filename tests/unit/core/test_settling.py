@@ -1,4 +1,4 @@
-"""Stories of how an unknown action is settled: code sets, late lookups, at most once, steps after the compensation."""
+"""Transcripts of settle delays, custom codes, `at_most_once` and `on_compensated`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ QUICK = retry(total_s=2)
 DONE_BEFORE = ("ALREADY_EXISTS",)
 
 
-def test_late_lookup_is_believed() -> None:
-    """S4: a lookup that began later than anything could be on its way is taken as proof, and marked."""
+def test_not_found_after_the_settle_delay_is_trusted_but_unproven() -> None:
+    """S4."""
     saga = play(
         saga_of(step("reserve", lookup=True, settle_delay_s=10, budget=QUICK)),
         """
@@ -34,8 +34,8 @@ def test_late_lookup_is_believed() -> None:
     assert saga.unproven
 
 
-def test_late_lookup_finds_it() -> None:
-    """S4: what arrived in between is undone."""
+def test_action_found_after_the_settle_delay_is_compensated() -> None:
+    """S4."""
     saga = play(
         saga_of(step("reserve", lookup=True, settle_delay_s=10, budget=QUICK), step("pay")),
         """
@@ -57,8 +57,8 @@ def test_late_lookup_finds_it() -> None:
     assert not saga.unproven
 
 
-def test_lookup_is_not_believed_after_the_window() -> None:
-    """S4: by then the participant may have forgotten the key, so asking later proves nothing."""
+def test_not_found_after_the_idempotency_window_is_not_trusted() -> None:
+    """S4."""
     play(
         saga_of(step("reserve", lookup=True, settle_delay_s=10, window_s=12, needs_response=False, budget=QUICK)),
         """
@@ -79,8 +79,8 @@ def test_lookup_is_not_believed_after_the_window() -> None:
     )
 
 
-def test_codes_that_are_a_clear_no() -> None:
-    """S4: a method may add codes; here also one that is sealed."""
+def test_added_rejected_codes_are_refusals() -> None:
+    """S4."""
     saga = play(
         saga_of(step("reserve"), step("pay", rejected_codes=("RESOURCE_EXHAUSTED",))),
         """
@@ -106,8 +106,8 @@ def test_codes_that_are_a_clear_no() -> None:
     assert not saga.unproven
 
 
-def test_codes_that_are_no_clear_no() -> None:
-    """S4: a method may remove codes: then they prove nothing."""
+def test_removed_rejected_codes_are_unknown() -> None:
+    """S4."""
     saga = play(
         saga_of(step("pay", rejected_codes=("INVALID_ARGUMENT",), needs_response=False, budget=QUICK)),
         """
@@ -164,8 +164,8 @@ def test_already_done_by_another() -> None:
     assert not saga.unproven
 
 
-def test_already_done_after_silence() -> None:
-    """S4: an attempt ended unknown before, so it may have happened."""
+def test_already_done_after_unknown_may_have_happened() -> None:
+    """S4."""
     saga = play(
         saga_of(step("reserve", lookup=True, already_done_codes=DONE_BEFORE, needs_response=False)),
         """
@@ -191,8 +191,8 @@ def test_already_done_after_silence() -> None:
     assert saga.unproven
 
 
-def test_already_done_and_the_lookup_is_silent() -> None:
-    """S4: what the lookup never says stays unknown."""
+def test_already_done_stays_unknown_if_the_lookup_fails() -> None:
+    """S4."""
     saga = play(
         saga_of(step("reserve", lookup=True, already_done_codes=DONE_BEFORE, needs_response=False, budget=QUICK)),
         """
@@ -214,8 +214,8 @@ def test_already_done_and_the_lookup_is_silent() -> None:
     assert saga.unproven
 
 
-def test_already_done_behind_the_point() -> None:
-    """S6: a retriable step is never rejected; it is repeated, then parked."""
+def test_already_done_retriable_step_is_retried_then_parked() -> None:
+    """S6."""
     saga = play(
         saga_of(retriable("capture", lookup=True, already_done_codes=DONE_BEFORE)),
         """
@@ -243,8 +243,8 @@ def test_already_done_behind_the_point() -> None:
     assert not saga.state.ended
 
 
-def test_at_most_once() -> None:
-    """S12: after silence it isn't called again, but undone."""
+def test_unknown_at_most_once_action_is_compensated() -> None:
+    """S12."""
     play(
         saga_of(step("reserve", at_most_once=True, needs_response=False)),
         """
@@ -281,8 +281,8 @@ def test_at_most_once_in_flight_at_a_crash() -> None:
     )
 
 
-def test_at_most_once_that_was_not_sent() -> None:
-    """S12: what never left may be tried on."""
+def test_unsent_at_most_once_action_is_retried() -> None:
+    """S12."""
     play(
         saga_of(step("reserve", at_most_once=True)),
         """
@@ -300,8 +300,8 @@ def test_at_most_once_that_was_not_sent() -> None:
     )
 
 
-def test_parked_when_unknown() -> None:
-    """S4, L1: a person decides; the saga's timeout still rolls it back."""
+def test_on_unknown_park_waits_until_the_saga_timeout() -> None:
+    """S4, L1."""
     saga = play(
         saga_of(step("order"), step("reserve", on_unknown=OnUnknown.PARK, budget=QUICK), timeout_s=20),
         """
@@ -324,8 +324,8 @@ def test_parked_when_unknown() -> None:
     assert saga.attention_required
 
 
-def test_steps_after_the_compensation() -> None:
-    """S8, L1: they begin when COMPENSATED is recorded; crashes and dead letters don't change that state."""
+def test_on_compensated_steps_never_change_the_saga_state() -> None:
+    """S8, L1."""
     saga = play(
         saga_of(step("reserve"), on_compensated=(retriable("apologise", budget=QUICK),)),
         """

@@ -1,4 +1,4 @@
-"""Stories of sagas that a person terminates: from then on only what a person retries is called."""
+"""Transcripts of terminated sagas, which make only the calls that an operator retries."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ from tests.support.core.stories import play
 
 
 def three_steps() -> Saga:
-    """A saga that can be rolled back."""
     return saga_of(step("order"), step("reserve", lookup=True), step("pay"))
 
 
-def test_before_the_point() -> None:
-    """V20, S5: what is owed and what is unsettled waits for a person, and is retried newest first."""
+def test_terminate_before_the_pivot_parks_owed_calls() -> None:
+    """V20, S5: they are retried newest first."""
     play(
         three_steps(),
         """
@@ -50,8 +49,8 @@ def test_before_the_point() -> None:
     )
 
 
-def test_while_it_rolls_back() -> None:
-    """V20, S5: a compensation in flight is unknown now, the older one is not announced."""
+def test_terminate_during_rollback_parks_all_compensations() -> None:
+    """V20, S5."""
     play(
         three_steps(),
         """
@@ -97,8 +96,8 @@ def test_while_it_rolls_back() -> None:
     )
 
 
-def test_while_a_lookup_is_asked() -> None:
-    """S4: the action stays unknown and waits for a person, who has it asked again."""
+def test_terminate_during_a_lookup_parks_the_action() -> None:
+    """S4."""
     play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2))),
         """
@@ -129,8 +128,8 @@ def test_while_a_lookup_is_asked() -> None:
     )
 
 
-def test_nothing_owed() -> None:
-    """S4: what never began and what only read is dropped, and nothing is owed."""
+def test_terminate_drops_steps_without_effect() -> None:
+    """S4."""
     play(
         saga_of(read("check"), step("order")),
         """
@@ -149,8 +148,8 @@ def test_nothing_owed() -> None:
     )
 
 
-def test_read_only_in_flight() -> None:
-    """S4: there is nothing to undo of it."""
+def test_terminate_drops_a_read_only_call_in_flight() -> None:
+    """S4."""
     play(
         saga_of(read("check"), step("order")),
         """
@@ -165,8 +164,8 @@ def test_read_only_in_flight() -> None:
     )
 
 
-def test_after_the_point() -> None:
-    """V20, S6: past the point of no return it stays running, and what a person retries goes forward in order."""
+def test_terminate_after_the_pivot_stays_running() -> None:
+    """V20, S6: retries go forward in order."""
     play(
         saga_of(pivot("ship"), retriable("capture"), retriable("notify")),
         """
@@ -202,8 +201,8 @@ def test_after_the_point() -> None:
     )
 
 
-def test_what_lies_between_is_waived_first() -> None:
-    """V20, S6: a step isn't called because the one just before it is settled: the pivot may still be refused."""
+def test_retry_requires_all_ancestors_to_be_done() -> None:
+    """V20, S6: the pivot may still be rejected."""
     play(
         saga_of(pivot("ship"), retriable("capture"), retriable("notify")),
         """
@@ -231,8 +230,8 @@ def test_what_lies_between_is_waived_first() -> None:
     )
 
 
-def test_while_the_pivot_is_asked_about() -> None:
-    """S6: an unknown pivot waits for a person."""
+def test_terminate_during_the_pivot_lookup_parks_the_pivot() -> None:
+    """S6."""
     play(
         saga_of(pivot("ship", lookup=True, budget=retry(total_s=2))),
         """
@@ -257,8 +256,8 @@ def test_while_the_pivot_is_asked_about() -> None:
     )
 
 
-def test_terminated_saga_is_not_told_twice() -> None:
-    """S8: what is parked already keeps its dead letter."""
+def test_second_terminate_opens_no_new_dead_letter() -> None:
+    """S8."""
     play(
         saga_of(step("reserve", budget=retry(total_s=2)), step("pay")),
         """

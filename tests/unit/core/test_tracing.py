@@ -1,4 +1,4 @@
-"""Ids of traces and spans: computed alike wherever they are asked for, different for everything that is different."""
+"""Trace and span ids are deterministic and distinct."""
 
 from __future__ import annotations
 
@@ -30,15 +30,13 @@ def test_every_attempt_has_an_id_of_its_own() -> None:
     assert all(re.fullmatch("[0-9a-f]{16}", each) for each in ids)
 
 
-def test_a_starters_trace_is_kept_with_its_decision() -> None:
-    """The saga hangs under the starter's span, whatever our own ratio is."""
+def test_initiator_trace_and_sampled_flag_are_kept() -> None:
     for flags, sampled in (("01", True), ("00", False), ("03", True), ("02", False)):
         trace = trace_of(replace(SAGA, traceparent=STARTER[:-2] + flags), ratio=1.0 - sampled)
         assert (trace.trace_id, trace.parent_span_id, trace.sampled) == (STARTER[3:35], STARTER[36:52], sampled)
 
 
-def test_without_a_starter_the_ratio_decides_by_the_id() -> None:
-    """Every node decides alike, and about as many are sampled as are wanted."""
+def test_ratio_samples_root_sagas_deterministically() -> None:
     sagas = [replace(ORPHAN, id=SagaId(f"s-{number}")) for number in range(2_000)]
     assert not any(trace_of(each, ratio=0.0).sampled for each in sagas)
     assert all(trace_of(each, ratio=1.0).sampled for each in sagas)

@@ -1,4 +1,4 @@
-"""Real ledgers that misbehave as a test tells them to: the fault is always "did it, then reported a fault"."""
+"""In-memory ledgers with injected faults."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Plan:
-    """What goes wrong: `after` says of each call by its name whether it is done and then reported as failed."""
+    """Selects, by method name, the calls that fail `before` or `after` taking effect."""
 
     after: Callable[[str], bool] = lambda _: False
     refuses: Callable[[Write], bool] = lambda _: False
@@ -26,15 +26,14 @@ class Plan:
     appended: list[Write] = field(default_factory=list["Write"])
 
 
-class LyingLedger(MemoryLedger):
-    """The ledger in memory, whose answers get lost as planned."""
+class FaultyLedger(MemoryLedger):
+    """Fails as its plan says."""
 
     def __init__(self, plan: Plan) -> None:
         super().__init__()
         self.plan = plan
 
     async def append(self, write: Write) -> int:
-        """See the port."""
         if self.plan.refuses(write):
             raise WriteRefusedError("planted")
         self._fail_before("append")
@@ -44,7 +43,6 @@ class LyingLedger(MemoryLedger):
         return version
 
     async def start(self, new: NewSaga) -> Started:
-        """See the port."""
         self._fail_before("start")
         started = await super().start(new)
         self._fail_after("start")
@@ -53,19 +51,16 @@ class LyingLedger(MemoryLedger):
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
     ) -> Sequence[StoredSaga]:
-        """See the port."""
         self._fail_before("claim")
         claimed = await super().claim(now=now, limit=limit, held=held, room=room)
         self._fail_after("claim")
         return claimed
 
     async def load(self, saga_id: SagaId) -> StoredSaga | None:
-        """See the port."""
         self._fail_before("load")
         return await super().load(saga_id)
 
     async def heartbeat(self, now: Instant) -> None:
-        """See the port."""
         self._fail_before("heartbeat")
         await super().heartbeat(now)
 
@@ -79,10 +74,9 @@ class LyingLedger(MemoryLedger):
 
 
 class SlowLedger(MemoryLedger):
-    """The ledger in memory, which takes its time to write."""
+    """Delays every append."""
 
     async def append(self, write: Write) -> int:
-        """See the port."""
         for _ in range(3):
             await pause()
         return await super().append(write)
@@ -90,14 +84,13 @@ class SlowLedger(MemoryLedger):
 
 @dataclass(slots=True)
 class Every:
-    """True for each n-th call of one name; a method that a test can plant."""
+    """True for every n-th call with one name."""
 
     name: str
     number: int
     seen: int = 0
 
     def __call__(self, name: str) -> bool:
-        """Count, and say whether it is the turn."""
         if name != self.name:
             return False
         self.seen += 1
@@ -112,6 +105,5 @@ class Once:
     seen: int = 0
 
     def __call__(self, name: str) -> bool:
-        """Count, and say whether it is the turn."""
         self.seen += name == self.name
         return name == self.name and self.seen == 1

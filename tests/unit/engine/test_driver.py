@@ -1,4 +1,4 @@
-"""One saga's driver: what happens while a call is under way is decided at once, and decisions never overlap."""
+"""A driver decides events promptly and one at a time."""
 
 from __future__ import annotations
 
@@ -29,7 +29,6 @@ BOUND_S = 10.0
 
 
 def late_saga() -> Saga[ScenarioInput, ScenarioOutput]:
-    """A pivot that takes longer than the whole saga may."""
     saga = Saga("late", input=ScenarioInput, output=ScenarioOutput, timeout=timedelta(milliseconds=100))
     pivot = saga.pivot("a", Do(name="a"), timeout=timedelta(seconds=60))
     saga.output(ScenarioOutput)(effect_id=pivot.response.effect_id)
@@ -37,21 +36,19 @@ def late_saga() -> Saga[ScenarioInput, ScenarioOutput]:
 
 
 async def start_late(stage: Rig) -> None:
-    """Start it."""
     kept = await stage.ledger.put_definition(stored(late_saga()))
     assert (await stage.engine.start(StartRequest(saga_id=SagaId("s"), definition=kept, input=b""))).started
 
 
-async def until_a_person_is_needed(stage: Rig) -> list[DeadLetterReason]:
-    """Why people are needed, once they are."""
+async def wait_for_dead_letters(stage: Rig) -> list[DeadLetterReason]:
     async with asyncio.timeout(BOUND_S):
         while not (found := await stage.ledger.load(SagaId("s"))) or not found.saga.dead_letters:
             await pause()
     return [letter.reason for letter in found.saga.dead_letters]
 
 
-async def test_a_timeout_is_told_while_a_call_is_under_way() -> None:
-    """L1: behind the point of no return a late saga is reported at its deadline, not when its call ends."""
+async def test_timeout_is_reported_during_a_call() -> None:
+    """L1."""
     released = asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
@@ -60,13 +57,13 @@ async def test_a_timeout_is_told_while_a_call_is_under_way() -> None:
 
     async with rig(MemoryLedger(), answer=answer) as stage:
         await start_late(stage)
-        assert await until_a_person_is_needed(stage) == [DeadLetterReason.TIMED_OUT]
+        assert await wait_for_dead_letters(stage) == [DeadLetterReason.TIMED_OUT]
         released.set()
         assert (await stage.end("s")).saga.state is SagaState.COMMITTED
 
 
 class SlowLedger(MemoryLedger):
-    """Holds back every decision until it is let go, and counts how many are on their way at once."""
+    """Blocks appends until released and counts concurrent ones."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -75,7 +72,6 @@ class SlowLedger(MemoryLedger):
         self.most = 0
 
     async def append(self, write: Write) -> int:
-        """See the port."""
         self.under_way += 1
         self.most = max(self.most, self.under_way)
         try:
@@ -85,8 +81,8 @@ class SlowLedger(MemoryLedger):
             self.under_way -= 1
 
 
-async def test_an_answer_that_comes_while_another_decision_is_written_is_decided_after_it() -> None:
-    """B1: at most one decision of a saga is on its way, and the next one is made on what became of it."""
+async def test_decisions_of_one_saga_never_overlap() -> None:
+    """B1."""
     released, answered = asyncio.Event(), asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
@@ -107,8 +103,8 @@ async def test_an_answer_that_comes_while_another_decision_is_written_is_decided
         assert ledger.most == 1
 
 
-async def test_a_stop_reaches_a_saga_that_was_started_just_before_it() -> None:
-    """L1: nobody waits a whole grace for a saga whose driver had not yet had its turn."""
+async def test_stop_reaches_a_driver_that_has_not_run_yet() -> None:
+    """L1."""
 
     async def answer(_: CallRequest) -> Answer:
         return NOT_SENT
@@ -119,8 +115,8 @@ async def test_a_stop_reaches_a_saga_that_was_started_just_before_it() -> None:
             await stage.engine.stop(BOUND_S * 10)
 
 
-class TellingLedger(MemoryLedger):
-    """Says when sagas were claimed, just before whoever claimed them goes on."""
+class ClaimHookLedger(MemoryLedger):
+    """Reports a claim just before returning it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -129,15 +125,14 @@ class TellingLedger(MemoryLedger):
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
     ) -> Sequence[StoredSaga]:
-        """See the port."""
         found = await super().claim(now=now, limit=limit, held=held, room=room)
         for each in found:
             self.claimed(each.saga.id)
         return found
 
 
-async def test_a_nudge_before_the_drivers_first_turn_comes_after_its_first_event() -> None:
-    """S5: calls that were just made are never taken for those that somebody else left behind."""
+async def test_early_nudge_is_handled_after_adoption() -> None:
+    """S5: new calls must not be mistaken for orphans."""
     released = asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
@@ -145,7 +140,7 @@ async def test_a_nudge_before_the_drivers_first_turn_comes_after_its_first_event
             await released.wait()
         return await succeed(request)
 
-    ledger = TellingLedger()
+    ledger = ClaimHookLedger()
     async with rig(ledger, answer=answer, max_running_sagas=1) as stage:
         loop = asyncio.get_running_loop()
         ledger.claimed = lambda saga_id: loop.call_soon(stage.engine.nudge, saga_id)
@@ -156,8 +151,8 @@ async def test_a_nudge_before_the_drivers_first_turn_comes_after_its_first_event
         assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
 
 
-class HesitatingLedger(MemoryLedger):
-    """Claims at once and answers when it may."""
+class DelayedClaimLedger(MemoryLedger):
+    """Claims at once and returns when released."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -168,7 +163,6 @@ class HesitatingLedger(MemoryLedger):
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
     ) -> Sequence[StoredSaga]:
-        """See the port."""
         found = await super().claim(now=now, limit=limit, held=held, room=room)
         if self.hesitates and found:
             self.has_claimed.set()
@@ -176,8 +170,8 @@ class HesitatingLedger(MemoryLedger):
         return found
 
 
-async def test_what_is_claimed_while_the_node_stops_is_left_to_the_next_one() -> None:
-    """L1: nobody waits for a driver that begins after the node has let go of all others; its calls would be cut off."""
+async def test_saga_claimed_during_stop_gets_no_driver() -> None:
+    """L1."""
     released = asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
@@ -185,7 +179,7 @@ async def test_what_is_claimed_while_the_node_stops_is_left_to_the_next_one() ->
             await released.wait()
         return await succeed(request)
 
-    ledger = HesitatingLedger()
+    ledger = DelayedClaimLedger()
     async with rig(ledger, answer=answer, max_running_sagas=1) as stage:
         await stage.start("first")
         await stage.start("s")  # waits in the ledger for room

@@ -1,4 +1,4 @@
-"""What the coordinator can't get on with is told to a person, and tried again all the same."""
+"""A failing driver is restarted and reported."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import rig, stored, succeed
 from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo
 from tests.support.waiting import eventually, pause
-from tests.unit.engine.ledgers import LyingLedger, Plan
+from tests.unit.engine.ledgers import FaultyLedger, Plan
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
@@ -27,20 +27,20 @@ if TYPE_CHECKING:
 
 
 class PlantedError(Exception):
-    """What the tests have a part raise."""
+    """An injected failure."""
 
 
-async def test_a_driver_that_fails_again_and_again_gets_one_dead_letter(monkeypatch: pytest.MonkeyPatch) -> None:
-    """L1, L2: a person hears of it once; the saga is tried with growing pauses, and ends when it can."""
-    monkeypatch.setattr(drivers, "FIRST_PAUSE_S", 0.001)
-    told: list[str] = []
+async def test_repeated_failures_open_one_dead_letter(monkeypatch: pytest.MonkeyPatch) -> None:
+    """L1, L2."""
+    monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 0.001)
+    received: list[str] = []
     opened = asyncio.Event()
 
     def plant(which: str) -> None:
-        told.append(which)
+        received.append(which)
         if which == "dead_letter_opened":
             opened.set()
-        if which == "intent_moved" and told.count("intent_moved") <= 2 * drivers.FAILURES_BEFORE_DEAD_LETTER:
+        if which == "intent_moved" and received.count("intent_moved") <= 2 * drivers.FAILURES_BEFORE_DEAD_LETTER:
             raise PlantedError
 
     async with rig(MemoryLedger(), plant=plant) as stage:
@@ -53,25 +53,25 @@ async def test_a_driver_that_fails_again_and_again_gets_one_dead_letter(monkeypa
         assert letter.step is None
         assert "PlantedError" in letter.last_error
         assert letter.closed_time is None, "it stays open until a person has seen it"
-        assert told.count("dead_letter_opened") == 1
+        assert received.count("dead_letter_opened") == 1
 
 
-async def test_a_retry_takes_it_up_at_once_and_asks_for_nobody_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """L1: a person who has mended it need not wait, and sees no second dead letter for old failures."""
-    monkeypatch.setattr(drivers, "FIRST_PAUSE_S", 0.001)
+async def test_retry_restarts_the_driver_and_resets_its_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+    """L1."""
+    monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 0.001)
     mended = asyncio.Event()
 
     def plant(which: str) -> None:
         if which == "dead_letter_opened":
-            monkeypatch.setattr(drivers, "FIRST_PAUSE_S", 60.0)
-            monkeypatch.setattr(drivers, "LONGEST_PAUSE_S", 60.0)
+            monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 60.0)
+            monkeypatch.setattr(drivers, "MAX_BACKOFF_S", 60.0)
         if which == "intent_moved" and not mended.is_set():
             raise PlantedError
 
     async with rig(MemoryLedger(), plant=plant) as stage:
         await stage.start("s", "a", "b")
         failures = stage.telemetry.failures
-        await eventually(lambda: len(failures) > drivers.FAILURES_BEFORE_DEAD_LETTER, what="it fails, and was told")
+        await eventually(lambda: len(failures) > drivers.FAILURES_BEFORE_DEAD_LETTER, what="the failure is reported")
         mended.set()
         found = await stage.ledger.load(SagaId("s"))
         assert found is not None
@@ -82,23 +82,23 @@ async def test_a_retry_takes_it_up_at_once_and_asks_for_nobody_again(monkeypatch
         assert [each.closed_time is None for each in ended.saga.dead_letters] == [False]
 
 
-async def test_a_saga_whose_data_the_ledger_refuses_gets_a_dead_letter(monkeypatch: pytest.MonkeyPatch) -> None:
-    """L2: the guilty saga alone stands still, and a person hears of it."""
-    monkeypatch.setattr(drivers, "FIRST_PAUSE_S", 0.001)
-    told = asyncio.Event()
+async def test_refused_write_opens_a_dead_letter(monkeypatch: pytest.MonkeyPatch) -> None:
+    """L2."""
+    monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 0.001)
+    received = asyncio.Event()
 
     def guilty(write: Write) -> bool:
         return write.saga.id == "s" and bool(write.intents)
 
     def plant(which: str) -> None:
         if which == "dead_letter_opened":
-            told.set()
+            received.set()
 
-    async with rig(LyingLedger(Plan(refuses=guilty)), plant=plant) as stage:
+    async with rig(FaultyLedger(Plan(refuses=guilty)), plant=plant) as stage:
         await stage.start("s", "a", "b")
         await stage.start("t", "a", "b")
         assert (await stage.end("t")).saga.state is SagaState.COMMITTED
-        await asyncio.wait_for(told.wait(), 30)
+        await asyncio.wait_for(received.wait(), 30)
         found = await stage.ledger.load(SagaId("s"))
         assert found is not None
         (letter,) = found.saga.dead_letters
@@ -106,8 +106,7 @@ async def test_a_saga_whose_data_the_ledger_refuses_gets_a_dead_letter(monkeypat
         assert "WriteRefusedError" in letter.last_error
 
 
-def beside() -> StoredDefinition:
-    """Two steps side by side."""
+def parallel_saga() -> StoredDefinition:
     saga: ScenarioSaga = Saga("beside", input=ScenarioInput, output=ScenarioOutput)
     for name in ("slow", "quick"):
         saga.step(name, Do(name=name), after=(), retry=QUICK).compensated_by(Undo(name=name), by_key=True)
@@ -115,9 +114,9 @@ def beside() -> StoredDefinition:
     return stored(saga)
 
 
-async def test_its_calls_have_ended_before_it_is_picked_up_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """S2, L2: a call under way when its driver fails is cancelled, and nothing is repeated before it has stopped."""
-    monkeypatch.setattr(drivers, "FIRST_PAUSE_S", 0.001)
+async def test_calls_end_before_the_driver_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """S2, L2."""
+    monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 0.001)
     happened: list[str] = []
     planted = asyncio.Event()
 
@@ -139,7 +138,7 @@ async def test_its_calls_have_ended_before_it_is_picked_up_again(monkeypatch: py
             raise PlantedError
 
     async with rig(MemoryLedger(), answer=answer, plant=plant) as stage:
-        kept = await stage.ledger.put_definition(beside())
+        kept = await stage.ledger.put_definition(parallel_saga())
         await stage.engine.start(StartRequest(saga_id=SagaId("s"), definition=kept, input=b""))
         assert (await stage.end("s")).saga.state is SagaState.COMMITTED
     assert planted.is_set()

@@ -1,12 +1,12 @@
-"""What is left of an input once retention has removed it."""
+"""The input hash that outlives retention."""
 
 from __future__ import annotations
 
 from amends_coordinator.engine.hashing import RECIPE, input_hash, is_hash_of
 
 
-def test_only_the_same_input_by_a_known_recipe_is_the_same() -> None:
-    """S9: nothing counts as equal that can't be shown to be."""
+def test_hash_matches_only_the_same_input_and_recipe() -> None:
+    """S9."""
     kept = input_hash(b"ten")
     assert is_hash_of(b"ten", value=kept, recipe=RECIPE)
     assert not is_hash_of(b"ninety-nine", value=kept, recipe=RECIPE)

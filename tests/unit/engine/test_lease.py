@@ -1,4 +1,4 @@
-"""A node whose lease could be over calls nobody (S7)."""
+"""A node makes no calls while its lease may have expired (S7)."""
 
 from __future__ import annotations
 
@@ -14,28 +14,25 @@ from tests.support.engine.rig import rig
 from tests.support.waiting import eventually, pause
 
 
-class HandClock:
-    """A clock that a test sets."""
+class ManualClock:
+    """A clock that the test sets."""
 
     def __init__(self) -> None:
         self.seconds = 100.0
 
     def now(self) -> Instant:
-        """See the port."""
         return Instant(round(self.seconds * 1e6))
 
     def elapsed_s(self) -> float:
-        """See the port."""
         return self.seconds
 
     def fraction(self) -> float:
-        """See the port."""
         return 0.5
 
 
-async def test_a_lease_counts_from_the_beginning_of_the_last_write() -> None:
-    """S7: what counts is when a write that succeeded began, however long it took, and an older one takes nothing."""
-    clock = HandClock()
+async def test_lease_counts_from_the_start_of_the_latest_write() -> None:
+    """S7."""
+    clock = ManualClock()
     lease = Lease(clock, ttl_s=10)
     seen = [lease.holds]  # nothing was proven yet
     lease.renew(95.0)
@@ -52,8 +49,8 @@ async def test_a_lease_counts_from_the_beginning_of_the_last_write() -> None:
     await asyncio.wait_for(waiting, 10)
 
 
-class DrowsyLedger(MemoryLedger):
-    """The ledger in memory, which takes longer than a lease for one write, and has no heartbeat until it is told to."""
+class StallingLedger(MemoryLedger):
+    """One write outlasts the lease, and heartbeats are blocked until released."""
 
     def __init__(self, *, lease_ttl_s: float) -> None:
         super().__init__()
@@ -63,7 +60,6 @@ class DrowsyLedger(MemoryLedger):
         self.awake = asyncio.Event()
 
     async def append(self, write: Write) -> int:
-        """See the port."""
         version = await super().append(write)
         if not self.asleep:
             self.asleep = True
@@ -73,18 +69,15 @@ class DrowsyLedger(MemoryLedger):
         return version
 
     async def heartbeat(self, now: Instant) -> None:
-        """See the port."""
         if self.asleep and not self.awake.is_set():
             raise LedgerUnavailableError("planted: no heartbeat is written")
         await super().heartbeat(now)
 
 
-async def test_no_call_is_made_when_the_lease_could_be_over() -> None:
-    """S7, L1: the write that announces b takes longer than the lease; b is called only once a heartbeat has proven that
-    this node isn't shut out, and then the saga ends by itself.
-    """
+async def test_call_waits_for_a_heartbeat_after_the_lease_expires() -> None:
+    """S7, L1."""
     ttl_s = 0.2
-    ledger = DrowsyLedger(lease_ttl_s=ttl_s)
+    ledger = StallingLedger(lease_ttl_s=ttl_s)
     async with rig(ledger, lease_ttl_s=ttl_s, heartbeat_interval_s=0.02) as stage:
         await stage.start("s", "a", "b")
         await asyncio.wait_for(ledger.written.wait(), 30)

@@ -1,4 +1,4 @@
-"""What is in memory and what waits in the ledger: a bound that holds, turns that are kept, waiters that are told."""
+"""The limit on sagas in memory and the backlog in the ledger."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from amends_coordinator.ports.engine import StoppingError
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.engine.rig import LOST, REFUSED, Rig, rig, succeed
 from tests.support.waiting import eventually, pause
-from tests.unit.engine.ledgers import LyingLedger, Plan
+from tests.unit.engine.ledgers import FaultyLedger, Plan
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
@@ -26,8 +26,8 @@ ROOM = 5
 MANY = 50
 
 
-async def test_fifty_sagas_with_room_for_five() -> None:
-    """L1, L2: all end, in the order of their starts but for those side by side; never are more in memory than fit."""
+async def test_backlog_runs_in_order_within_the_limit() -> None:
+    """L1, L2."""
     most = 0
     stages: list[Rig] = []
 
@@ -48,8 +48,8 @@ async def test_fifty_sagas_with_room_for_five() -> None:
     assert max(places) < 2 * ROOM, first
 
 
-async def test_new_sagas_wait_behind_those_in_the_ledger() -> None:
-    """L1: under a load that never ends, a saga that found no room isn't passed over by later ones for ever."""
+async def test_new_sagas_do_not_starve_the_backlog() -> None:
+    """L1."""
     door = asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
@@ -69,8 +69,7 @@ async def test_new_sagas_wait_behind_those_in_the_ledger() -> None:
     assert all(stored.saga.state is SagaState.COMMITTED for stored in ends)
 
 
-async def test_room_is_used_as_soon_as_there_is_some() -> None:
-    """A pass is made early where sagas wait for room: the sweep's interval isn't what limits them."""
+async def test_freed_memory_triggers_an_early_sweep() -> None:
     async with rig(MemoryLedger(), max_running_sagas=1, sweep_interval_s=5.0) as stage:
         async with asyncio.timeout(5):
             await asyncio.gather(*(stage.start(f"s-{n}") for n in range(10)))
@@ -78,10 +77,7 @@ async def test_room_is_used_as_soon_as_there_is_some() -> None:
                 await stage.end(f"s-{number}")
 
 
-async def test_who_waits_for_a_saga_that_left_memory_hears_of_its_end() -> None:
-    """A saga in back-off for longer than it may stay in memory leaves it, comes back by its due time, and wakes those
-    who have waited all the while.
-    """
+async def test_wait_survives_unloading_the_saga() -> None:
     gone = asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
@@ -100,8 +96,7 @@ async def test_who_waits_for_a_saga_that_left_memory_hears_of_its_end() -> None:
         assert stage.participants.sides("s")[:4] == [f"a/action#{n}" for n in (1, 2, 3, 4)]
 
 
-async def test_waiting_ends_with_its_time_and_when_the_node_stops() -> None:
-    """Whoever waits gets the saga as it is; a client that goes away leaves nothing behind."""
+async def test_wait_ends_on_timeout_cancellation_and_stop() -> None:
 
     async def answer(request: CallRequest) -> Answer:
         await asyncio.Event().wait()
@@ -119,17 +114,15 @@ async def test_waiting_ends_with_its_time_and_when_the_node_stops() -> None:
         gone.cancel()
         await pause()
         await stage.engine.stop(0.01)
-        told = await stays
-        assert told is not None
-        assert told.saga.state is SagaState.RUNNING
+        received = await stays
+        assert received is not None
+        assert received.saga.state is SagaState.RUNNING
         with pytest.raises(StoppingError):
             await stage.start("late")
 
 
-async def test_a_stopped_node_hands_over_and_the_next_one_ends_everything() -> None:
-    """L1, S2: calls under way are cancelled and count as unknown, nothing is called after the stop, the next
-    incarnation repeats them with their keys.
-    """
+async def test_next_node_finishes_the_sagas_of_a_stopped_node() -> None:
+    """L1, S2."""
     first = MemoryLedger()
 
     async def hang(request: CallRequest) -> Answer:
@@ -149,14 +142,12 @@ async def test_a_stopped_node_hands_over_and_the_next_one_ends_everything() -> N
     assert stage.participants.calls == called
 
 
-def ours() -> list[str]:
-    """The tasks that drive sagas and call participants."""
+def saga_tasks() -> list[str]:
     names = (task.get_name() for task in asyncio.all_tasks())
     return [name for name in names if name.startswith(("saga ", "call "))]
 
 
-async def test_nothing_of_a_saga_stays_behind() -> None:
-    """Memory and tasks are back to the base line once sagas have ended, also those that were given up on the way."""
+async def test_ended_sagas_leak_no_drivers_or_tasks() -> None:
 
     async def answer(request: CallRequest) -> Answer:
         number = int(request.saga_id.removeprefix("s-"))
@@ -171,14 +162,13 @@ async def test_nothing_of_a_saga_stays_behind() -> None:
         for number in range(100):
             await stage.end(f"s-{number}")
         impatient.clear()
-        await eventually(lambda: not ours(), what="tasks have ended")
+        await eventually(lambda: not saga_tasks(), what="tasks have ended")
         gc.collect()
         assert not [each for each in gc.get_objects() if type(each) is Driver]
 
 
 @pytest.mark.parametrize(("size", "asked"), [(10, 0), (100_000, 1)])
-async def test_ends_are_remembered_within_a_bound(size: int, asked: int) -> None:
-    """The last ends are told without the ledger, but large ones don't stay in memory."""
+async def test_only_small_ended_sagas_are_cached(size: int, asked: int) -> None:
     loads = 0
 
     def count(name: str) -> bool:
@@ -187,7 +177,7 @@ async def test_ends_are_remembered_within_a_bound(size: int, asked: int) -> None
         return False
 
     note = ScenarioInput(note="x" * size).SerializeToString()
-    async with rig(LyingLedger(Plan(before=count))) as stage:
+    async with rig(FaultyLedger(Plan(before=count))) as stage:
         await stage.start("s", payload=note)
         await stage.end("s")
         loads = 0

@@ -1,4 +1,4 @@
-"""What others write past a saga's driver: it hears of it while it drives the saga, and of nothing once it lets go."""
+"""Drivers are notified of commands."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 SOMEBODY = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 BOUND_S = 8.0
-"""Well before the driver looks at its call again by itself."""
+"""Much shorter than the overdue check of a call."""
 
 TURNS = 50
-"""How often the event loop gets round before nothing more is expected."""
+"""Event loop iterations to wait before asserting that nothing happened."""
 
 
-async def test_a_driver_that_lets_go_begins_nothing_more() -> None:
-    """S7, L1: an abort that is written while a driver lets go of its saga is for whoever drives it next."""
+async def test_exiting_driver_ignores_a_nudge() -> None:
+    """S7, L1."""
     begun = asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
@@ -53,30 +53,28 @@ async def test_a_driver_that_lets_go_begins_nothing_more() -> None:
         assert stored.saga.abort_requested
 
 
-class SlowToAnswer(MemoryLedger):
-    """Holds back the answer to an abort that it has written."""
+class DelayedAbortLedger(MemoryLedger):
+    """Writes an abort and delays the acknowledgement."""
 
     def __init__(self) -> None:
         super().__init__()
         self.written, self.gate = asyncio.Event(), asyncio.Event()
 
     async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
-        """See the port."""
         answer = await super().request_abort(saga_id, failure=failure, audit=audit)
         self.written.set()
         await self.gate.wait()
         return answer
 
 
-class SlowToTell(MemoryLedger):
-    """Holds back the answer to a start that it has written; one that finds the saga there is answered."""
+class DelayedStartLedger(MemoryLedger):
+    """Inserts a saga and delays the acknowledgement. A duplicate start returns at once."""
 
     def __init__(self) -> None:
         super().__init__()
         self.written, self.gate = asyncio.Event(), asyncio.Event()
 
     async def start(self, new: NewSaga) -> Started:
-        """See the port."""
         started = await super().start(new)
         if started.started:
             self.written.set()
@@ -85,14 +83,14 @@ class SlowToTell(MemoryLedger):
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["", "although the start is repeated"])
-async def test_an_abort_that_overtakes_the_answer_to_the_start_is_heard(*, again: bool) -> None:
-    """S10: what was written before there was a driver is acted on as soon as there is one, not when its call ends."""
+async def test_abort_during_the_insert_reaches_the_driver(*, again: bool) -> None:
+    """S10."""
 
     async def answer(request: CallRequest) -> Answer:
         await asyncio.Event().wait()
         return await succeed(request)
 
-    ledger = SlowToTell()
+    ledger = DelayedStartLedger()
     async with rig(ledger, answer=answer, abort_grace_s=0.0) as stage:
         starting = asyncio.create_task(stage.start("s", "a"))
         await ledger.written.wait()
@@ -104,8 +102,8 @@ async def test_an_abort_that_overtakes_the_answer_to_the_start_is_heard(*, again
             await stage.end("s")
 
 
-async def test_a_client_that_goes_away_has_its_abort_heard_all_the_same() -> None:
-    """S10, F10: what was written is acted on at once, whoever still waits for the answer."""
+async def test_abort_reaches_the_driver_after_the_client_disconnects() -> None:
+    """S10, F10."""
     begun = asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
@@ -114,7 +112,7 @@ async def test_a_client_that_goes_away_has_its_abort_heard_all_the_same() -> Non
             await asyncio.Event().wait()
         return await succeed(request)
 
-    ledger = SlowToAnswer()
+    ledger = DelayedAbortLedger()
     async with rig(ledger, answer=answer, abort_grace_s=0.0) as stage:
         await stage.start("s", "a")
         await begun.wait()

@@ -1,4 +1,4 @@
-"""A saga is one task from its start to its end, which nobody who asked for it can cancel, and whose call can be cut."""
+"""A sequential saga runs in one task that survives cancelled calls and clients."""
 
 from __future__ import annotations
 
@@ -29,19 +29,17 @@ ADA = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
 
 
 def tasks_of_the_saga() -> set[asyncio.Task[object]]:
-    """The tasks that drive it."""
     return {task for task in asyncio.all_tasks() if task.get_name().startswith("saga s")}
 
 
 class Hanging:
-    """A participant that never answers step b, and keeps the tasks that call it."""
+    """Never answers step b, and records the calling tasks."""
 
     def __init__(self) -> None:
         self.called, self.cut = asyncio.Event(), asyncio.Event()
         self.callers: list[asyncio.Task[object] | None] = []
 
     async def answer(self, request: CallRequest) -> Answer:
-        """Answer as told above."""
         self.callers.append(asyncio.current_task())
         if (request.step, request.direction) == ("b", "ACTION"):
             self.called.set()
@@ -52,8 +50,8 @@ class Hanging:
         return await succeed(request)
 
 
-async def test_a_saga_that_goes_on_well_is_one_task() -> None:
-    """L2: what thousands of sagas in memory cost is one task each."""
+async def test_successful_saga_uses_one_task() -> None:
+    """L2."""
     seen: list[set[asyncio.Task[object]]] = []
 
     async def answer(request: CallRequest) -> Answer:
@@ -68,8 +66,8 @@ async def test_a_saga_that_goes_on_well_is_one_task() -> None:
     assert len(seen[0]) == 1
 
 
-async def test_the_task_goes_on_when_its_call_is_cut() -> None:
-    """S5, S10: an abort cuts the call short after its grace, and the undo of what came before follows."""
+async def test_task_continues_after_its_call_is_cancelled() -> None:
+    """S5, S10."""
     hanging = Hanging()
     async with rig(MemoryLedger(), answer=hanging.answer, abort_grace_s=0.0) as stage:
         await stage.start("s", "a", "b")
@@ -79,12 +77,12 @@ async def test_the_task_goes_on_when_its_call_is_cut() -> None:
         assert end.saga.state is SagaState.COMPENSATION_FAILED, "b's answer never came, and its undo needs it"
         assert stage.participants.sides("s") == ["a/action#1", "b/action#1", "a/compensation#1"]
         assert hanging.cut.is_set()
-        await eventually(lambda: not tasks_of_the_saga(), what="the driver has let go")
+        await eventually(lambda: not tasks_of_the_saga(), what="the driver has exited")
         assert stage.telemetry.failures == []
 
 
-async def test_a_saga_that_is_found_lost_during_its_call_is_let_go() -> None:
-    """S7: the call is cancelled at once, not when its answer comes."""
+async def test_losing_ownership_cancels_the_call() -> None:
+    """S7."""
     hanging, ledger = Hanging(), MemoryLedger()
     async with rig(ledger, answer=hanging.answer) as stage:
         await stage.start("s", "a", "b")
@@ -93,14 +91,14 @@ async def test_a_saga_that_is_found_lost_during_its_call_is_let_go() -> None:
         record.stored = replace(record.stored, owner=NodeId("another"), version=record.stored.version + 1)
         stage.engine.nudge(SAGA)
         await asyncio.wait_for(hanging.cut.wait(), 10)
-        await eventually(lambda: not tasks_of_the_saga(), what="the driver has let go")
+        await eventually(lambda: not tasks_of_the_saga(), what="the driver has exited")
         assert stage.running_sagas == 0
         assert stage.telemetry.failures == []
 
 
 @pytest.mark.parametrize("turns", range(4))
-async def test_a_stop_while_a_call_is_cut_ends_the_task(turns: int) -> None:
-    """S7: the task was cancelled for two reasons at once, and the stop counts."""
+async def test_stop_wins_over_a_simultaneous_call_cancellation(turns: int) -> None:
+    """S7."""
     hanging = Hanging()
     async with rig(MemoryLedger(), answer=hanging.answer, abort_grace_s=0.0) as stage:
         await stage.start("s", "a", "b")
@@ -113,24 +111,23 @@ async def test_a_stop_while_a_call_is_cut_ends_the_task(turns: int) -> None:
         await aborting
 
 
-class SlowToTell(MemoryLedger):
-    """Holds back the answer to a start that it has written."""
+class DelayedStartLedger(MemoryLedger):
+    """Inserts a saga and delays the acknowledgement."""
 
     def __init__(self) -> None:
         super().__init__()
         self.written, self.gate = asyncio.Event(), asyncio.Event()
 
     async def start(self, new: NewSaga) -> Started:
-        """See the port."""
         started = await super().start(new)
         self.written.set()
         await self.gate.wait()
         return started
 
 
-async def test_a_start_is_carried_through_without_the_one_who_asked() -> None:
-    """S11, L1: a client that goes away changes nothing; the saga is driven by the node that wrote it."""
-    ledger = SlowToTell()
+async def test_start_survives_client_cancellation() -> None:
+    """S11, L1."""
+    ledger = DelayedStartLedger()
     async with rig(ledger) as stage:
         asking = asyncio.create_task(stage.start("s", "a"))
         await ledger.written.wait()
@@ -142,8 +139,7 @@ async def test_a_start_is_carried_through_without_the_one_who_asked() -> None:
         assert stage.telemetry.started == ["s"]
 
 
-def side_by_side() -> StoredDefinition:
-    """Two steps that begin together."""
+def parallel_saga() -> StoredDefinition:
     saga = Saga("beside", input=ScenarioInput, output=ScenarioOutput)
     for name in ("a", "b"):
         step = saga.step(name, Do(name=name), after=())
@@ -153,8 +149,8 @@ def side_by_side() -> StoredDefinition:
 
 
 @pytest.mark.parametrize("turns", range(6))
-async def test_a_stop_at_the_moment_of_the_last_answer_fails_nothing(turns: int) -> None:
-    """S7: the saga comes to its end in one task while the one that waits for it is being cancelled."""
+async def test_stop_during_the_last_answer_raises_no_error(turns: int) -> None:
+    """S7."""
     called, answered = asyncio.Event(), asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
@@ -164,7 +160,7 @@ async def test_a_stop_at_the_moment_of_the_last_answer_fails_nothing(turns: int)
         return await succeed(request)
 
     async with rig(MemoryLedger(), answer=answer) as stage:
-        kept = await stage.ledger.put_definition(side_by_side())
+        kept = await stage.ledger.put_definition(parallel_saga())
         await stage.engine.start(StartRequest(saga_id=SAGA, definition=kept, input=b""))
         await called.wait()
         await eventually(lambda: len(tasks_of_the_saga()) == 2, what="a is done, and its task waits for b's")

@@ -1,4 +1,4 @@
-"""Retention beside the sagas that run: batches, faults, and what memory still knew of emptied sagas."""
+"""The purge loop."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MANY = 250
 
 
 class PurgingLedger(MemoryLedger):
-    """The ledger in memory, which remembers how it was asked to empty sagas and raises what is planted."""
+    """Records purge calls and raises injected errors."""
 
     def __init__(self, *faults: Exception) -> None:
         super().__init__()
@@ -28,7 +28,6 @@ class PurgingLedger(MemoryLedger):
         self.emptied: list[int] = []
 
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
-        """See the port."""
         if self.faults:
             raise self.faults.pop()
         assert limit == PURGE_BATCH_SIZE
@@ -36,42 +35,42 @@ class PurgingLedger(MemoryLedger):
         return self.emptied[-1]
 
 
-async def test_ended_sagas_are_emptied_a_few_at_a_time_and_told_together() -> None:
-    """L2: no batch is larger than its bound; the log hears of what was done, not of every batch."""
+async def test_purge_is_batched_and_reported_in_total() -> None:
+    """L2."""
     ledger = PurgingLedger()
     async with rig(ledger, retention_s=SOON_S) as stage:
         for number in range(MANY):
             await stage.start(f"s-{number}", "a")
         for number in range(MANY):
             await stage.end(f"s-{number}")
-        await eventually(lambda: sum(ledger.emptied) == MANY == sum(stage.telemetry.purged), what="all are emptied")
+        await eventually(lambda: sum(ledger.emptied) == MANY == sum(stage.telemetry.purged), what="all are purged")
         assert max(ledger.emptied) <= PURGE_BATCH_SIZE
         assert all(stage.telemetry.purged)
 
 
-async def test_memory_forgets_what_the_ledger_has_emptied() -> None:
-    """S11: the last ends are remembered for those who ask; an emptied saga's payloads are told by nobody any more."""
+async def test_purge_evicts_cached_sagas() -> None:
+    """S11."""
     async with rig(PurgingLedger(), retention_s=SOON_S) as stage:
         await stage.start("s", "a", payload=b"\x0a\x01x")
-        await eventually(lambda: bool(stage.telemetry.purged), what="it is emptied")
+        await eventually(lambda: bool(stage.telemetry.purged), what="it is purged")
         end = await stage.end("s")
         assert (end.saga.state, end.saga.input, end.saga.intents) == (SagaState.COMMITTED, b"", ())
         assert end.purged is not None
 
 
-async def test_faults_of_retention_stop_nobody() -> None:
-    """L1, L2: an outage is the sweeper's to tell; what else goes wrong is told; both are tried again."""
+async def test_purge_is_retried_after_errors() -> None:
+    """L1, L2: only the sweeper reports outages."""
     ledger = PurgingLedger(ValueError("planted"), LedgerUnavailableError("planted"))
     async with rig(ledger, retention_s=SOON_S) as stage:
         await stage.start("s")
         assert (await stage.end("s")).saga.state is SagaState.COMMITTED
-        await eventually(lambda: bool(stage.telemetry.purged), what="it is emptied")
+        await eventually(lambda: bool(stage.telemetry.purged), what="it is purged")
         assert [str(error) for error in stage.telemetry.failures] == ["planted"]
         assert stage.telemetry.outages == 0
 
 
-async def test_sagas_are_kept_for_ever_where_so_set() -> None:
-    """S11: 0 means for ever; nobody even looks."""
+async def test_zero_retention_never_purges() -> None:
+    """S11."""
     ledger = PurgingLedger(AssertionError("nobody was to look"))
     async with rig(ledger, retention_s=0) as stage:
         await stage.start("s")

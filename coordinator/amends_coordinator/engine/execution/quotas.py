@@ -176,7 +176,7 @@ def _got_reply(answer: Answer) -> bool:
 class QuotaReservation:
     """The quota slots held by one loaded saga."""
 
-    __slots__ = ("_held", "_quotas", "names", "turned_away")
+    __slots__ = ("_held", "_quotas", "denied", "names")
 
     def __init__(self, quotas: Quotas) -> None:
         self._quotas = quotas

@@ -1,4 +1,4 @@
-"""Stories of steps side by side: siblings of a failure, aborts while calls are in flight, undoing branches."""
+"""Transcripts of parallel steps, aborts and failure policies."""
 
 from __future__ import annotations
 
@@ -11,13 +11,11 @@ QUICK = retry(total_s=2)
 
 
 def pair() -> Saga:
-    """Two steps side by side, then a pivot."""
     reserve, pay = (step(name, needs_response=False, budget=QUICK) for name in ("reserve", "pay"))
     return saga_with((reserve, pay, pivot("ship", after=("reserve", "pay"))))
 
 
 def branches(policy: FailurePolicy) -> Saga:
-    """A branch of two beside a branch of two, and a step that comes after both."""
     return saga_with(
         (
             step("order", budget=QUICK),
@@ -30,8 +28,8 @@ def branches(policy: FailurePolicy) -> Saga:
     )
 
 
-def test_pivot_waits_for_both() -> None:
-    """V15, S3: nothing goes on beside a pivot; it begins when everything before it is done."""
+def test_pivot_waits_for_all_branches() -> None:
+    """V15, S3."""
     play(
         pair(),
         """
@@ -51,8 +49,8 @@ def test_pivot_waits_for_both() -> None:
     )
 
 
-def test_sibling_of_a_refusal_lands() -> None:
-    """V8, S5: no compensation begins before what is in flight has landed."""
+def test_rollback_waits_for_a_sibling_in_flight() -> None:
+    """V8, S5."""
     saga = play(
         pair(),
         """
@@ -73,8 +71,8 @@ def test_sibling_of_a_refusal_lands() -> None:
     assert not saga.unproven
 
 
-def test_sibling_of_a_refusal_does_not_land() -> None:
-    """V8, S4: after the grace it is cancelled, which is unknown: it may have happened."""
+def test_sibling_is_cancelled_as_unknown_after_the_grace() -> None:
+    """V8, S4."""
     saga = play(
         pair(),
         """
@@ -99,8 +97,8 @@ def test_sibling_of_a_refusal_does_not_land() -> None:
     assert saga.unproven
 
 
-def test_both_are_undone_side_by_side() -> None:
-    """S5: what ran side by side is undone side by side."""
+def test_parallel_steps_are_compensated_in_parallel() -> None:
+    """S5."""
     play(
         pair(),
         """
@@ -128,8 +126,8 @@ def test_both_are_undone_side_by_side() -> None:
     )
 
 
-def test_abort_while_both_are_in_flight() -> None:
-    """V8, S10: accepted at once and carried out when they have landed; repeated it repeats the answer."""
+def test_abort_is_idempotent_and_waits_for_calls_in_flight() -> None:
+    """V8, S10."""
     play(
         pair(),
         """
@@ -270,8 +268,8 @@ def test_abort_while_an_action_waits() -> None:
     assert saga.unproven
 
 
-def test_halt_lets_branches_that_have_begun_go_on() -> None:
-    """V9, S5: a parked compensation holds back the steps that its step depends on."""
+def test_halt_lets_started_branches_continue() -> None:
+    """V9, S5: a parked compensation blocks only the steps it depends on."""
     saga = play(
         branches(FailurePolicy.HALT),
         """
@@ -308,8 +306,8 @@ def test_halt_lets_branches_that_have_begun_go_on() -> None:
     assert saga.compensations_owed == 2
 
 
-def test_halt_lets_no_other_branch_begin() -> None:
-    """V9, S5: until a person has settled what is parked."""
+def test_halt_blocks_unstarted_branches() -> None:
+    """V9, S5."""
     saga = play(
         branches(FailurePolicy.HALT),
         """
@@ -348,8 +346,8 @@ def test_halt_lets_no_other_branch_begin() -> None:
     assert saga.compensations_owed == 0
 
 
-def test_continue_lets_every_branch_begin() -> None:
-    """V9, S5: what is parked holds back nothing, and is resolved while the others are undone."""
+def test_continue_blocks_no_branch() -> None:
+    """V9, S5."""
     saga = play(
         branches(FailurePolicy.CONTINUE),
         """
@@ -386,8 +384,8 @@ def test_continue_lets_every_branch_begin() -> None:
     assert saga.compensations_owed == 0
 
 
-def test_keys_of_both_are_forgotten_at_once() -> None:
-    """L1: what is given up with its sibling while the saga begins to roll back has one dead letter, not two."""
+def test_simultaneous_key_expiry_opens_one_dead_letter_per_call() -> None:
+    """L1."""
     saga = play(
         saga_with((step("book", window_s=30), step("pay", window_s=30)), timeout_s=1000),
         """

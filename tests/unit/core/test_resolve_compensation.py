@@ -1,4 +1,4 @@
-"""Stories of what a named person resolves about compensations, and of dead letters that only tell something."""
+"""Transcripts of resolving compensations and informational dead letters."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ QUICK = retry(total_s=2)
 
 
 def two_steps() -> Saga:
-    """A saga of which the first step is undone."""
     return saga_of(step("reserve", budget=QUICK), step("pay", budget=QUICK))
 
 
@@ -43,7 +42,7 @@ def test_compensation_happened() -> None:
 
 
 def test_compensation_that_did_not_happen_is_still_owed() -> None:
-    """V18, S4: that it did not happen settles nothing; retry it, or undo it by hand."""
+    """V18, S4."""
     saga = play(
         two_steps(),
         """
@@ -67,8 +66,8 @@ def test_compensation_that_did_not_happen_is_still_owed() -> None:
     assert saga.compensations_owed == 1
 
 
-def test_step_undone_by_hand() -> None:
-    """S4: a person has undone it, or found nothing to undo."""
+def test_undone_by_hand_settles_a_compensation() -> None:
+    """S4."""
     saga = play(
         two_steps(),
         """
@@ -96,8 +95,8 @@ def test_step_undone_by_hand() -> None:
     assert saga.compensations_owed == 0
 
 
-def test_second_person_is_too_late() -> None:
-    """V19, S8: of two who act on one dead letter the second is told that it is closed."""
+def test_second_command_on_a_dead_letter_is_refused() -> None:
+    """V19, S8."""
     play(
         two_steps(),
         """
@@ -129,8 +128,8 @@ def test_second_person_is_too_late() -> None:
     )
 
 
-def test_step_after_the_compensation_is_waived() -> None:
-    """S8: its dead letter doesn't change the state of the saga."""
+def test_waived_on_compensated_step_keeps_the_saga_state() -> None:
+    """S8."""
     saga = play(
         saga_of(step("reserve"), on_compensated=(retriable("apologise", budget=QUICK),)),
         """
@@ -154,8 +153,8 @@ def test_step_after_the_compensation_is_waived() -> None:
     assert saga.due_time is None
 
 
-def test_abort_that_comes_too_late_only_tells() -> None:
-    """V7, S6: a pivot that asks for an abort has happened; resolving that dead letter only closes it."""
+def test_resolving_a_late_abort_only_closes_its_dead_letter() -> None:
+    """V7, S6."""
     saga = play(
         saga_of(pivot("ship"), retriable("capture")),
         """
@@ -181,8 +180,8 @@ def test_abort_that_comes_too_late_only_tells() -> None:
     assert not saga.attention_required
 
 
-def test_there_is_no_such_dead_letter() -> None:
-    """L2: nothing is changed."""
+def test_unknown_dead_letter_is_refused() -> None:
+    """L2."""
     play(
         two_steps(),
         """
@@ -196,8 +195,8 @@ def test_there_is_no_such_dead_letter() -> None:
     )
 
 
-def test_the_coordinator_fails_on_the_saga() -> None:
-    """S12, L1: a person is told once; retried it is taken up again, and there is nothing to resolve."""
+def test_driver_failure_is_reported_once_and_can_only_be_retried() -> None:
+    """S12, L1."""
     saga = play(
         saga_of(step("reserve"), pivot("ship")),
         """
@@ -228,8 +227,8 @@ def test_the_coordinator_fails_on_the_saga() -> None:
     assert not saga.attention_required
 
 
-def test_timeout_behind_the_point_only_tells() -> None:
-    """S6: a saga that is late goes on; resolving that dead letter only closes it, and it isn't opened again."""
+def test_resolved_timeout_dead_letter_is_not_reopened() -> None:
+    """S6."""
     saga = play(
         saga_of(pivot("ship", budget=retry(total_s=99)), timeout_s=20),
         """

@@ -1,4 +1,4 @@
-"""The engine on bad days: what surrounds it raises, lies, is away or collects garbage; every saga ends all the same."""
+"""Sagas finish although the engine's dependencies fail."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from amends_coordinator.system import SystemClock
 from tests.support.engine.rig import LOST, NODE, NOT_SENT, REFUSED, Rig, rig, stored, succeed
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import eventually, pause
-from tests.unit.engine.ledgers import Every, LyingLedger, Once, Plan, SlowLedger
+from tests.unit.engine.ledgers import Every, FaultyLedger, Once, Plan, SlowLedger
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
@@ -33,26 +33,22 @@ MANY = 30
 
 
 class PlantedError(Exception):
-    """What a test plants."""
+    """An injected failure."""
 
 
 async def run_many(stage: Rig, count: int, *names: str) -> list[StoredSaga]:
-    """Start so many sagas at once, and all their ends."""
     await asyncio.gather(*(stage.start(f"s-{n}", *names) for n in range(count)))
     return list(await asyncio.gather(*(stage.end(f"s-{n}") for n in range(count))))
 
 
 async def refuse_b(request: CallRequest) -> Answer:
-    """Step b is refused, all else goes well."""
     return REFUSED if (request.step, request.direction) == ("b", "ACTION") else await succeed(request)
 
 
 @pytest.mark.parametrize("name", ["saga_moved", "intent_moved"])
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
-async def test_a_telemetry_that_raises_once(name: str, number: int) -> None:
-    """F20, S12: a driver made to raise is told and taken up again; nothing is called without its intent, nothing is
-    lost, and a healthy saga is not rolled back.
-    """
+async def test_driver_restarts_after_a_telemetry_error(name: str, number: int) -> None:
+    """F20, S12."""
     turns = iter(range(1, 1_000))
 
     def plant(which: str) -> None:
@@ -67,8 +63,8 @@ async def test_a_telemetry_that_raises_once(name: str, number: int) -> None:
         assert stage.running_sagas == 0
 
 
-async def test_a_telemetry_that_raises_when_nothing_could_be_sent() -> None:
-    """L1: no call stays under way for ever because telling of it failed."""
+async def test_telemetry_error_on_an_unsent_call_does_not_hang_the_saga() -> None:
+    """L1."""
 
     def plant(which: str) -> None:
         if which == "call_not_sent":
@@ -83,8 +79,8 @@ async def test_a_telemetry_that_raises_when_nothing_could_be_sent() -> None:
         assert len(stage.telemetry.failures) == 2
 
 
-async def test_a_telemetry_that_raises_at_every_start() -> None:
-    """S11, L1: the saga is durable and driven, whatever the one who asked for it was told."""
+async def test_saga_runs_despite_a_telemetry_error_at_start() -> None:
+    """S11, L1."""
 
     def plant(which: str) -> None:
         if which == "saga_started":
@@ -96,8 +92,8 @@ async def test_a_telemetry_that_raises_at_every_start() -> None:
         assert (await stage.end("s")).saga.state is COMMITTED
 
 
-async def test_a_participants_port_that_raises() -> None:
-    """S12: nothing is known of such a call, so it is repeated with its key."""
+async def test_exception_in_the_participants_port_is_retried_as_unknown() -> None:
+    """S12."""
     raised: set[str] = set()
 
     async def answer(request: CallRequest) -> Answer:
@@ -116,12 +112,10 @@ async def test_a_participants_port_that_raises() -> None:
 
 
 @pytest.mark.parametrize("number", [2, 3])
-async def test_v16_writes_whose_answers_are_lost(number: int) -> None:
-    """V16, S11: did it, then reported a fault: each decision is applied exactly once, each call made once, and no
-    healthy saga is rolled back.
-    """
+async def test_lost_write_acknowledgements_apply_each_decision_once(number: int) -> None:
+    """V16, S11."""
     plan = Plan(after=Every("append", number))
-    async with rig(LyingLedger(plan)) as stage:
+    async with rig(FaultyLedger(plan)) as stage:
         ends = await run_many(stage, 3)
         assert {stored.saga.state for stored in ends} == {COMMITTED}
         for stored in ends:
@@ -132,17 +126,17 @@ async def test_v16_writes_whose_answers_are_lost(number: int) -> None:
         assert not stage.telemetry.failures
 
 
-async def test_v16_compensations_too() -> None:
-    """V16, S4: the same on the way back."""
-    async with rig(LyingLedger(Plan(after=Every("append", 2))), answer=refuse_b) as stage:
+async def test_lost_write_acknowledgements_during_rollback() -> None:
+    """V16, S4."""
+    async with rig(FaultyLedger(Plan(after=Every("append", 2))), answer=refuse_b) as stage:
         assert (await stage.start("s")).started
         assert (await stage.end("s")).saga.state is COMPENSATED
         assert stage.participants.sides("s") == ["a/action#1", "b/action#1", "a/compensation#1"]
 
 
-async def test_claims_and_heartbeats_whose_answers_are_lost() -> None:
-    """L1: the sweeper survives, and what it claimed without knowing is claimed again."""
-    ledger = LyingLedger(Plan(after=Every("claim", 2), before=Every("heartbeat", 2)))
+async def test_sweeper_survives_lost_acknowledgements() -> None:
+    """L1."""
+    ledger = FaultyLedger(Plan(after=Every("claim", 2), before=Every("heartbeat", 2)))
     async with rig(ledger, max_running_sagas=2) as stage:
         ends = await run_many(stage, MANY)
         assert {stored.saga.state for stored in ends} == {COMMITTED}
@@ -150,8 +144,8 @@ async def test_claims_and_heartbeats_whose_answers_are_lost() -> None:
         assert {len(stage.participants.sides(f"s-{n}")) for n in range(MANY)} == {2}
 
 
-async def test_an_outage_in_the_middle() -> None:
-    """S12: nothing can be written for a while: no call is made meanwhile, an answer in hand is kept, all goes on."""
+async def test_ledger_outage_suspends_calls_and_keeps_answers() -> None:
+    """S12."""
     away, reached = asyncio.Event(), asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
@@ -161,7 +155,7 @@ async def test_an_outage_in_the_middle() -> None:
         return await succeed(request)
 
     plan = Plan(before=lambda name: away.is_set() and name in ("append", "claim", "heartbeat", "start"))
-    async with rig(LyingLedger(plan), answer=answer) as stage:
+    async with rig(FaultyLedger(plan), answer=answer) as stage:
         assert (await stage.start("s")).started
         await reached.wait()
         with pytest.raises(LedgerUnavailableError):
@@ -173,10 +167,8 @@ async def test_an_outage_in_the_middle() -> None:
         assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
 
 
-async def test_an_outage_is_not_charged_to_a_calls_budget() -> None:
-    """S12: the ledger was away for longer than the budget while a call was announced; the call is repeated all the
-    same, and the saga isn't rolled back.
-    """
+async def test_ledger_outage_is_not_charged_to_the_budget() -> None:
+    """S12."""
     retry = Retry(
         initial_delay=timedelta(milliseconds=10),
         maximum_delay=timedelta(milliseconds=10),
@@ -186,7 +178,7 @@ async def test_an_outage_is_not_charged_to_a_calls_budget() -> None:
     async def answer(request: CallRequest) -> Answer:
         return LOST if (request.step, request.attempt) == ("b", 1) else await succeed(request)
 
-    async with rig(LyingLedger(Plan(after=Once("append"))), answer=answer) as stage:
+    async with rig(FaultyLedger(Plan(after=Once("append"))), answer=answer) as stage:
         request = StartRequest(saga_id=SagaId("s"), definition=stored(steps("a", "b", retry=retry)), input=b"")
         await stage.ledger.put_definition(request.definition)
         await stage.engine.start(request)
@@ -197,10 +189,10 @@ async def test_an_outage_is_not_charged_to_a_calls_budget() -> None:
         assert first.start_time < second.start_time
 
 
-async def test_a_start_whose_answer_is_lost() -> None:
-    """S9, S11: repeated with its id it finds its saga, which ends once; here it is the sweeper that finds it first."""
+async def test_start_with_a_lost_acknowledgement_runs_once() -> None:
+    """S9, S11."""
     plan = Plan(after=Every("start", 1))
-    async with rig(LyingLedger(plan), max_running_sagas=1) as stage:
+    async with rig(FaultyLedger(plan), max_running_sagas=1) as stage:
         with pytest.raises(LedgerUnavailableError):
             await stage.start("s")
         plan.after = lambda _: False
@@ -209,8 +201,8 @@ async def test_a_start_whose_answer_is_lost() -> None:
         assert again.stored.saga.id == "s"
 
 
-async def test_a_ledger_that_is_slower_than_a_calls_timeout() -> None:
-    """L1: an attempt's time begins when it is durable: a call is never over before it could be sent."""
+async def test_attempt_timeout_starts_after_a_slow_write() -> None:
+    """L1."""
     clock = SystemClock()
     left_us: list[int] = []
 
@@ -219,7 +211,7 @@ async def test_a_ledger_that_is_slower_than_a_calls_timeout() -> None:
         return await refuse_b(request)
 
     async with rig(SlowLedger(), answer=answer) as stage:
-        request = StartRequest(saga_id=SagaId("s"), definition=hasty(), input=b"")
+        request = StartRequest(saga_id=SagaId("s"), definition=short_timeouts(), input=b"")
         await stage.ledger.put_definition(request.definition)
         await stage.engine.start(request)
         assert (await stage.end("s")).saga.state is COMPENSATED
@@ -227,18 +219,17 @@ async def test_a_ledger_that_is_slower_than_a_calls_timeout() -> None:
     assert all(left > 5_000 for left in left_us), left_us
 
 
-def hasty() -> StoredDefinition:
-    """Two steps whose calls have 10 ms."""
+def short_timeouts() -> StoredDefinition:
     return stored(steps("a", "b", attempt_timeout=timedelta(milliseconds=10)))
 
 
-async def test_data_that_the_ledger_refuses_stops_only_its_saga() -> None:
-    """L2: one saga can't be written, again and again, with growing pauses; all others end."""
+async def test_refused_write_blocks_only_its_saga() -> None:
+    """L2."""
 
     def refuses(write: Write) -> bool:
         return write.saga.id == "s-7"
 
-    async with rig(LyingLedger(Plan(refuses=refuses))) as stage:
+    async with rig(FaultyLedger(Plan(refuses=refuses))) as stage:
         await asyncio.gather(*(stage.start(f"s-{n}") for n in range(MANY)))
         ends = await asyncio.gather(*(stage.end(f"s-{n}") for n in range(MANY) if n != 7))
         assert {stored.saga.state for stored in ends} == {COMMITTED}
@@ -248,8 +239,7 @@ async def test_data_that_the_ledger_refuses_stops_only_its_saga() -> None:
         assert 0 < len(stage.telemetry.failures) < 20
 
 
-async def test_another_writer_in_between() -> None:
-    """A decision that was overtaken is made again on what stands now: the answer in hand is not thrown away."""
+async def test_event_is_decided_again_after_a_version_conflict() -> None:
     ledger = MemoryLedger()
 
     async def answer(request: CallRequest) -> Answer:
@@ -263,8 +253,8 @@ async def test_another_writer_in_between() -> None:
         assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
 
 
-async def test_a_saga_that_somebody_else_drives_is_let_go() -> None:
-    """S7: its calls are cancelled, nothing more is called, and it isn't counted as a failure."""
+async def test_driver_exits_when_another_node_owns_the_saga() -> None:
+    """S7."""
     ledger = MemoryLedger()
     called = asyncio.Event()
 
@@ -279,13 +269,13 @@ async def test_a_saga_that_somebody_else_drives_is_let_go() -> None:
     async with rig(ledger, answer=answer) as stage:
         assert (await stage.start("s", "a", "b", "c")).started
         await called.wait()
-        await eventually(lambda: stage.running_sagas == 0, what="it lets go")
+        await eventually(lambda: stage.running_sagas == 0, what="the driver is exiting")
         assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
         assert not stage.telemetry.failures
 
 
-async def test_a_fenced_node_calls_nothing_more() -> None:
-    """S7: once a write finds it shut out, the engine ends with that, and calls under way are cancelled with it."""
+async def test_fenced_node_cancels_its_calls_and_stops() -> None:
+    """S7."""
     ledger = MemoryLedger()
 
     async def answer(request: CallRequest) -> Answer:
@@ -300,15 +290,15 @@ async def test_a_fenced_node_calls_nothing_more() -> None:
         assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
 
 
-async def test_who_waits_while_the_node_stops_is_answered_without_the_ledger() -> None:
-    """S11: the saga as it was last known, because the ledger may be what the node stops for."""
+async def test_stop_answers_waiters_without_the_ledger() -> None:
+    """S11: the ledger may be the reason for the stop."""
     called, away = asyncio.Event(), asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
         called.set()
         return await asyncio.Future[Answer]()
 
-    async with rig(LyingLedger(Plan(before=lambda name: name == "load" and away.is_set())), answer=answer) as stage:
+    async with rig(FaultyLedger(Plan(before=lambda name: name == "load" and away.is_set())), answer=answer) as stage:
         await stage.start("s")
         waiting = asyncio.create_task(stage.engine.wait(SagaId("s"), timeout_s=60))
         await asyncio.sleep(0)  # it waits now; the call may have been made before
@@ -320,8 +310,8 @@ async def test_who_waits_while_the_node_stops_is_answered_without_the_ledger() -
         assert stored.saga.state is SagaState.RUNNING
 
 
-async def test_f20_garbage_is_collected_all_the_time() -> None:
-    """F20: no task, timer or future is lost because only the loop knew it."""
+async def test_garbage_collection_loses_no_task() -> None:
+    """F20."""
     over = asyncio.Event()
 
     async def collect() -> None:

@@ -1,4 +1,4 @@
-"""Stories of compensations that fail: repeated, parked, stalled, and what that means for the older ones."""
+"""Transcripts of compensations that are retried, parked or stalled."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ TWO_DONE_THIRD_REFUSED = """
 """
 
 
-def test_continue_undoes_the_older_ones_all_the_same() -> None:
-    """S4, S5: under CONTINUE a parked compensation holds back no older one, but the saga is not compensated."""
+def test_continue_compensates_older_steps_past_a_parked_one() -> None:
+    """S4, S5."""
     saga = play(
         saga_of(step("order"), step("reserve"), step("pay")),
         TWO_DONE_THIRD_REFUSED
@@ -76,8 +76,8 @@ def test_continue_undoes_the_older_ones_all_the_same() -> None:
     assert saga.compensations_owed == 1
 
 
-def test_halt_holds_the_older_ones_back() -> None:
-    """S5: under HALT nothing older is undone before a person has settled what is parked."""
+def test_halt_blocks_older_compensations() -> None:
+    """S5."""
     saga = play(
         saga_of(step("order"), step("reserve"), step("pay"), policy=FailurePolicy.HALT),
         TWO_DONE_THIRD_REFUSED
@@ -91,8 +91,8 @@ def test_halt_holds_the_older_ones_back() -> None:
     assert saga.compensations_owed == 2
 
 
-def test_stalled_compensation_stays_owed_and_holds_back_nothing() -> None:
-    """S5, L1: what can't be sent for a whole budget is tried on for ever; under CONTINUE the older ones go on."""
+def test_stalled_compensation_stays_owed_without_blocking() -> None:
+    """S5, L1."""
     saga = play(
         saga_of(step("order"), step("reserve"), step("pay")),
         TWO_DONE_THIRD_REFUSED.replace("DEADLINE_EXCEEDED", "not sent")
@@ -143,8 +143,8 @@ def test_wiring_faults_spend_the_budget() -> None:
     assert not saga.unproven
 
 
-def test_wiring_fault_behind_the_point_parks() -> None:
-    """S6: a retriable step whose method isn't there waits for a person."""
+def test_wiring_fault_parks_a_retriable_step() -> None:
+    """S6."""
     play(
         saga_of(retriable("capture")),
         """
@@ -176,10 +176,8 @@ def test_wiring_fault_behind_the_point_parks() -> None:
     ],
     ids=str,
 )
-def test_codes_that_say_that_there_was_nothing(codes: str, said: str, *, settles: bool) -> None:
-    """S4: a step names the codes, also those that are no refusal of an action; one that came without being carried out
-    says nothing.
-    """
+def test_custom_nothing_to_undo_codes(codes: str, said: str, *, settles: bool) -> None:
+    """S4: they do not count if the call was not executed."""
     saga = play(
         saga_of(step("pay", needs_response=False, nothing_to_undo_codes=set(codes.split()), budget=retry(total_s=2))),
         """

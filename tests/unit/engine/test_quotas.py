@@ -1,4 +1,4 @@
-"""The room in memory is shared out: what one participant's sagas may take, and who waits for whom."""
+"""Per-participant quotas."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from amends import Saga
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import Outcome, SagaState
-from amends_coordinator.engine.execution import quotas as shares
-from amends_coordinator.engine.execution.quotas import Shares, Standing
+from amends_coordinator.engine.execution import quotas
+from amends_coordinator.engine.execution.quotas import QuotaReservation, Quotas
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.ports.participants import FULL
@@ -35,7 +35,7 @@ WAITED = Answer(outcome=Outcome.NOT_SENT, message="full", reason=FULL)
 
 @cache
 def through(*participants: str, side_by_side: bool) -> StoredDefinition:
-    """A saga with one step at each of these participants, named like them."""
+    """Build a saga with one step at each of these participants."""
     how = "beside" if side_by_side else "through"
     saga: ScenarioSaga = Saga("-".join((how, *participants)), input=ScenarioInput, output=ScenarioOutput)
     after = () if side_by_side else None
@@ -47,13 +47,11 @@ def through(*participants: str, side_by_side: bool) -> StoredDefinition:
 
 
 async def start(stage: Rig, saga_id: str, *participants: str, side_by_side: bool = False) -> None:
-    """Start a saga that goes through these participants."""
     definition = await stage.ledger.put_definition(through(*participants, side_by_side=side_by_side))
     await stage.engine.start(StartRequest(saga_id=SagaId(saga_id), definition=definition, input=b""))
 
 
 async def all_commit(stage: Rig, *prefixes: str) -> None:
-    """All sagas of these names commit, and every step of theirs has succeeded once."""
     for prefix in prefixes:
         for number in range(MANY):
             ended = await stage.end(f"{prefix}-{number}")
@@ -63,8 +61,8 @@ async def all_commit(stage: Rig, *prefixes: str) -> None:
             assert not any(Outcome.UNKNOWN in each for each in outcomes), "nobody's call was left behind"
 
 
-class Door:
-    """Participants that answer, but for "slow" or others, which wait for the door."""
+class Gate:
+    """Blocks calls to selected participants until it is opened."""
 
     def __init__(self, *slow: str) -> None:
         self._slow = slow or ("slow",)
@@ -73,7 +71,6 @@ class Door:
         self.most = 0
 
     async def answer(self, request: CallRequest) -> Answer:
-        """Answer one call."""
         if request.participant in self._slow:
             self.inside += 1
             self.most = max(self.most, self.inside)
@@ -82,30 +79,26 @@ class Door:
         return await succeed(request)
 
 
-async def test_one_participant_takes_at_most_its_share() -> None:
-    """L2: sagas that begin at a participant that hangs wait in the ledger, and nobody waits behind them; once it goes
-    they all do.
-    """
-    door = Door()
-    async with rig(MemoryLedger(), answer=door.answer, max_running_sagas=ROOM) as stage:
+async def test_hung_participant_uses_only_its_quota() -> None:
+    """L2."""
+    gate = Gate()
+    async with rig(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as stage:
         for number in range(MANY):
             await start(stage, f"slow-{number}", "slow")
-        assert door.inside <= stage.running_sagas == SHARE
+        assert gate.inside <= stage.running_sagas == SHARE
         for number in range(MANY):
             await start(stage, f"quick-{number}", "quick")
             assert (await stage.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
         assert stage.running_sagas == SHARE
-        door.open.set()
+        gate.open.set()
         await all_commit(stage, "slow")
-        assert door.most <= SHARE
+        assert gate.most <= SHARE
 
 
-async def test_who_comes_to_a_crowded_participant_goes_back_to_the_ledger() -> None:
-    """L2, S12: sagas that come to it from elsewhere leave memory without a call that nobody hears of, and without
-    spending anything; they are taken up again, each with one call.
-    """
-    door = Door()
-    async with rig(MemoryLedger(), answer=door.answer, max_running_sagas=ROOM) as stage:
+async def test_saga_at_a_full_quota_unloads_without_spending_its_budget() -> None:
+    """L2, S12."""
+    gate = Gate()
+    async with rig(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as stage:
         for number in range(MANY):
             await start(stage, f"slow-{number}", "quick", "slow")
         quick = [f"slow-{number}" for number in range(MANY)]
@@ -114,21 +107,21 @@ async def test_who_comes_to_a_crowded_participant_goes_back_to_the_ledger() -> N
                 sum(call.step == "quick" for call in stage.participants.calls) == len(quick)
                 and stage.running_sagas == SHARE
             ),
-            what="all have come to the one that is slow, and those that it has no room for have left",
+            what="sagas beyond the quota are unloaded",
         )
-        assert door.inside == SHARE
+        assert gate.inside == SHARE
         await start(stage, "late", "quick")
         assert (await stage.end("late")).saga.state is SagaState.COMMITTED
-        door.open.set()
+        gate.open.set()
         await all_commit(stage, "slow")
-        assert door.most == SHARE
+        assert gate.most == SHARE
         assert sum(call.step == "slow" for call in stage.participants.calls) == MANY
 
 
-async def test_who_finds_no_room_at_any_of_its_participants_waits_for_its_turn() -> None:
-    """L1, L2: sagas whose steps run side by side at two participants that hang are not taken up again and again."""
-    door, ledger = Door("slow", "stuck"), MemoryLedger()
-    async with rig(ledger, answer=door.answer, max_running_sagas=ROOM) as stage:
+async def test_saga_with_all_quotas_full_is_not_reloaded_in_a_loop() -> None:
+    """L1, L2."""
+    gate, ledger = Gate("slow", "stuck"), MemoryLedger()
+    async with rig(ledger, answer=gate.answer, max_running_sagas=ROOM) as stage:
         for number in range(MANY):
             await start(stage, f"slow-{number}", "slow", "stuck", side_by_side=True)
         for number in range(MANY):
@@ -138,17 +131,17 @@ async def test_who_finds_no_room_at_any_of_its_participants_waits_for_its_turn()
         await eventually(lambda: stage.engine.last_pass_time != passed_time, what="the sweeper has looked again")
         begun = [saga_id for saga_id, record in ledger.store.records.items() if record.stored.saga.begun]
         assert sum(saga_id.startswith("slow") for saga_id in begun) == SHARE
-        door.open.set()
+        gate.open.set()
         await all_commit(stage, "slow")
 
 
-async def test_what_a_crash_left_behind_keeps_nobody_waiting() -> None:
-    """L1, L2: after a restart it comes before what is new, but only as far as its participant's share goes."""
-    door, ledger = Door(), MemoryLedger()
-    async with rig(ledger, answer=door.answer, max_running_sagas=10 * MANY) as stage:
+async def test_recovery_respects_quotas() -> None:
+    """L1, L2."""
+    gate, ledger = Gate(), MemoryLedger()
+    async with rig(ledger, answer=gate.answer, max_running_sagas=10 * MANY) as stage:
         for number in range(MANY):
             await start(stage, f"slow-{number}", "slow")
-    again = Door()
+    again = Gate()
     next_ledger = MemoryLedger(ledger.store)
     async with rig(next_ledger, answer=again.answer, node=NodeId("node-2"), max_running_sagas=ROOM) as stage:
         await eventually(lambda: again.inside == SHARE, what="as many are driven as there is room for")
@@ -162,8 +155,8 @@ async def test_what_a_crash_left_behind_keeps_nobody_waiting() -> None:
     assert again.most == SHARE
 
 
-async def test_sagas_that_back_off_take_turns() -> None:
-    """L1, L2: who waits for its next attempt leaves its place to those that have not had one yet."""
+async def test_saga_in_backoff_yields_its_slot() -> None:
+    """L1, L2."""
     tried: set[str] = set()
 
     async def answer(request: CallRequest) -> Answer:
@@ -177,10 +170,10 @@ async def test_sagas_that_back_off_take_turns() -> None:
             assert (await stage.end(f"s-{number}")).saga.state is SagaState.COMMITTED
 
 
-async def test_one_that_rolls_back_in_time_waits_for_nobody() -> None:
-    """L1: an abort of a saga that waits in the ledger for a crowded participant is heard of at once."""
-    door = Door()
-    async with rig(MemoryLedger(), answer=door.answer, max_running_sagas=ROOM, sweep_interval_s=60.0) as stage:
+async def test_abort_bypasses_a_full_quota() -> None:
+    """L1."""
+    gate = Gate()
+    async with rig(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM, sweep_interval_s=60.0) as stage:
         for number in range(2 * SHARE):
             await start(stage, f"slow-{number}", "slow")
         person = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
@@ -189,12 +182,12 @@ async def test_one_that_rolls_back_in_time_waits_for_nobody() -> None:
             await stage.engine.commands.abort(SagaId(last), person)
             assert (await stage.end(last)).saga.state is SagaState.COMPENSATED
         assert not stage.participants.sides(last)
-        door.open.set()
+        gate.open.set()
 
 
-async def test_few_go_on_trying_where_nobody_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """L2: thousands that all try and fail cost everybody's time; once it answers, they all go on."""
-    monkeypatch.setattr(shares, "PROBING", 2)
+async def test_unreachable_participant_gets_only_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """L2."""
+    monkeypatch.setattr(quotas, "PROBE_LIMIT", 2)
     answers = asyncio.Event()
     lost = 0
 
@@ -215,80 +208,79 @@ async def test_few_go_on_trying_where_nobody_answers(monkeypatch: pytest.MonkeyP
 
 
 def nothing() -> None:
-    """Nobody waits to hear of room."""
+    """Ignore the callback."""
 
 
-def free(room: Shares, name: str) -> int:
-    """How many more a participant may have."""
+def free(room: Quotas, name: str) -> int:
     found = room.room(is_served=lambda _: False).room
     return found.left.get(name, found.each)
 
 
-def test_silence_makes_slow_and_each_answer_lets_one_more_in() -> None:
-    """L2: ten attempts in a row without an answer, not ten in all; refusals and waiting for a slot are no silence."""
-    room = Shares(100, room_made=nothing)
+def test_consecutive_failures_throttle_and_each_reply_adds_a_slot() -> None:
+    """L2: refusals and slot waits are not failures."""
+    room = Quotas(100, on_slots_freed=nothing)
     for answer in (LOST, NOT_SENT) * 5:
-        room.heard("bank", OK)
-        room.heard("bank", answer)
+        room.record_answer("bank", OK)
+        room.record_answer("bank", answer)
     for _ in range(20):
-        room.heard("bank", WAITED)
-        room.heard("shop", TRY_LATER)
+        room.record_answer("bank", WAITED)
+        room.record_answer("shop", TRY_LATER)
     assert (free(room, "bank"), free(room, "shop")) == (100, 100)
     for _ in range(9):
-        room.heard("bank", LOST)
-    assert (free(room, "bank"), free(room, "shop")) == (shares.PROBE_LIMIT, 100)
-    room.heard("bank", OK)
-    assert free(room, "bank") == shares.PROBE_LIMIT + 1
+        room.record_answer("bank", LOST)
+    assert (free(room, "bank"), free(room, "shop")) == (quotas.PROBE_LIMIT, 100)
+    room.record_answer("bank", OK)
+    assert free(room, "bank") == quotas.PROBE_LIMIT + 1
     for _ in range(100):
-        room.heard("bank", OK)
+        room.record_answer("bank", OK)
     assert free(room, "bank") == 100
 
 
-def test_a_service_that_is_served_at_last_need_not_go_slowly() -> None:
-    """L1: what had nobody to call is called as soon as there is somebody."""
-    room = Shares(100, room_made=nothing)
+def test_throttle_ends_when_a_service_gains_a_participant() -> None:
+    """L1."""
+    room = Quotas(100, on_slots_freed=nothing)
     for _ in range(20):
-        room.heard("shop.v1.ShopService", NOT_SENT)
-    assert free(room, "shop.v1.ShopService") == shares.PROBE_LIMIT
+        room.record_answer("shop.v1.ShopService", NOT_SENT)
+    assert free(room, "shop.v1.ShopService") == quotas.PROBE_LIMIT
     found = room.room(is_served=lambda name: name == "shop.v1.ShopService").room
     assert found.left.get("shop.v1.ShopService", found.each) == 100
 
 
-def test_a_saga_keeps_its_place_while_it_stays_and_leaves_nothing_behind() -> None:
-    """L2: it counts once at each participant, and nowhere once it is gone."""
+def test_reservation_holds_one_slot_per_participant_until_released() -> None:
+    """L2."""
     made: list[None] = []
-    room = Shares(2, room_made=lambda: made.append(None))
-    first, second, third = Standing(room), Standing(room), Standing(room)
+    room = Quotas(2, on_slots_freed=lambda: made.append(None))
+    first, second, third = QuotaReservation(room), QuotaReservation(room), QuotaReservation(room)
     first.move(("bank", "shop"))
     second.move(("bank",))
     third.move(("bank", "shop"))
-    assert (first.turned_away, second.turned_away, third.turned_away) == ((), (), ("bank",))
-    assert (third.admits("shop"), third.admits("bank"), first.is_in_the_way) == (True, False, True)
+    assert (first.denied, second.denied, third.denied) == ((), (), ("bank",))
+    assert (third.admits("shop"), third.admits("bank"), first.blocks_others) == (True, False, True)
     assert (first.waits_for(first.names), second.waits_for(second.names)) == ("", "bank")
     assert third.waits_for(("shop", "bank")) == "", "there is room in the shop"
     second.move(("bank",))
     assert not made
     second.move(("shop",))
-    assert second.turned_away == ("shop",)
+    assert second.denied == ("shop",)
     assert made, "somebody waits for the bank, and there is room"
     assert third.admits("bank")
     for each in (first, second, third):
-        each.leave()
-        each.leave()
+        each.release()
+        each.release()
     assert free(room, "bank") == free(room, "shop") == 2
 
 
-def test_new_ones_wait_until_a_claim_has_found_nobody_before_them() -> None:
-    """L1: who was left waiting after a claim had looked is not forgotten."""
-    room = Shares(10, room_made=nothing)
-    room.leave_waiting(("bank",))
+def test_backlog_stays_set_for_a_saga_queued_during_a_claim() -> None:
+    """L1."""
+    room = Quotas(10, on_slots_freed=nothing)
+    room.mark_backlog(("bank",))
     looked = room.room(is_served=lambda _: False)
-    room.claimed(looked, {"bank": 10}, all_that_fit=True)
-    assert room.is_behind("bank"), "it took all that there was room for: there may be more"
-    room.claimed(looked, {"bank": 9}, all_that_fit=False)
-    assert room.is_behind("bank"), "it was cut short"
-    room.leave_waiting(("bank",))
-    room.claimed(looked, {}, all_that_fit=True)
-    assert room.is_behind("bank"), "one came since"
-    room.claimed(room.room(is_served=lambda _: False), {}, all_that_fit=True)
-    assert not room.is_behind("bank")
+    room.claimed(looked, {"bank": 10}, complete=True)
+    assert room.is_backlogged("bank"), "it took all that there was room for: there may be more"
+    room.claimed(looked, {"bank": 9}, complete=False)
+    assert room.is_backlogged("bank"), "it was cut short"
+    room.mark_backlog(("bank",))
+    room.claimed(looked, {}, complete=True)
+    assert room.is_backlogged("bank"), "one came since"
+    room.claimed(room.room(is_served=lambda _: False), {}, complete=True)
+    assert not room.is_backlogged("bank")

@@ -1,4 +1,4 @@
-"""What people ask of a saga, at the engine: decided again when somebody was quicker, told once, never for ever."""
+"""Operator commands in the engine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import DeadLetterId, SagaId
 from amends_coordinator.core.model.states import IntentState, Outcome, Resolution, SagaState
-from amends_coordinator.engine.commands import DECISIONS_AT_MOST
+from amends_coordinator.engine.commands import MAX_CONFLICTS
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, SagaBusyError, StartRequest
 from amends_coordinator.ports.ledger import StoredSaga, SupersededError
@@ -34,7 +34,7 @@ BOUND_S = 20.0
 
 
 class ContestedLedger(MemoryLedger):
-    """Somebody is quicker, as often as the test says."""
+    """Injects a given number of version conflicts."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,7 +42,6 @@ class ContestedLedger(MemoryLedger):
         self.asked = 0
 
     async def append_verb(self, write: Write, audit: AuditEntry) -> int:
-        """See the port."""
         self.asked += 1
         if self.contests:
             self.contests -= 1
@@ -52,8 +51,8 @@ class ContestedLedger(MemoryLedger):
         return await super().append_verb(write, audit)
 
 
-def doubtful() -> Saga[ScenarioInput, ScenarioOutput]:
-    """One step under a barrier, which is parked when nobody knows whether it happened."""
+def parking_saga() -> Saga[ScenarioInput, ScenarioOutput]:
+    """Build one barrier step that parks on an unknown outcome."""
     soon = Retry(
         initial_delay=timedelta(milliseconds=1),
         maximum_delay=timedelta(milliseconds=1),
@@ -76,13 +75,12 @@ def doubtful() -> Saga[ScenarioInput, ScenarioOutput]:
 
 
 class Lookups:
-    """A participant whose actions get lost; what its lookup says is up to the test."""
+    """Loses every action and gives a configurable lookup answer."""
 
     def __init__(self) -> None:
         self.lookup = LOST
 
     async def answer(self, request: CallRequest) -> Answer:
-        """Answer one call."""
         await asyncio.sleep(0)
         return self.lookup if request.method.endswith("Find") else LOST
 
@@ -93,8 +91,7 @@ FOUND = Answer(
 
 
 async def parked(stage: Rig) -> DeadLetterId:
-    """Start the saga; its dead letter's id once it is parked."""
-    kept = await stage.ledger.put_definition(stored(doubtful()))
+    kept = await stage.ledger.put_definition(stored(parking_saga()))
     await stage.engine.start(StartRequest(saga_id=SAGA, definition=kept, input=b""))
     async with asyncio.timeout(BOUND_S):
         while not (found := await loaded(stage)).saga.attention_required:
@@ -104,14 +101,12 @@ async def parked(stage: Rig) -> DeadLetterId:
 
 
 async def loaded(stage: Rig) -> StoredSaga:
-    """The saga as the ledger has it."""
     found = await stage.ledger.load(SAGA)
     assert found is not None
     return found
 
 
-async def test_a_verb_is_decided_again_when_somebody_was_quicker() -> None:
-    """Rule 3: what a person decided is applied to the saga as it stands, or not at all."""
+async def test_command_is_decided_again_after_a_conflict() -> None:
     ledger, participant = ContestedLedger(), Lookups()
     async with rig(ledger, answer=participant.answer) as stage:
         letter = await parked(stage)
@@ -123,22 +118,21 @@ async def test_a_verb_is_decided_again_when_somebody_was_quicker() -> None:
         assert (await loaded(stage)).saga.dead_letters[0].id == letter
 
 
-async def test_nobody_decides_for_ever() -> None:
-    """L2: a saga that is written again and again is said to be busy; nothing was changed."""
+async def test_endless_conflicts_raise_saga_busy() -> None:
+    """L2."""
     ledger, participant = ContestedLedger(), Lookups()
     async with rig(ledger, answer=participant.answer) as stage:
         letter = await parked(stage)
-        ledger.contests = DECISIONS_AT_MOST
+        ledger.contests = MAX_CONFLICTS
         with pytest.raises(SagaBusyError, match="try again"):
             await stage.engine.commands.retry(letter, ADA, forced=False)
         assert (await ledger.list_audit_entries(SAGA, limit=9, before=None)).entries == ()
 
 
-async def test_a_dead_letter_is_told_when_it_is_opened_and_not_when_it_is_closed() -> None:
-    """A person is called once for each; that the participant's answer closed it is no call for help."""
-    told: list[str] = []
+async def test_closing_a_dead_letter_is_not_reported_as_opening() -> None:
+    received: list[str] = []
     participant = Lookups()
-    async with rig(MemoryLedger(), answer=participant.answer, plant=told.append) as stage:
+    async with rig(MemoryLedger(), answer=participant.answer, plant=received.append) as stage:
         letter = await parked(stage)
         participant.lookup = FOUND
         with pytest.raises(CommandRefusedError) as caught:
@@ -147,11 +141,10 @@ async def test_a_dead_letter_is_told_when_it_is_opened_and_not_when_it_is_closed
         end = await stage.end("s")
         assert end.saga.state is SagaState.COMMITTED
         assert end.saga.intents[0].state is IntentState.SUCCEEDED
-        assert told.count("dead_letter_opened") == 1
+        assert received.count("dead_letter_opened") == 1
 
 
-async def test_what_is_not_there() -> None:
-    """No saga, no dead letter: nothing is written."""
+async def test_unknown_saga_or_dead_letter_writes_nothing() -> None:
     async with rig(MemoryLedger()) as stage:
         verbs = stage.engine.commands
         assert await verbs.abort(SAGA, ADA) is None

@@ -1,4 +1,4 @@
-"""Telemetry hears of everything that becomes durable exactly once, whoever wrote it and whoever went away meanwhile."""
+"""Telemetry receives each durable change exactly once."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SAGA = SagaId("s")
 
 
 class Gated(MemoryLedger):
-    """Writes a verb at once, and holds its answer back; before a driver's write it waits, too."""
+    """Delays the acknowledgement of commands, and delays drivers before they write."""
 
     def __init__(self, *held: str) -> None:
         super().__init__()
@@ -36,25 +36,21 @@ class Gated(MemoryLedger):
             await self.gate.wait()
 
     async def append(self, write: Write) -> int:
-        """See the port."""
         await self._hold("append")
         return await super().append(write)
 
     async def append_verb(self, write: Write, audit: AuditEntry) -> int:
-        """See the port."""
         version = await super().append_verb(write, audit)
         await self._hold("append_verb")
         return version
 
 
 async def never(request: CallRequest) -> Answer:
-    """No answer, ever."""
     await asyncio.Event().wait()
     return await succeed(request)
 
 
-async def test_a_saga_that_ends_in_the_decision_that_starts_it_is_told() -> None:
-    """No request is small enough, so it has ended before there is a driver: it counts like any other."""
+async def test_saga_that_ends_in_its_first_decision_is_reported() -> None:
     async with rig(MemoryLedger(), payload_limit_bytes=0) as stage:
         await stage.start("s", "a")
         assert (await stage.end("s")).saga.state is SagaState.COMPENSATED
@@ -62,8 +58,7 @@ async def test_a_saga_that_ends_in_the_decision_that_starts_it_is_told() -> None
         assert stage.telemetry.moved == [SagaState.COMPENSATED]
 
 
-async def test_what_a_verb_did_is_not_told_again_by_the_driver_that_it_overtook() -> None:
-    """A driver was about to write when somebody terminated its saga: what it finds then is no news."""
+async def test_driver_does_not_report_a_conflicting_command_again() -> None:
     ledger = Gated("append")
     async with rig(ledger) as stage:
         await stage.start("s", "a")
@@ -75,8 +70,7 @@ async def test_what_a_verb_did_is_not_told_again_by_the_driver_that_it_overtook(
         assert stage.telemetry.moved == [ended.saga.state]
 
 
-async def test_what_a_client_asked_for_that_went_away_is_told() -> None:
-    """A verb is written, and its client has gone meanwhile: it is counted all the same."""
+async def test_command_is_reported_after_the_client_disconnects() -> None:
     ledger = Gated("append_verb")
     async with rig(ledger, answer=never) as stage:
         await stage.start("s", "a")
