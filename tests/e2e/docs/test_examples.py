@@ -31,6 +31,7 @@ def test_tutorial_and_readme_example(terminal):
 @pytest.mark.timeout(300)
 def test_trip_saga_type_checks_and_runs(terminal):
     terminal.copy(README, TUTORIAL, GUIDES / "participants.md", GUIDES / "remote-participants.md")
+    terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
     terminal.follow(GUIDES / "defining-sagas.md")
     jobs = terminal.follow(GUIDES / "running-sagas.md")
     for line in ("flight ← Cancel  succeeded", "hotel ← Cancel  succeeded", "apologise → Notify  succeeded"):
