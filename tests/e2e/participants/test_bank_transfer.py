@@ -32,7 +32,7 @@ HELD = ("--hold-reply", "Credit:account_id=bob:60")
 @pytest_asyncio.fixture(scope="module", loop_scope="module", name="place")
 async def _place(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[BankSystem]:
     """A coordinator and both banks, for all tests of this module."""
-    async with bank_system(tmp_path_factory.mktemp("town")) as place:
+    async with bank_system(tmp_path_factory.mktemp("banks")) as place:
         yield place
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.e2e.scenarios.test_people import NO, begun, saga_of
+from tests.e2e.scenarios.test_operator_commands import NO, begun, saga_of
 from tests.support.processes import spawn_async
 
 if TYPE_CHECKING:
