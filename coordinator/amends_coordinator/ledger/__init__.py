@@ -1,6 +1,6 @@
-"""The ledger port in memory, on SQLite and on PostgreSQL; `open_ledger` finds the one that a URL means.
+"""Ledger adapters for memory, SQLite and PostgreSQL.
 
-All SQL there is, and the threads that run it. It decides nothing about sagas but who wrote first.
+This package holds all SQL and the threads that run it. It orders writes but makes no decisions about sagas.
 """
 
 from __future__ import annotations

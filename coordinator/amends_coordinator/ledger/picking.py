@@ -1,6 +1,4 @@
-"""Which of the sagas that are due a claim takes: as many as it wants, but of those that wait for one participant no
-more than there is room for.
-"""
+"""Selects the due sagas that a claim takes, within its limit and the per-participant quota."""
 
 from __future__ import annotations
 
@@ -11,14 +9,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Room
 
 
-class Picking:
-    """Sagas are offered one after the other, in the order in which they come.
-
-    Args:
-        limit: how many are wanted.
-        held: those that are never taken.
-        room: how many may wait for one participant.
-    """
+class ClaimSelector:
+    """Accepts offered sagas in order, up to `limit` and within `room`. Sagas in `held` are skipped."""
 
     def __init__(self, *, limit: int, held: frozenset[SagaId], room: Room) -> None:
         self._limit = limit
@@ -26,26 +18,25 @@ class Picking:
         self._room = room
         self._waiting: dict[str, int] = {}
         self.picked: dict[SagaId, None] = {}
-        self.crowded: set[str] = {name for name, left in room.left.items() if left <= 0}
-        """The participants of whose sagas no more are taken; there is no use in offering any."""
+        self.saturated: set[str] = {name for name, left in room.left.items() if left <= 0}
+        """The participants whose quota is full."""
 
     @property
     def wanted(self) -> int:
-        """How many more are wanted."""
         return self._limit - len(self.picked)
 
     @property
     def passed_over(self) -> int:
-        """How many of the sagas that are offered again may be held or picked already."""
+        """The number of sagas that would be skipped as held or already picked."""
         return len(self._held) + len(self.picked)
 
     def offer(self, saga_id: SagaId, waits_for: str) -> bool:
-        """Take a saga if it fits; answers whether it does. `waits_for` is "" where it doesn't matter."""
-        if self.wanted <= 0 or saga_id in self._held or saga_id in self.picked or waits_for in self.crowded:
+        """Take a saga if it fits, and return whether it did. An empty `waits_for` bypasses the quota."""
+        if self.wanted <= 0 or saga_id in self._held or saga_id in self.picked or waits_for in self.saturated:
             return False
         self.picked[saga_id] = None
         if waits_for:
             count = self._waiting[waits_for] = self._waiting.get(waits_for, 0) + 1
             if count >= self._room.left.get(waits_for, self._room.each):
-                self.crowded.add(waits_for)
+                self.saturated.add(waits_for)
         return True

@@ -1,1 +1,1 @@
-"""The guarantees of the ledger port, asserted of every adapter."""
+"""The guarantees of the ledger port, tested on every adapter."""

@@ -1,4 +1,4 @@
-"""Every test of this folder runs once per adapter."""
+"""Runs every test in this folder once per adapter."""
 
 from __future__ import annotations
 
@@ -12,12 +12,10 @@ from amends_coordinator.ports.ledger import Ledger
 from tests.support.ledger.rigs import MemoryRig, PostgresRig, Rig, SqliteRig, opened
 
 ADAPTERS = ("memory", "sqlite", "postgresql")
-"""Every adapter. A new one is added here and must pass everything."""
 
 
 @pytest.fixture(params=ADAPTERS)
 def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Rig:
-    """A storage that nobody has opened."""
     match request.param:
         case "memory":
             return MemoryRig()
@@ -29,7 +27,6 @@ def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Rig:
 
 @pytest_asyncio.fixture
 async def ledger(rig: Rig) -> AsyncIterator[Ledger]:
-    """The storage opened by `NODE`, and closed after the test."""
     ledger = await opened(rig)
     yield ledger
     await ledger.close()

@@ -1,4 +1,4 @@
-"""Aborts: decided by the saga's own row, true whoever writes at the same time, the same when they are repeated."""
+"""Aborts are decided from the saga's row, stay correct under concurrent writes, and are idempotent."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ STANDS = [
 
 
 def marked(value: Saga) -> Saga:
-    """The saga after an abort that it can still obey; else as it was."""
+    """Return the saga as an abort leaves it."""
     if value.state is not SagaState.RUNNING or value.point_of_no_return_passed or value.abort_requested:
         return value
     failure = value.failure or cause()
@@ -49,8 +49,8 @@ def marked(value: Saga) -> Saga:
 
 
 @pytest.mark.parametrize(("value", "accepted"), STANDS)
-async def test_what_an_abort_does(ledger: Ledger, value: Saga, accepted: bool) -> None:
-    """S10: an accepted abort is marked with its cause, a refused one changes nothing, repeated it says the same."""
+async def test_abort_outcome(ledger: Ledger, value: Saga, accepted: bool) -> None:
+    """S10: an accepted abort stores its cause, a refused one changes nothing, and both are idempotent."""
     await put(ledger, value)
     version = 2 if marked(value) == value else 3
     for _ in range(2):
@@ -61,13 +61,12 @@ async def test_what_an_abort_does(ledger: Ledger, value: Saga, accepted: bool) -
     assert len(entries) == version - 2
 
 
-async def test_an_abort_of_nothing(ledger: Ledger) -> None:
-    """There is no such saga."""
+async def test_abort_of_missing_saga(ledger: Ledger) -> None:
     assert await ledger.request_abort(SAGA, failure=cause(), audit=entry("order-1")) is None
 
 
-async def test_the_owner_learns_of_an_abort_before_it_goes_on(ledger: Ledger) -> None:
-    """S6: the pivot's intent, decided before the abort was known, is not written after it."""
+async def test_abort_supersedes_owner_decision(ledger: Ledger) -> None:
+    """S6: a pivot intent decided before the abort is not written after it."""
     await ledger.start(new(RUNNING))
     await ledger.request_abort(SAGA, failure=cause(), audit=entry("order-1"))
     onward = replace(advanced(RUNNING, "ship", time=after(51)), point_of_no_return_passed=True)
@@ -77,8 +76,8 @@ async def test_the_owner_learns_of_an_abort_before_it_goes_on(ledger: Ledger) ->
 
 
 @pytest.mark.timeline
-async def test_v4_an_abort_beside_the_pivots_intent(ledger: Ledger) -> None:
-    """V4, F09, S10: an abort that arrives together with the pivot's intent is told the truth, whichever came first."""
+async def test_v4_abort_races_with_pivot_intent(ledger: Ledger) -> None:
+    """V4, F09, S10: the abort's result is correct in either order."""
     for number in range(20):
         value = saga(f"order-{number}")
         await ledger.start(new(value))
@@ -97,8 +96,7 @@ async def test_v4_an_abort_beside_the_pivots_intent(ledger: Ledger) -> None:
         assert found.saga.point_of_no_return_passed is not answer.accepted
 
 
-async def test_an_unreadable_saga_is_aborted_all_the_same(rig: Rig) -> None:
-    """The abort needs the row alone; what can't be read can't be answered."""
+async def test_unreadable_saga_can_be_aborted(rig: Rig) -> None:
     ledger = await opened(rig)
     await ledger.start(new(RUNNING))
     rig.make_unreadable("order-1")
@@ -109,7 +107,7 @@ async def test_an_unreadable_saga_is_aborted_all_the_same(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize(("value", "accepted"), STANDS)
-def test_the_core_says_the_same(value: Saga, accepted: bool) -> None:
-    """S10: what every adapter decides from the saga's row is the rule of the core."""
+def test_abort_rule_matches_core(value: Saga, accepted: bool) -> None:
+    """S10: the adapters and the core accept the same aborts."""
     decided = accept_abort(value, cause().message, cause().time)
     assert decided == (marked(value) if accepted else None)

@@ -1,4 +1,4 @@
-"""Claims when room is short: whose turn it is, and that nobody waits behind sagas that can't go on."""
+"""Claim order and per-participant quotas."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
 from tests.support.ledger.verbs import cause, entry
 
 
-async def test_claim_takes_those_that_roll_back_first(ledger: Ledger) -> None:
-    """L1: what waits for room to begin comes after everything that rolls back or is about to, however long it waits."""
+async def test_claim_prioritises_rollbacks(ledger: Ledger) -> None:
+    """L1: rollbacks precede sagas that have waited longer."""
     for number, due in enumerate((10, 20, 30, 40)):
         value = saga(f"order-{number}", due_time=after(due))
         backward = replace(value, state=SagaState.COMPENSATING, failure=cause())
@@ -23,8 +23,8 @@ async def test_claim_takes_those_that_roll_back_first(ledger: Ledger) -> None:
     assert [found.saga.id for found in claimed] == ["order-2", "order-3", "order-0"]
 
 
-async def test_claim_takes_what_a_node_left_behind_before_what_is_new(rig: Rig) -> None:
-    """L1: after a crash the sagas that were driven come first, though others wait for longer."""
+async def test_claim_prioritises_released_sagas(rig: Rig) -> None:
+    """L1: after a crash, interrupted sagas precede new ones."""
     ledger = await opened(rig)
     await ledger.start(new(saga("order-1", time=after(50), due_time=after(70))))
     await rig.crash(ledger)
@@ -39,7 +39,7 @@ async def test_claim_takes_what_a_node_left_behind_before_what_is_new(rig: Rig) 
 
 
 async def _waiting(ledger: Ledger, *waits_for: str) -> None:
-    """Sagas "order-0", "order-1" … that are due in this order, and what each waits for."""
+    """Store sagas "order-0", "order-1", … that are due in this order and wait for these participants."""
     for number, name in enumerate(waits_for):
         await ledger.start(replace(new(saga(f"order-{number}", due_time=after(number))), waits_for=name))
 
@@ -49,8 +49,8 @@ async def _claimed(ledger: Ledger, *, limit: int = 10, room: Room, at: int = 1_0
     return [found.saga.id for found in claimed]
 
 
-async def test_claim_takes_no_more_than_there_is_room_for(ledger: Ledger) -> None:
-    """L2: of those that wait for one participant as many as fit; they hide nobody else, however few are looked for."""
+async def test_claim_respects_quota(ledger: Ledger) -> None:
+    """L2: sagas over one participant's quota hide no others."""
     await _waiting(ledger, "bank", "bank", "bank", "bank", "bank", "shop", "", "shop", "shop")
     room = Room(each=2, left={"bank": 1})
     assert await _claimed(ledger, room=room) == ["order-1", "order-5", "order-6", "order-7"]
@@ -61,8 +61,8 @@ async def test_claim_takes_no_more_than_there_is_room_for(ledger: Ledger) -> Non
     assert await _claimed(ledger, room=Room(each=10)) == everything
 
 
-async def test_what_a_saga_waits_for_changes_with_each_decision(ledger: Ledger) -> None:
-    """L2: a saga that goes on is found by what it waits for now."""
+async def test_decision_updates_waits_for(ledger: Ledger) -> None:
+    """L2: the quota applies to the participant of the next call."""
     await _waiting(ledger, "", "bank", "")
     value = saga("order-1")
     await ledger.append(replace(write(advanced(value, "authorize", time=after(5)), 1), waits_for=""))
@@ -71,10 +71,8 @@ async def test_what_a_saga_waits_for_changes_with_each_decision(ledger: Ledger) 
     assert await _claimed(ledger, room=Room(each=9, left={"bank": 0})) == ["order-1"]
 
 
-async def test_a_timeout_is_heard_of_whatever_the_saga_waits_for(ledger: Ledger) -> None:
-    """L1: a participant that never comes back doesn't keep its sagas from rolling back in time; those that can't roll
-    back any more stay where they are.
-    """
+async def test_timeout_bypasses_quota(ledger: Ledger) -> None:
+    """L1: an absent participant cannot delay a rollback on timeout."""
     await _waiting(ledger, "", "bank")
     for saga_id, is_passed in (("order-2", False), ("order-3", True)):
         late = replace(saga(saga_id), deadline_time=after(50), point_of_no_return_passed=is_passed)
@@ -84,8 +82,8 @@ async def test_a_timeout_is_heard_of_whatever_the_saga_waits_for(ledger: Ledger)
     assert await _claimed(ledger, room=room, at=50) == ["order-2"]
 
 
-async def test_an_abort_is_heard_of_whatever_the_saga_waits_for(ledger: Ledger) -> None:
-    """S10: what a person writes makes the saga wait for nobody."""
+async def test_abort_bypasses_quota(ledger: Ledger) -> None:
+    """S10: an aborted saga is claimed even if its participant's quota is full."""
     await _waiting(ledger, "", "bank")
     await ledger.request_abort(SagaId("order-1"), failure=cause(), audit=entry("order-1"))
     assert await _claimed(ledger, room=Room(each=9, left={"bank": 0})) == ["order-1"]

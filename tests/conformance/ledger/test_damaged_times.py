@@ -1,4 +1,4 @@
-"""Times that somebody has damaged with SQL: what can't be fetched is left out of lists, and hides nothing else."""
+"""Lists omit rows with corrupt timestamps and still return all others."""
 
 from __future__ import annotations
 
@@ -33,12 +33,11 @@ FILTERS = {
 
 @pytest.fixture(params=["sqlite", "postgresql"])
 def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Rig:
-    """A storage that has a database."""
     return SqliteRig(tmp_path) if request.param == "sqlite" else PostgresRig(request.getfixturevalue("postgres_ledger"))
 
 
 def damage(rig: Rig, table: LiteralString, column: LiteralString) -> None:
-    """Make times of three sagas none, in all the ways in which they sort."""
+    """Corrupt the timestamps of three sagas, with values that sort differently."""
     key: LiteralString = "id" if table == "saga" else "saga_id"
     if isinstance(rig, SqliteRig):
         with closing(sqlite3.connect(rig.path, timeout=10)) as file, file:
@@ -52,8 +51,8 @@ def damage(rig: Rig, table: LiteralString, column: LiteralString) -> None:
 
 
 @pytest.mark.parametrize("table", ["saga", "saga_label"])
-async def test_a_saga_whose_place_in_lists_is_damaged_hides_no_other(rig: Rig, table: LiteralString) -> None:
-    """L2: every list, page after page, has the sagas whose times are sound."""
+async def test_corrupt_saga_time_hides_no_other_saga(rig: Rig, table: LiteralString) -> None:
+    """L2: the pages contain every valid saga."""
     ledger = await opened(rig)
     for saga_id in SAGAS:
         await ledger.start(new(replace(saga(saga_id), labels={"team": "shop"})))
@@ -72,8 +71,8 @@ async def test_a_saga_whose_place_in_lists_is_damaged_hides_no_other(rig: Rig, t
 
 
 @pytest.mark.parametrize("number", [0, 1])
-async def test_a_definition_whose_time_is_damaged_keeps_no_other_from_its_name(rig: Rig, number: int) -> None:
-    """L2: further versions of its name are registered, the newest last; it is said to be damaged itself."""
+async def test_corrupt_definition_time_allows_new_versions(rig: Rig, number: int) -> None:
+    """L2: only the corrupt version is unreadable."""
     ledger = await opened(rig)
     if isinstance(rig, SqliteRig):
         with closing(sqlite3.connect(rig.path, timeout=10)) as file, file:
@@ -96,8 +95,8 @@ async def test_a_definition_whose_time_is_damaged_keeps_no_other_from_its_name(r
 
 
 @pytest.mark.parametrize("column", ["opened_time", "closed_time"])
-async def test_a_dead_letter_whose_times_are_damaged_hides_no_other(rig: Rig, column: LiteralString) -> None:
-    """L2: it is left out of lists and counts, and whoever asks for it hears that it can't be read."""
+async def test_corrupt_dead_letter_time_hides_no_other(rig: Rig, column: LiteralString) -> None:
+    """L2: lists and counts omit it, and loading it raises."""
     ledger = await opened(rig)
     for saga_id in SAGAS:
         await ledger.start(new(saga(saga_id)))

@@ -1,4 +1,4 @@
-"""Dead letters: found by id, listed oldest first with what an operator sorts by, counted by kind."""
+"""Loading, listing and grouping dead letters."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ METHOD = "shop.v1.ShopService/Do"
 NOBODY: frozenset[SagaId] = frozenset()
 
 
-async def test_a_dead_letter_is_found_by_its_id(ledger: Ledger) -> None:
-    """With its saga, definition, method and last status code."""
+async def test_load_dead_letter_by_id(ledger: Ledger) -> None:
     await put(ledger, parked("order-1"))
     found = await ledger.load_dead_letter(DeadLetterId("order-1/reserve/action/1"))
     assert found is not None
@@ -25,8 +24,7 @@ async def test_a_dead_letter_is_found_by_its_id(ledger: Ledger) -> None:
     assert await ledger.load_dead_letter(DeadLetterId("order-1/reserve/action/2")) is None
 
 
-async def test_open_ones_are_listed_oldest_first(ledger: Ledger) -> None:
-    """Page by page, without those that are closed; all of them where that is asked for."""
+async def test_open_dead_letters_are_listed_oldest_first(ledger: Ledger) -> None:
     for number in (3, 1, 2):
         await put(ledger, parked(f"order-{number}", letter(f"order-{number}", time=after(number // 2))))
     settled = await put(ledger, parked("order-9"))
@@ -44,8 +42,7 @@ async def test_open_ones_are_listed_oldest_first(ledger: Ledger) -> None:
     assert (await ledger.load_dead_letter(DeadLetterId("order-9/reserve/action/1"))) is not None
 
 
-async def test_they_are_filtered_and_grouped(ledger: Ledger) -> None:
-    """412 of one method with one code are one line for a person."""
+async def test_dead_letters_are_filtered_and_grouped(ledger: Ledger) -> None:
     for number in range(3):
         await put(ledger, parked(f"order-{number}", letter(f"order-{number}", time=after(number))))
     refused = letter("order-7", reason=DeadLetterReason.REFUSED, time=after(1))
@@ -66,8 +63,8 @@ async def test_they_are_filtered_and_grouped(ledger: Ledger) -> None:
         assert sum(each.count for each in await ledger.group_dead_letters(wanted)) == len(expected)
 
 
-async def test_one_is_opened_without_a_decision(ledger: Ledger) -> None:
-    """L1: where no decision can be made the saga has an open dead letter all the same, and only one for each reason."""
+async def test_put_dead_letter_without_decision(ledger: Ledger) -> None:
+    """L1: a saga gets one open dead letter per reason."""
     await ledger.start(new(saga("order-1")))
     failed = DeadLetterReason.DRIVER_FAILED
     opened_id = await ledger.put_dead_letter(SagaId("order-1"), reason=failed, last_error="boom\0", now=after(3))
@@ -84,8 +81,8 @@ async def test_one_is_opened_without_a_decision(ledger: Ledger) -> None:
     assert again == "order-1/-/-/2"
 
 
-async def test_a_saga_that_cant_be_read_gets_one(rig: Rig) -> None:
-    """L1, L2: nobody can drive it, so a person is told, once; the list shows it although the saga can't be loaded."""
+async def test_unreadable_saga_is_dead_lettered_once(rig: Rig) -> None:
+    """L1, L2: the dead letter is listed although the saga cannot be loaded."""
     ledger = await opened(rig)
     await ledger.start(new(saga("order-1")))
     await ledger.start(new(saga("order-2")))

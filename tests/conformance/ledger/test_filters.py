@@ -1,4 +1,4 @@
-"""Every filter of lists of sagas, alone and with others: each adapter lets the same sagas through."""
+"""Every adapter returns the same sagas for each filter and combination of filters."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, I
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import DeadLetter, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
-from amends_coordinator.ledger.sql.read import index_scans as lanes
-from amends_coordinator.ledger.sql.read import listing
+from amends_coordinator.ledger.sql.read import index_scans, listing
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 from tests.support.ledger.rigs import Rig, opened
@@ -107,7 +106,7 @@ COMBINED = (
 
 
 def made(number: int) -> tuple[Saga, Saga, tuple[str, ...]]:
-    """A saga as it is started, as it stands later, and the participants that its input chose."""
+    """Return a saga at its start, the same saga later, and the participants that its input chose."""
     definition = (DEFINITION, DEFINITION, NEWER, OTHER)[number % 4]
     began = replace(
         saga(f"saga-{number:03d}", time=after(10 * (number // 2))),
@@ -146,7 +145,7 @@ def made(number: int) -> tuple[Saga, Saga, tuple[str, ...]]:
 
 
 async def fill(ledger: Ledger) -> list[tuple[Saga, frozenset[str]]]:
-    """Store sagas of every kind; answers them newest first, with what their inputs chose."""
+    """Store sagas of every kind, and return them newest first with their chosen participants."""
     for definition in (NEWER, OTHER):
         await ledger.put_definition(definition)
     sagas: list[tuple[Saga, frozenset[str]]] = []
@@ -158,7 +157,6 @@ async def fill(ledger: Ledger) -> list[tuple[Saga, frozenset[str]]]:
 
 
 async def listed(ledger: Ledger, wanted: SagaFilter, *, limit: int) -> list[str]:
-    """The ids on all pages."""
     found: list[str] = []
     before: tuple[Instant, SagaId] | None = None
     for _ in range(2 * COUNT):
@@ -173,7 +171,7 @@ async def listed(ledger: Ledger, wanted: SagaFilter, *, limit: int) -> list[str]
 
 
 async def disagreements(ledger: Ledger, combined: Sequence[tuple[str, str]], *, limit: int) -> list[str]:
-    """The combinations of filters whose list isn't what it should be."""
+    """Return the filter combinations that give a wrong list."""
     sagas = await fill(ledger)
     wrong: list[str] = []
     for (name, (alone, test)), (state, time) in product(ALONE.items(), combined):
@@ -190,24 +188,21 @@ async def disagreements(ledger: Ledger, combined: Sequence[tuple[str, str]], *, 
 
 
 async def test_each_filter_alone_and_with_state_and_time(ledger: Ledger) -> None:
-    """Promise: a list holds what every given filter lets through, newest first, each saga on exactly one page."""
     assert await disagreements(ledger, COMBINED, limit=LIMIT) == []
 
 
-async def test_bounded_work_leaves_nothing_out(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Promise: a page that ends because its work is bounded is short, and the pages together are the whole list."""
+async def test_short_pages_omit_no_saga(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listing, "PROBE", 3)
     monkeypatch.setattr(listing, "FIRST_SLICE", 2)
-    monkeypatch.setattr(listing, "MOST_VISITS", 9)
-    monkeypatch.setattr(listing, "MOST_IN_WINDOW", 20)
-    monkeypatch.setattr(lanes, "MOST_DEFINITIONS", 0)
+    monkeypatch.setattr(listing, "MAX_VISITS", 9)
+    monkeypatch.setattr(listing, "MAX_IN_WINDOW", 20)
+    monkeypatch.setattr(index_scans, "MAX_DEFINITIONS", 0)
     ledger = await opened(rig)
     assert await disagreements(ledger, (("three states", "within"),), limit=6) == []
     await ledger.close()
 
 
-async def test_a_list_stands_while_sagas_are_started(ledger: Ledger) -> None:
-    """Promise: what is started between two pages moves nothing on the following ones."""
+async def test_pagination_is_stable_under_new_starts(ledger: Ledger) -> None:
     sagas = await fill(ledger)
     first = await ledger.list_sagas(SagaFilter(), limit=LIMIT, before=None)
     for number in range(5):
@@ -216,8 +211,7 @@ async def test_a_list_stands_while_sagas_are_started(ledger: Ledger) -> None:
     assert [each.saga.id for each in (*first.sagas, *second.sagas)] == [each.id for each, _ in sagas[: 2 * LIMIT]]
 
 
-async def test_steps_that_are_done_are_told(ledger: Ledger) -> None:
-    """Promise: a list tells how far each saga is although it leaves its intents out."""
+async def test_list_reports_completed_steps(ledger: Ledger) -> None:
     sagas = await fill(ledger)
     page = await ledger.list_sagas(SagaFilter(), limit=COUNT, before=None)
     running = [each for each, _ in sagas if each.state is not SagaState.COMMITTED]

@@ -13,16 +13,14 @@ from tests.support.ledger.sagas import after, full, new, saga, stored, write
 ALL = SagaFilter()
 
 
-async def test_nothing_is_listed_where_nothing_is(ledger: Ledger) -> None:
-    """An empty ledger has an empty first and last page, and counts nothing."""
+async def test_empty_ledger_lists_nothing(ledger: Ledger) -> None:
     page = await ledger.list_sagas(ALL, limit=10, before=None)
     assert (page.sagas, page.next) == ((), None)
     assert await ledger.count_by_state() == {}
     assert await ledger.load(SagaId("order-1")) is None
 
 
-async def test_pages_go_from_the_newest_to_the_oldest(ledger: Ledger) -> None:
-    """Every saga is on exactly one page, also where several began in the same microsecond."""
+async def test_pages_are_newest_first_and_handle_ties(ledger: Ledger) -> None:
     for number in range(11):
         await ledger.start(new(saga(f"order-{number:02d}", time=after(number // 3))))
     found: list[str] = []
@@ -36,15 +34,13 @@ async def test_pages_go_from_the_newest_to_the_oldest(ledger: Ledger) -> None:
     assert found == [f"order-{number:02d}" for number in (10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0)]
 
 
-async def test_the_last_page_is_known_as_the_last(ledger: Ledger) -> None:
-    """No empty page follows one that happens to be full."""
+async def test_full_last_page_has_no_cursor(ledger: Ledger) -> None:
     for number in range(4):
         await ledger.start(new(saga(f"order-{number}", time=after(number))))
     assert (await ledger.list_sagas(ALL, limit=4, before=None)).next is None
 
 
-async def test_states_choose_and_are_counted(ledger: Ledger) -> None:
-    """A list of several states is still in one order, and counts agree with it."""
+async def test_state_filter_agrees_with_counts(ledger: Ledger) -> None:
     states = (SagaState.RUNNING, SagaState.COMMITTED, SagaState.COMPENSATED)
     for number in range(9):
         value = saga(f"order-{number}", time=after(number))
@@ -59,8 +55,7 @@ async def test_states_choose_and_are_counted(ledger: Ledger) -> None:
     assert await ledger.count_by_state() == dict.fromkeys(states, 3)
 
 
-async def test_a_listed_saga_has_all_but_its_intents(ledger: Ledger) -> None:
-    """A list says truthfully whether a person is needed."""
+async def test_listed_saga_omits_only_intents(ledger: Ledger) -> None:
     value, everything = saga("order-1"), full("order-1")
     begun = replace(
         value, labels=everything.labels, traceparent=everything.traceparent, tracestate=everything.tracestate

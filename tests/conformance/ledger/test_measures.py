@@ -1,4 +1,4 @@
-"""What stands in the ledger, as those see it who watch over it: ended sagas are never counted."""
+"""The ledger's gauges, which exclude ended sagas."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.support.ledger.verbs import cause, letter, parked, put
 ALL_OPEN = (SagaState.RUNNING, SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED)
 
 
-async def test_an_empty_ledger_has_nothing(ledger: Ledger) -> None:
-    """Every state is named, so that a gauge says 0 and not nothing."""
+async def test_empty_ledger_reports_zero_for_each_state(ledger: Ledger) -> None:
     measures = await ledger.measure(after(0))
     assert measures.unfinished == dict.fromkeys(ALL_OPEN, 0)
     assert measures.open_dead_letter_count == 0
@@ -21,7 +20,6 @@ async def test_an_empty_ledger_has_nothing(ledger: Ledger) -> None:
 
 
 async def test_sagas_are_counted_by_state_until_they_end(ledger: Ledger) -> None:
-    """With since when the oldest rolls back."""
     for number in range(4):
         await ledger.start(new(saga(f"order-{number}")))
     for number, time in ((1, 7), (2, 5)):
@@ -34,8 +32,7 @@ async def test_sagas_are_counted_by_state_until_they_end(ledger: Ledger) -> None
     assert measures.oldest_compensating_time == after(5)
 
 
-async def test_the_oldest_of_those_that_nobody_drives_is_told(ledger: Ledger) -> None:
-    """A saga that a node has in hand is late for nobody, and one that is due later isn't late."""
+async def test_oldest_due_time_covers_only_unowned_overdue_sagas(ledger: Ledger) -> None:
     await ledger.start(new(saga("order-1", due_time=after(1))))
     await ledger.start(new(saga("order-2", due_time=after(30)), owner=None))
     await ledger.start(new(saga("order-3", due_time=after(20)), owner=None))
@@ -46,7 +43,6 @@ async def test_the_oldest_of_those_that_nobody_drives_is_told(ledger: Ledger) ->
 
 
 async def test_open_dead_letters_are_counted(ledger: Ledger) -> None:
-    """With the age of the oldest."""
     for number in (3, 1, 2):
         await put(ledger, parked(f"order-{number}", letter(f"order-{number}", time=after(number))))
     measures = await ledger.measure(after(10))

@@ -1,4 +1,4 @@
-"""Incarnations: one at a time, older ones shut out, and their sagas claimed by whoever comes after them."""
+"""Locking, fencing and the handover of sagas between nodes."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ NEXT = NodeId("node-2")
 NOBODY: frozenset[SagaId] = frozenset()
 
 
-async def test_what_is_stored_is_found_after_a_crash(rig: Rig) -> None:
-    """S11: everything that was answered is there for the next incarnation."""
+async def test_writes_survive_a_crash(rig: Rig) -> None:
+    """S11: the next node finds every acknowledged write."""
     ledger = await opened(rig)
     value = saga("order-1")
     await ledger.start(new(value))
@@ -41,7 +41,7 @@ async def test_what_is_stored_is_found_after_a_crash(rig: Rig) -> None:
 
 
 async def test_open_releases_the_sagas_of_older_incarnations(rig: Rig) -> None:
-    """L1: what a dead incarnation drove is due at once and can be claimed; what has ended is left alone."""
+    """L1: a crashed node's unfinished sagas are due at once."""
     ledger = await opened(rig)
     waiting = saga("order-1", due_time=after(10**9))
     parked = replace(full("order-2"), due_time=None)
@@ -61,7 +61,7 @@ async def test_open_releases_the_sagas_of_older_incarnations(rig: Rig) -> None:
 
 
 async def test_a_graceful_close_releases_the_sagas(rig: Rig) -> None:
-    """L1: a stopped node leaves nothing behind that waits for it."""
+    """L1: a stopped node owns no unfinished saga."""
     ledger = await opened(rig)
     value = saga("order-1", due_time=after(10**9))
     await ledger.start(new(value))
@@ -72,7 +72,7 @@ async def test_a_graceful_close_releases_the_sagas(rig: Rig) -> None:
 
 
 async def test_one_process_at_a_time(rig: Rig) -> None:
-    """S7: while one holds the ledger another is refused, and told what to do; afterwards it gets it."""
+    """S7: a second process is refused until the first closes the ledger."""
     ledger = await opened(rig)
     second = rig.ledger()
     with pytest.raises(LedgerLockedError):
@@ -82,8 +82,7 @@ async def test_one_process_at_a_time(rig: Rig) -> None:
     await second.close()
 
 
-async def test_a_closed_ledger_says_so(rig: Rig) -> None:
-    """Whoever comes too late gets an error of the port's, not a hang."""
+async def test_closed_ledger_raises_unavailable(rig: Rig) -> None:
     ledger = await opened(rig)
     await ledger.close()
     with pytest.raises(LedgerUnavailableError, match="not open"):
@@ -92,8 +91,8 @@ async def test_a_closed_ledger_says_so(rig: Rig) -> None:
         await ledger.start(new(saga("order-1")))
 
 
-async def test_claim_takes_what_is_due_oldest_first(ledger: Ledger) -> None:
-    """L1: due sagas of nobody and of this node are claimed, the oldest first; held ones are left out."""
+async def test_claim_takes_oldest_due_first(ledger: Ledger) -> None:
+    """L1: unowned and own sagas are claimed, and held ones are skipped."""
     for number, due in enumerate((30, 10, 20, 40, 5)):
         await ledger.start(new(saga(f"order-{number}", due_time=after(due)), owner=None if number % 2 else NODE))
     held = frozenset({SagaId("order-4")})
@@ -105,7 +104,7 @@ async def test_claim_takes_what_is_due_oldest_first(ledger: Ledger) -> None:
 
 
 async def test_claim_is_limited_and_held_sagas_hide_none(ledger: Ledger) -> None:
-    """L2: however many are held, the next due ones are found."""
+    """L2: held sagas do not count towards the limit."""
     for number in range(10):
         await ledger.start(new(saga(f"order-{number}", due_time=after(number))))
     held = frozenset(SagaId(f"order-{number}") for number in range(6))
@@ -113,8 +112,7 @@ async def test_claim_is_limited_and_held_sagas_hide_none(ledger: Ledger) -> None
     assert [found.saga.id for found in claimed] == ["order-6", "order-7", "order-8"]
 
 
-async def test_a_claimed_saga_can_be_decided_on(rig: Rig) -> None:
-    """An adopted saga goes on where it stands, and the former owner's decision is not applied."""
+async def test_only_new_owner_can_write_claimed_saga(rig: Rig) -> None:
     ledger = await opened(rig)
     value = saga("order-1")
     await ledger.start(new(value))
@@ -128,8 +126,8 @@ async def test_a_claimed_saga_can_be_decided_on(rig: Rig) -> None:
     await again.close()
 
 
-async def test_a_saga_that_can_not_be_read_keeps_no_other_waiting(rig: Rig) -> None:
-    """L2: one bad row stops neither claims nor lists, and says what it is when it is asked for."""
+async def test_unreadable_saga_blocks_no_other(rig: Rig) -> None:
+    """L2: one corrupt row stops neither claims nor lists."""
     ledger = await opened(rig)
     for number in range(3):
         await ledger.start(new(saga(f"order-{number}", due_time=after(number)), owner=None))
@@ -147,8 +145,7 @@ async def test_a_saga_that_can_not_be_read_keeps_no_other_waiting(rig: Rig) -> N
     await again.close()
 
 
-async def test_plans_are_made_once(rig: Rig) -> None:
-    """A stored definition is turned into its plan once per process, whoever asks for its sagas."""
+async def test_plans_are_cached(rig: Rig) -> None:
     ledger = await opened(rig)
     for number in range(3):
         await ledger.start(new(saga(f"order-{number}")))
@@ -167,8 +164,8 @@ async def test_plans_are_made_once(rig: Rig) -> None:
     await again.close()
 
 
-async def test_a_definition_that_gives_no_plan(rig: Rig) -> None:
-    """L2: what `plans` raises stays with the sagas of that definition."""
+async def test_definition_that_fails_to_compile(rig: Rig) -> None:
+    """L2: the error affects only that definition's sagas."""
     ledger = await opened(rig)
     await ledger.start(new(saga("order-1")))
     await rig.crash(ledger)

@@ -1,4 +1,4 @@
-"""Retention: what is emptied, what is left alone, and what an emptied saga still says."""
+"""Which sagas retention purges, and what remains of them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ HASH = InputHash(value=b"\x01hash", recipe="sha256-v1")
 
 
 def ended(saga_id: str, *, time: Instant, state: SagaState = SagaState.COMMITTED) -> Saga:
-    """A saga that ended at an instant, with payloads and labels."""
     begun = saga(saga_id)
     return replace(
         begun,
@@ -35,21 +34,19 @@ def ended(saga_id: str, *, time: Instant, state: SagaState = SagaState.COMMITTED
 
 
 async def put(ledger: Ledger, value: Saga) -> None:
-    """Store a saga as a start and a decision leave it."""
     begun = replace(saga(value.id), labels=value.labels, baggage=value.baggage)
     await ledger.start(replace(new(begun), participants=("carrier",)))
     await ledger.append(replace(write(value, 1), dead_letters=value.dead_letters))
 
 
 async def is_purged(ledger: Ledger, saga_id: str) -> bool:
-    """Whether only its row is left."""
     found = await ledger.load(SagaId(saga_id))
     assert found is not None
     return found.purged is not None
 
 
-async def test_an_emptied_saga_keeps_its_row(rig: Rig) -> None:
-    """S8, S9: it says how it ended and when, for ever, and has nothing left that a payload could be read from."""
+async def test_purged_saga_keeps_its_row(rig: Rig) -> None:
+    """S8, S9: the outcome and times remain, and all payload data is removed."""
     ledger = await opened(rig)
     failure = Failure(step=None, reason="TIMED_OUT", status_code="", message="card 4111 declined", time=after(4))
     settled = tuple(replace(letter, closed_time=after(8)) for letter in full("order-1").dead_letters)
@@ -82,8 +79,8 @@ async def test_an_emptied_saga_keeps_its_row(rig: Rig) -> None:
     await again.close()
 
 
-async def test_a_start_finds_the_stub(ledger: Ledger) -> None:
-    """F05, S9: the id is used for ever; the hash of the input that it was used with is there to compare."""
+async def test_start_returns_purged_saga(ledger: Ledger) -> None:
+    """F05, S9: the id stays in use, and the input hash remains for comparison."""
     await put(ledger, ended("order-1", time=after(9)))
     await ledger.purge(ended_before=LATER, limit=10)
     started = await ledger.start(new(saga("order-1"), request="request-2"))
@@ -92,8 +89,8 @@ async def test_a_start_finds_the_stub(ledger: Ledger) -> None:
     assert started.stored.saga.intents == ()
 
 
-async def test_only_what_ended_long_ago_and_is_settled_is_emptied(ledger: Ledger) -> None:
-    """L1: not what runs, waits for a person, has steps left that follow its compensation, or ended just now."""
+async def test_only_old_finished_sagas_are_purged(ledger: Ledger) -> None:
+    """L1: sagas that are recent, dead-lettered or have work left are kept."""
     letters = full("x").dead_letters
     open_letter = replace(letters[0], closed_time=None)
     kept = (
@@ -110,8 +107,8 @@ async def test_only_what_ended_long_ago_and_is_settled_is_emptied(ledger: Ledger
     assert not any([await is_purged(ledger, value.id) for value in kept])
 
 
-async def test_the_oldest_ends_go_first_a_few_at_a_time(ledger: Ledger) -> None:
-    """L2: a batch is bounded, however much there is to do."""
+async def test_purge_takes_oldest_first(ledger: Ledger) -> None:
+    """L2: each batch is bounded."""
     for number in range(5):
         await put(ledger, ended(f"order-{number}", time=after(10 - number)))
     assert await ledger.purge(ended_before=LATER, limit=3) == 3
@@ -120,15 +117,15 @@ async def test_the_oldest_ends_go_first_a_few_at_a_time(ledger: Ledger) -> None:
     assert await ledger.purge(ended_before=LATER, limit=3) == 0
 
 
-async def test_an_emptied_saga_is_counted_as_it_ended(ledger: Ledger) -> None:
-    """S8: an end never changes."""
+async def test_purged_saga_keeps_its_state(ledger: Ledger) -> None:
+    """S8: a final state never changes."""
     await put(ledger, ended("order-1", time=after(9)))
     await ledger.purge(ended_before=LATER, limit=10)
     assert await ledger.count_by_state() == {SagaState.COMMITTED: 1}
 
 
-async def test_a_fenced_node_empties_nothing(rig: Rig) -> None:
-    """S7: retention is a write like every other."""
+async def test_fenced_node_cannot_purge(rig: Rig) -> None:
+    """S7: fencing applies to retention."""
     ledger = await opened(rig)
     await put(ledger, ended("order-1", time=after(9)))
     rig.fence(NODE)

@@ -22,14 +22,12 @@ FIRST = InstanceRow(
 
 
 async def test_a_definition_is_stored_once(ledger: Ledger) -> None:
-    """Registering known content again moves nothing: the stored one is answered."""
     again = replace(DEFINITION, content=b"other", created_time=after(99))
     assert await ledger.put_definition(again) == DEFINITION
     assert await ledger.get_definition("order", DEFINITION.version) == DEFINITION
 
 
-async def test_the_newest_definition_of_a_name(ledger: Ledger) -> None:
-    """Without a version the newest created counts, whatever its version is called."""
+async def test_newest_version_is_the_default(ledger: Ledger) -> None:
     newer = replace(DEFINITION, version=DefinitionVersion("00aa"), content=b"newer", created_time=after(5))
     await ledger.put_definition(newer)
     await ledger.put_definition(replace(newer, name="other", created_time=after(9)))
@@ -37,8 +35,8 @@ async def test_the_newest_definition_of_a_name(ledger: Ledger) -> None:
     assert await ledger.get_definition("order", DEFINITION.version) == DEFINITION
 
 
-async def test_the_version_that_was_stored_last_is_the_newest(ledger: Ledger) -> None:
-    """F19: also where its clock went back, or stood still: new sagas begin with what was registered last."""
+async def test_new_version_is_the_default_despite_clock(ledger: Ledger) -> None:
+    """F19: the clock may stand still or go back."""
     stored = DEFINITION
     for number, time in enumerate((after(-5), after(0), after(-9))):
         later = replace(DEFINITION, version=DefinitionVersion(f"{9 - number:016x}"), created_time=time)
@@ -62,13 +60,11 @@ async def test_make_default_selects_a_known_version(ledger: Ledger) -> None:
 
 
 async def test_unknown_definitions(ledger: Ledger) -> None:
-    """What isn't there is None."""
     assert await ledger.get_definition("nothing", None) is None
     assert await ledger.get_definition("order", DefinitionVersion("ffff")) is None
 
 
 async def test_definitions_in_pages(ledger: Ledger) -> None:
-    """Every version of every name is on exactly one page, newest first, also where some came at one instant."""
     stored = [DEFINITION]
     for number in range(7):
         version = DefinitionVersion(f"{number:016x}")
@@ -89,14 +85,12 @@ async def test_definitions_in_pages(ledger: Ledger) -> None:
     assert [each.created_time for each in found] == sorted((each.created_time for each in stored), reverse=True)
 
 
-async def test_the_last_page_of_definitions_is_known_as_the_last(ledger: Ledger) -> None:
-    """No empty page follows one that happens to be full."""
+async def test_full_last_page_of_definitions_has_no_cursor(ledger: Ledger) -> None:
     page = await ledger.list_definitions(limit=1, before=None)
     assert (page.definitions, page.next) == ((DEFINITION,), None)
 
 
 async def test_participants_and_their_instances(ledger: Ledger) -> None:
-    """Announcing again replaces and renews; the time of the first announcement stays."""
     await ledger.put_participant(SHOP, FIRST)
     await ledger.put_participant(replace(SHOP, name="bank"), replace(FIRST, participant="bank"))
     changed = replace(
@@ -112,7 +106,6 @@ async def test_participants_and_their_instances(ledger: Ledger) -> None:
 
 
 async def test_an_instance_is_removed(ledger: Ledger) -> None:
-    """A process that left is gone, the participant stays; removing it again is harmless."""
     await ledger.put_participant(SHOP, FIRST)
     await ledger.remove_instance("shop", "a")
     await ledger.remove_instance("shop", "a")
@@ -121,7 +114,6 @@ async def test_an_instance_is_removed(ledger: Ledger) -> None:
 
 
 async def test_a_participant_that_became_static_has_no_instances(ledger: Ledger) -> None:
-    """How it is reached is stored, and changed; what it announced of itself before is forgotten."""
     static = replace(SHOP, updated_time=after(9), connection=b"\x00how")
     await ledger.put_participant(SHOP, FIRST)
     await ledger.put_participant(replace(static, connection=b"otherwise"), None)
@@ -131,7 +123,6 @@ async def test_a_participant_that_became_static_has_no_instances(ledger: Ledger)
 
 
 async def test_a_participant_is_removed_with_its_instances(ledger: Ledger) -> None:
-    """Others stay; removing it again is harmless."""
     bank = replace(SHOP, name="bank")
     await ledger.put_participant(SHOP, FIRST)
     await ledger.put_participant(bank, replace(FIRST, participant="bank"))

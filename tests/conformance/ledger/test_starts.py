@@ -1,4 +1,4 @@
-"""Starts: one saga per id, and only the request whose token is stored is the starter."""
+"""Each id starts one saga, and the stored token identifies its starter."""
 
 from __future__ import annotations
 
@@ -16,20 +16,19 @@ SAGA = SagaId("order-1")
 
 
 async def test_a_start_stores_the_saga_with_its_intents(ledger: Ledger) -> None:
-    """S1, S11: when a start is answered, the saga and the first intents are durable."""
+    """S1, S11: the saga and its first intents are durable when the start returns."""
     value = saga("order-1")
     assert await ledger.start(new(value)) == Started(started=True, stored=stored(value, 1))
     assert await ledger.load(SAGA) == stored(value, 1)
 
 
 async def test_a_start_without_an_owner(ledger: Ledger) -> None:
-    """A saga that nobody drives at once is stored for whoever claims it."""
     value = saga("order-1")
     assert await ledger.start(new(value, owner=None)) == Started(started=True, stored=stored(value, 1, owner=None))
 
 
 async def test_an_id_that_exists_is_not_started_again(ledger: Ledger) -> None:
-    """S9: another request with the id is shown the saga as it is, and changes nothing."""
+    """S9: a second request gets the existing saga and changes nothing."""
     value = saga("order-1")
     await ledger.start(new(value))
     changed = advanced(value, "authorize", time=after(1))
@@ -39,8 +38,8 @@ async def test_an_id_that_exists_is_not_started_again(ledger: Ledger) -> None:
     assert await ledger.load(SAGA) == stored(changed, 2)
 
 
-async def test_the_same_request_again_is_still_the_starter(ledger: Ledger) -> None:
-    """S9, S11: a start whose answer was lost is answered the same, with the saga as it is by then."""
+async def test_resent_start_is_still_the_starter(ledger: Ledger) -> None:
+    """S9, S11: a resend reports success and the current saga."""
     value = saga("order-1")
     first = await ledger.start(new(value))
     assert await ledger.start(new(value)) == first
@@ -51,7 +50,7 @@ async def test_the_same_request_again_is_still_the_starter(ledger: Ledger) -> No
 
 @pytest.mark.timeline
 async def test_b01_two_starts_with_one_id_at_once(ledger: Ledger) -> None:
-    """B1, S9: of starts with one id that come together one starts; only its intents are stored, whole."""
+    """B1, S9: one start wins, and only its intents are stored."""
     one = saga("order-1")
     other = replace(saga("order-1"), input=b"other", intents=(intent("pay"), intent("pray")))
     results = await asyncio.gather(
@@ -64,15 +63,15 @@ async def test_b01_two_starts_with_one_id_at_once(ledger: Ledger) -> None:
     assert await ledger.load(SAGA) == stored(one, 1)
 
 
-async def test_one_request_twice_at_once(ledger: Ledger) -> None:
-    """S9: a request that is repeated before it is answered starts one saga, and both are told so."""
+async def test_concurrent_resend_starts_one_saga(ledger: Ledger) -> None:
+    """S9: both copies report success."""
     value = saga("order-1")
     results = tuple(await asyncio.gather(ledger.start(new(value)), ledger.start(new(value))))
     assert results == (Started(started=True, stored=stored(value, 1)),) * 2
 
 
 async def test_a_start_of_an_unknown_definition_is_refused(ledger: Ledger) -> None:
-    """L2: data that the ledger refuses is refused alone; the sagas beside it are started."""
+    """L2: the other starts in the batch succeed."""
     values = [saga(f"order-{number}") for number in range(16)]
     lost = dataclasses.replace(values[3].plan, version=DefinitionVersion("ffffffffffffffff"))
     values[3] = replace(values[3], plan=lost)
@@ -84,8 +83,7 @@ async def test_a_start_of_an_unknown_definition_is_refused(ledger: Ledger) -> No
     assert await ledger.load(SagaId("order-3")) is None
 
 
-async def test_starts_and_decisions_share_a_moment(ledger: Ledger) -> None:
-    """Starts and decisions about other sagas that come together are all applied."""
+async def test_starts_and_decisions_share_a_batch(ledger: Ledger) -> None:
     old = [saga(f"old-{number}") for number in range(5)]
     await asyncio.gather(*(ledger.start(new(value)) for value in old))
     fresh = [saga(f"fresh-{number}") for number in range(5)]

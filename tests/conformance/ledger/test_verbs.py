@@ -1,4 +1,4 @@
-"""What people decide about stored sagas: under the version that they saw, with its audit entry, and never twice."""
+"""Operator commands are version-checked, audited and idempotent."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ SAGA = SagaId("order-1")
 NOBODY: frozenset[SagaId] = frozenset()
 
 
-async def test_a_verb_is_applied_with_its_audit_entry(ledger: Ledger) -> None:
-    """S11: what was answered is there: the rows, the closed dead letter, and who did it."""
+async def test_command_is_stored_with_audit_entry(ledger: Ledger) -> None:
+    """S11: the rows, the closed dead letter and the actor are durable."""
     value = await put(ledger, parked("order-1"))
     changed = retried(value, time=after(9))
     assert await ledger.append_verb(write(changed, 2), entry("order-1", letter="order-1/reserve/action/1")) == 3
@@ -27,8 +27,7 @@ async def test_a_verb_is_applied_with_its_audit_entry(ledger: Ledger) -> None:
     assert page.entries == (entry("order-1", letter="order-1/reserve/action/1"),)
 
 
-async def test_a_verb_needs_no_owner_and_changes_none(rig: Rig) -> None:
-    """Whoever is asked writes, and the node that drives the saga stays its owner."""
+async def test_command_ignores_and_keeps_owner(rig: Rig) -> None:
     ledger = await opened(rig)
     value = await put(ledger, parked("order-1"))
     released = saga("order-2")
@@ -40,8 +39,7 @@ async def test_a_verb_needs_no_owner_and_changes_none(rig: Rig) -> None:
     await ledger.close()
 
 
-async def test_a_verb_on_an_old_version_is_superseded(ledger: Ledger) -> None:
-    """A person decides on what they saw; else they learn what stands now, and nothing is kept of it."""
+async def test_command_on_old_version_is_superseded(ledger: Ledger) -> None:
     value = await put(ledger, parked("order-1"))
     with pytest.raises(SupersededError) as caught:
         await ledger.append_verb(write(retried(value, time=after(9)), 1), entry("order-1"))
@@ -50,14 +48,12 @@ async def test_a_verb_on_an_old_version_is_superseded(ledger: Ledger) -> None:
     assert (await ledger.list_audit_entries(SAGA, limit=10, before=None)).entries == ()
 
 
-async def test_a_verb_about_no_saga_is_refused(ledger: Ledger) -> None:
-    """There is nothing to decide again on."""
+async def test_command_on_missing_saga_is_refused(ledger: Ledger) -> None:
     with pytest.raises(WriteRefusedError, match="order-1"):
         await ledger.append_verb(write(parked("order-1"), 1), entry("order-1"))
 
 
-async def test_a_verb_sent_again_is_recognised(ledger: Ledger) -> None:
-    """Rule 4: the answer was lost, not the effect: sent again it changes nothing, whoever wrote in between."""
+async def test_resent_command_changes_nothing(ledger: Ledger) -> None:
     value = await put(ledger, parked("order-1"))
     changed = retried(value, time=after(9))
     await ledger.append_verb(write(changed, 2), entry("order-1"))
@@ -69,8 +65,7 @@ async def test_a_verb_sent_again_is_recognised(ledger: Ledger) -> None:
     assert len((await ledger.list_audit_entries(SAGA, limit=10, before=None)).entries) == 1
 
 
-async def test_an_owners_decision_after_a_verb_is_decided_again(ledger: Ledger) -> None:
-    """One guard per saga: the driver that saw the saga before the verb learns of it before anything is applied."""
+async def test_command_supersedes_owner_decision(ledger: Ledger) -> None:
     value = await put(ledger, parked("order-1"))
     changed = retried(value, time=after(9))
     await ledger.append_verb(write(changed, 2), entry("order-1"))
@@ -80,8 +75,8 @@ async def test_an_owners_decision_after_a_verb_is_decided_again(ledger: Ledger) 
 
 
 @pytest.mark.timeline
-async def test_v22_an_owners_lost_answer_with_a_verb_in_between(ledger: Ledger) -> None:
-    """V22, rule 4: a decision that was applied is recognised although an operator has written since."""
+async def test_v22_resend_after_command(ledger: Ledger) -> None:
+    """V22: an applied decision is recognised after an operator's write."""
     value = saga("order-1")
     await ledger.start(new(value))
     decided = write(parked("order-1"), 1)
@@ -92,8 +87,8 @@ async def test_v22_an_owners_lost_answer_with_a_verb_in_between(ledger: Ledger) 
     assert await ledger.load(SAGA) == stored(changed, 3)
 
 
-async def test_a_verb_makes_the_saga_due(ledger: Ledger) -> None:
-    """L1: a saga that waited for a person is taken up, by its owner or by whoever claims it."""
+async def test_command_makes_saga_due(ledger: Ledger) -> None:
+    """L1: a saga that waited for an operator can be claimed."""
     value = await put(ledger, parked("order-1"))
     assert await ledger.claim(now=after(9), limit=5, held=NOBODY) == []
     await ledger.append_verb(write(retried(value, time=after(9)), 2), entry("order-1"))
@@ -101,8 +96,8 @@ async def test_a_verb_makes_the_saga_due(ledger: Ledger) -> None:
     assert claimed.saga.id == SAGA
 
 
-async def test_a_fenced_node_writes_no_verb(rig: Rig) -> None:
-    """S7."""
+async def test_fenced_node_cannot_write_commands(rig: Rig) -> None:
+    """S7: fencing applies to operator commands."""
     ledger = await opened(rig)
     value = await put(ledger, parked("order-1"))
     rig.fence(NODE)
@@ -111,8 +106,8 @@ async def test_a_fenced_node_writes_no_verb(rig: Rig) -> None:
     await rig.crash(ledger)
 
 
-async def test_texts_that_databases_refuse_are_cleaned(ledger: Ledger) -> None:
-    """B3: a NUL in a reason is no reason to fail."""
+async def test_unstorable_text_is_cleaned(ledger: Ledger) -> None:
+    """B3: a NUL in a reason does not fail the command."""
     value = await put(ledger, parked("order-1"))
     audit = dataclasses.replace(entry("order-1"), reason="a\0b\ud800", claimed_actor="\0", details="{}")
     await ledger.append_verb(write(retried(value, time=after(9)), 2), audit)
@@ -120,8 +115,7 @@ async def test_texts_that_databases_refuse_are_cleaned(ledger: Ledger) -> None:
     assert kept.reason in ("a\ufffdb\ufffd", "a\0b\ud800")
 
 
-async def test_the_audit_is_told_page_by_page(ledger: Ledger) -> None:
-    """Newest first, of one saga or of all, without gaps or repetitions."""
+async def test_audit_log_is_paginated(ledger: Ledger) -> None:
     for number in (1, 2):
         value = await put(ledger, parked(f"order-{number}"))
         for verb in (1, 2):
@@ -140,7 +134,7 @@ async def test_the_audit_is_told_page_by_page(ledger: Ledger) -> None:
 
 
 async def test_a_compensated_saga_with_steps_left_is_claimed(rig: Rig) -> None:
-    """L1: `on_compensated` steps are still to do after the end; an ended saga without a due time is never touched."""
+    """L1: `on_compensated` steps run after the saga has ended."""
     ledger = await opened(rig)
     ended = replace(parked("order-1"), dead_letters=(), due_time=after(20), ended_time=after(3))
     ended = replace(ended, state=type(ended.state).COMPENSATED)
@@ -156,7 +150,6 @@ async def test_a_compensated_saga_with_steps_left_is_claimed(rig: Rig) -> None:
 
 
 async def test_incarnations_are_listed(rig: Rig) -> None:
-    """Who held the ledger, newest first, and who is shut out."""
     ledger = await opened(rig)
     await ledger.heartbeat(after(4))
     await rig.crash(ledger)

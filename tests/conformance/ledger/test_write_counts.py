@@ -1,4 +1,4 @@
-"""How often sagas were written: what those who watch a saga that nobody here drives are told of its changes by."""
+"""Write counts, which watchers poll for sagas that this node has not loaded."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from tests.support.ledger.rigs import Rig
 from tests.support.ledger.sagas import after, new, saga, write
 
 
-async def test_every_write_counts(ledger: Ledger) -> None:
-    """Each saga has its own count, which is the version that the saga is loaded with; who isn't there is left out."""
+async def test_write_count_equals_version(ledger: Ledger) -> None:
     ids = [SagaId(f"order-{number}") for number in range(3)]
     for saga_id in ids:
         await ledger.start(new(saga(saga_id)))
@@ -24,21 +23,19 @@ async def test_every_write_counts(ledger: Ledger) -> None:
     assert stored.version == counts[ids[1]]
 
 
-async def test_nothing_is_counted_of_nothing(ledger: Ledger) -> None:
-    """No ids, no counts."""
+async def test_no_ids_give_no_counts(ledger: Ledger) -> None:
     assert await ledger.write_counts([]) == {}
 
 
-async def test_more_ids_than_one_question_takes(ledger: Ledger) -> None:
-    """However many are asked for, all are answered."""
+async def test_more_ids_than_one_chunk(ledger: Ledger) -> None:
     ids = [SagaId(f"order-{number}") for number in range(1_201)]
     await ledger.start(new(saga(ids[0])))
     await ledger.start(new(saga(ids[-1])))
     assert await ledger.write_counts(ids) == {ids[0]: 1, ids[-1]: 1}
 
 
-async def test_a_saga_that_cannot_be_read_is_counted(rig: Rig, ledger: Ledger) -> None:
-    """A damaged row is no reason not to tell of the others, and it has a count itself (L2)."""
+async def test_unreadable_saga_is_counted(rig: Rig, ledger: Ledger) -> None:
+    """L2: a corrupt row hides no count."""
     ids = [SagaId("order-1"), SagaId("order-2")]
     for saga_id in ids:
         await ledger.start(new(saga(saga_id)))

@@ -1,4 +1,4 @@
-"""Decisions about stored sagas: whole or not at all, under one guard, recognised when they are sent again."""
+"""Decisions are atomic, version-checked and idempotent."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SAGA = SagaId("order-1")
 
 
 async def test_a_decision_is_loaded_as_it_was_appended(ledger: Ledger) -> None:
-    """S11: what append answered for is what the ledger holds."""
+    """S11: the ledger holds what it acknowledged."""
     value = saga("order-1")
     await ledger.start(new(value))
     changed = advanced(value, "authorize", time=after(1))
@@ -38,7 +38,7 @@ async def test_a_decision_is_loaded_as_it_was_appended(ledger: Ledger) -> None:
 
 
 async def test_every_field_survives(ledger: Ledger) -> None:
-    """S11: nothing that a saga, an intent, an attempt or a dead letter holds is lost or changed on the way."""
+    """S11: sagas, intents, attempts and dead letters round-trip unchanged."""
     value = saga("order-1")
     everything = full("order-1")
     begun = replace(
@@ -51,7 +51,6 @@ async def test_every_field_survives(ledger: Ledger) -> None:
 
 
 async def test_only_listed_rows_change(ledger: Ledger) -> None:
-    """A write changes the intents that it lists, and what a saga was started with never changes."""
     value = saga("order-1")
     await ledger.start(new(value))
     announced = replace(value, intents=(*value.intents, intent("authorize")))
@@ -60,8 +59,7 @@ async def test_only_listed_rows_change(ledger: Ledger) -> None:
     assert await ledger.load(SAGA) == stored(announced, 2)
 
 
-async def test_intents_keep_the_order_of_their_announcement(ledger: Ledger) -> None:
-    """Intents and dead letters come back in the order in which the saga has them."""
+async def test_intents_and_dead_letters_keep_their_order(ledger: Ledger) -> None:
     value = saga("order-1")
     await ledger.start(new(value))
     for version, step in enumerate(("ship", "authorize"), start=1):
@@ -73,7 +71,6 @@ async def test_intents_keep_the_order_of_their_announcement(ledger: Ledger) -> N
 
 
 async def test_a_decision_on_an_old_version_is_superseded(ledger: Ledger) -> None:
-    """A decision is applied only on the version that it saw; else it learns what stands now."""
     value = saga("order-1")
     await ledger.start(new(value))
     first = advanced(value, "authorize", time=after(1))
@@ -84,8 +81,7 @@ async def test_a_decision_on_an_old_version_is_superseded(ledger: Ledger) -> Non
     assert await ledger.load(SAGA) == stored(first, 2)
 
 
-async def test_a_decision_about_a_saga_of_nobody_is_superseded(ledger: Ledger) -> None:
-    """Only the owner decides."""
+async def test_decision_on_unowned_saga_is_superseded(ledger: Ledger) -> None:
     value = saga("order-1")
     await ledger.start(new(value, owner=None))
     with pytest.raises(SupersededError) as caught:
@@ -93,14 +89,13 @@ async def test_a_decision_about_a_saga_of_nobody_is_superseded(ledger: Ledger) -
     assert caught.value.current == stored(value, 1, owner=None)
 
 
-async def test_a_decision_about_no_saga_is_refused(ledger: Ledger) -> None:
-    """There is nothing to reload, and repeating it is useless."""
+async def test_decision_on_missing_saga_is_refused(ledger: Ledger) -> None:
     with pytest.raises(WriteRefusedError, match="order-1"):
         await ledger.append(write(advanced(saga("order-1"), "authorize", time=after(1)), 1))
 
 
-async def test_a_refused_decision_spoils_no_other(ledger: Ledger) -> None:
-    """L2: of decisions made at once the good ones are applied, whatever becomes of the others."""
+async def test_refused_decision_affects_no_other(ledger: Ledger) -> None:
+    """L2: the valid decisions of a batch are applied."""
     values = [saga(f"order-{number}") for number in range(20)]
     await asyncio.gather(*(ledger.start(new(value)) for value in values))
     decisions = [write(advanced(value, "authorize", time=after(1)), 1) for value in values]
@@ -114,7 +109,7 @@ async def test_a_refused_decision_spoils_no_other(ledger: Ledger) -> None:
 
 @pytest.mark.timeline
 async def test_b01_two_decisions_about_one_saga_at_once(ledger: Ledger) -> None:
-    """B1: of two decisions on one version that come together one is applied, and the other is told."""
+    """B1: one is applied and the other is superseded."""
     value = saga("order-1")
     await ledger.start(new(value))
     one = write(advanced(value, "authorize", time=after(1)), 1)
@@ -125,8 +120,7 @@ async def test_b01_two_decisions_about_one_saga_at_once(ledger: Ledger) -> None:
     assert await ledger.load(SAGA) == stored(one.saga, 2)
 
 
-async def test_a_decision_follows_another_without_waiting(ledger: Ledger) -> None:
-    """Decisions about one saga that are sent in order are applied in order."""
+async def test_queued_decisions_apply_in_order(ledger: Ledger) -> None:
     value = saga("order-1")
     await ledger.start(new(value))
     first = advanced(value, "authorize", time=after(1))
@@ -137,8 +131,8 @@ async def test_a_decision_follows_another_without_waiting(ledger: Ledger) -> Non
 
 
 @pytest.mark.timeline
-async def test_v16_a_decision_that_is_sent_again_is_recognised(ledger: Ledger) -> None:
-    """V16: an answer that was lost on the way is given again, and nothing is applied twice."""
+async def test_v16_resent_decision_is_recognised(ledger: Ledger) -> None:
+    """V16: a resend returns the same result and applies nothing twice."""
     value = saga("order-1")
     await ledger.start(new(value))
     decision = write(advanced(value, "authorize", time=after(1)), 1)
@@ -149,7 +143,7 @@ async def test_v16_a_decision_that_is_sent_again_is_recognised(ledger: Ledger) -
 
 @pytest.mark.timeline
 async def test_b03_one_nul_among_64_sagas(ledger: Ledger) -> None:
-    """B3: text that databases refuse neither fails its own saga nor the 63 others."""
+    """B3: unstorable text fails no saga in the batch."""
     values = [saga(f"order-{number}") for number in range(64)]
     await asyncio.gather(*(ledger.start(new(value)) for value in values))
     decisions = [write(advanced(value, "authorize", time=after(1)), 1) for value in values]
@@ -165,7 +159,7 @@ async def test_b03_one_nul_among_64_sagas(ledger: Ledger) -> None:
 
 
 async def test_an_ended_saga_is_kept(ledger: Ledger) -> None:
-    """S8, S9: an end is stored like everything else and stays."""
+    """S8, S9: a final state is stored permanently."""
     value = saga("order-1")
     await ledger.start(new(value))
     ended = replace(
@@ -176,8 +170,8 @@ async def test_an_ended_saga_is_kept(ledger: Ledger) -> None:
     assert await ledger.claim(now=after(10**12), limit=10, held=frozenset()) == []
 
 
-async def test_a_fenced_node_decides_nothing(rig: Rig) -> None:
-    """S7: after the fence nothing that this incarnation writes is applied, whatever it is."""
+async def test_fenced_node_cannot_write(rig: Rig) -> None:
+    """S7: every kind of write is rejected."""
     ledger = await opened(rig)
     value = saga("order-1")
     await ledger.start(new(value))

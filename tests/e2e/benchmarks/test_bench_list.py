@@ -21,7 +21,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import dialect_of
 from amends_coordinator.ledger.sql.dialect import SqlDialect
 from amends_coordinator.ledger.sql.read import listing, reads
-from amends_coordinator.ledger.sql.read.reads import Plans
+from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 from amends_coordinator.ledger.sql.write.tasks import put_definition
 from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
@@ -93,7 +93,7 @@ def ready(engine: Engine, dialect: SqlDialect) -> None:
 
 def now_of(connection: Connection) -> Instant:
     """When the newest saga was started."""
-    page = reads.list_sagas(connection, Plans(plan_of), SagaFilter(), limit=1, before=None)
+    page = reads.list_sagas(connection, PlanCache(plan_of), SagaFilter(), limit=1, before=None)
     return page.sagas[0].saga.created_time
 
 
@@ -102,8 +102,8 @@ def small_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds that are as small against these ledgers as the real ones are against a million."""
     monkeypatch.setattr(listing, "PROBE", 40)
     monkeypatch.setattr(listing, "FIRST_SLICE", 30)
-    monkeypatch.setattr(listing, "MOST_VISITS", 240)
-    monkeypatch.setattr(listing, "MOST_IN_WINDOW", 100)
+    monkeypatch.setattr(listing, "MAX_VISITS", 240)
+    monkeypatch.setattr(listing, "MAX_IN_WINDOW", 100)
 
 
 def grown(small: dict[str, int], big: dict[str, int], spare: int) -> dict[str, tuple[int, int]]:
@@ -119,7 +119,7 @@ def steps_on(path: Path, size: int) -> dict[str, int]:
     ready(writer, dialect)
     writer.dispose()
     fill(f"sqlite:///{path}", size, lambda _: None)
-    engine, plans, found = dialect.reader_engine(1), Plans(plan_of), dict[str, int]()
+    engine, plans, found = dialect.reader_engine(1), PlanCache(plan_of), dict[str, int]()
     with engine.connect() as connection:
         for name, wanted in questions(now_of(connection)).items():
             calls = count()
@@ -149,7 +149,7 @@ def visits_on(url: str, size: int) -> dict[str, int]:
     engine = dialect.writer_engine()
     ready(engine, dialect)
     fill(url, size, lambda _: None)
-    plans, found = Plans(plan_of), dict[str, int]()
+    plans, found = PlanCache(plan_of), dict[str, int]()
     with engine.connect() as connection:
         connection.exec_driver_sql("SET enable_seqscan = off")  # a small table may be read whole; a big one never
         for name, wanted in questions(now_of(connection)).items():

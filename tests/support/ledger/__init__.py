@@ -1,1 +1,1 @@
-"""Shared test helpers: ledger."""
+"""Helpers for ledger tests."""

@@ -1,4 +1,4 @@
-"""SQLite ledgers whose connections misbehave as a test tells them to."""
+"""Fault injection for SQLite ledgers."""
 
 from __future__ import annotations
 
@@ -14,28 +14,26 @@ from tests.support.ledger.sagas import DEFINITION, NODE, plan_of
 
 
 def make_file(folder: Path) -> Path:
-    """An empty ledger in a file."""
     path = folder / "ledger.sqlite3"
     path.write_bytes(empty_ledger())
     return path
 
 
 def dialect(path: Path, **connect_arguments: object) -> SqliteDialect:
-    """SQLite in this file, with little patience for other writers."""
     return SqliteDialect(make_url(f"sqlite:///{path}"), busy_timeout_ms=50, connect_arguments=connect_arguments)
 
 
-async def open_file(path: Path, *, patience_s: float = 10.0, **connect_arguments: object) -> SqlLedger:
-    """The ledger of this file, opened by `NODE`."""
-    ledger = SqlLedger(dialect(path, **connect_arguments), patience_s=patience_s)
+async def open_file(path: Path, *, retry_timeout_s: float = 10.0, **connect_arguments: object) -> SqlLedger:
+    ledger = SqlLedger(dialect(path, **connect_arguments), retry_timeout_s=retry_timeout_s)
     await ledger.open(NODE, plans=plan_of)
     await ledger.put_definition(DEFINITION)
     return ledger
 
 
 class Fault:
-    """How the next commits fail. `after`: once they are done, so that only the answer is lost; then `then_before`
-    becomes `before`, as nobody outside is quick enough to plant it between two of them.
+    """Counts how many commits fail `before` or `after` taking effect.
+
+    When `after` reaches zero, `then_before` becomes `before`. A test could not set it between two commits in time.
     """
 
     def __init__(self) -> None:
@@ -46,7 +44,6 @@ class Fault:
 
 
 def faulty(fault: Fault) -> type[sqlite3.Connection]:
-    """Connections whose commits fail as `fault` says."""
 
     class FaultyConnection(sqlite3.Connection):
         def commit(self) -> None:
@@ -65,7 +62,6 @@ def faulty(fault: Fault) -> type[sqlite3.Connection]:
 
 
 def query(path: Path, statement: str, *values: object) -> list[tuple[object, ...]]:
-    """What plain SQL shows, asked by an outsider."""
     connection = sqlite3.connect(path, timeout=10)
     try:
         return connection.execute(statement, values).fetchall()

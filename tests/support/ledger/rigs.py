@@ -1,4 +1,4 @@
-"""Adapters under test: how one storage is opened again and again, and how an incarnation of it is shut out or dies."""
+"""Test rigs that open, fence, crash and corrupt each ledger adapter."""
 
 from __future__ import annotations
 
@@ -27,51 +27,42 @@ from tests.support.ledger.sagas import DEFINITION, NODE, full, new, plan_of
 
 
 class Rig(Protocol):
-    """One storage."""
+    """Storage that outlives the adapters opened on it."""
 
     def ledger(self) -> Ledger:
-        """A new adapter on the storage, not opened yet."""
+        """Create an unopened adapter."""
         ...
 
     async def crash(self, ledger: Ledger) -> None:
-        """Let an opened adapter go without releasing anything."""
+        """Close an adapter without releasing its sagas."""
         ...
 
-    def fence(self, node: NodeId) -> None:
-        """Shut an incarnation out, from outside."""
-        ...
+    def fence(self, node: NodeId) -> None: ...
 
     def make_unreadable(self, saga_id: str) -> None:
-        """Change a stored saga so that this release can't read it."""
+        """Corrupt a stored saga."""
         ...
 
 
 class MemoryRig:
-    """The in-memory adapter on one store."""
-
     def __init__(self) -> None:
         self._store = MemoryStore()
 
     def ledger(self) -> Ledger:
-        """See the protocol."""
         return MemoryLedger(self._store)
 
     async def crash(self, ledger: Ledger) -> None:
-        """See the protocol."""
         assert isinstance(ledger, MemoryLedger)
         ledger.abandon()
 
     def fence(self, node: NodeId) -> None:
-        """See the protocol."""
         self._store.fence(node)
 
     def make_unreadable(self, saga_id: str) -> None:
-        """See the protocol."""
         lose_definition_of(self._store, SagaId(saga_id))
 
 
 def lose_definition_of(store: MemoryStore, saga_id: SagaId) -> None:
-    """Damage a saga: let it name a definition that isn't there."""
     record = store.records[saga_id]
     saga = record.stored.saga
     lost = dataclasses.replace(saga.plan, version=DefinitionVersion("lost"))
@@ -79,27 +70,21 @@ def lose_definition_of(store: MemoryStore, saga_id: SagaId) -> None:
 
 
 class SqliteRig:
-    """The SQL adapter on one SQLite file."""
-
     def __init__(self, folder: Path) -> None:
         self.path = folder / "ledger.sqlite3"
         self.path.write_bytes(empty_ledger())
 
     def ledger(self) -> Ledger:
-        """See the protocol."""
         return SqlLedger(SqliteDialect(make_url(f"sqlite:///{self.path}")))
 
     async def crash(self, ledger: Ledger) -> None:
-        """See the protocol."""
         assert isinstance(ledger, SqlLedger)
         await ledger.abandon()
 
     def fence(self, node: NodeId) -> None:
-        """See the protocol."""
         self._change("UPDATE node SET fenced = 1 WHERE node_id = ?", node)
 
     def make_unreadable(self, saga_id: str) -> None:
-        """See the protocol."""
         self._change("UPDATE intent SET state = 'SULKING' WHERE saga_id = ?", saga_id)
 
     def _change(self, statement: str, value: str) -> None:
@@ -108,28 +93,24 @@ class SqliteRig:
 
 
 class PostgresRig:
-    """The SQL adapter on one database of a PostgreSQL; who comes after a crash has a lease short enough to wait for."""
+    """PostgreSQL storage. After a crash it uses a lease that is short enough to wait for."""
 
     def __init__(self, url: str) -> None:
         self.url = url
         self._lease_s = LEASE_S
 
     def ledger(self) -> Ledger:
-        """See the protocol."""
         return open_ledger(self.url, lease_s=self._lease_s)
 
     async def crash(self, ledger: Ledger) -> None:
-        """See the protocol."""
         assert isinstance(ledger, SqlLedger)
         await ledger.abandon()
         self._lease_s = SHORT_LEASE_S
 
     def fence(self, node: NodeId) -> None:
-        """See the protocol."""
         self._change("UPDATE node SET fenced = true WHERE node_id = %s", node)
 
     def make_unreadable(self, saga_id: str) -> None:
-        """See the protocol."""
         self._change("UPDATE intent SET state = 'SULKING' WHERE saga_id = %s", saga_id)
 
     def _change(self, statement: LiteralString, value: str) -> None:
@@ -139,7 +120,7 @@ class PostgresRig:
 
 @cache
 def empty_ledger() -> bytes:
-    """A SQLite file with an empty ledger: made once per process, because that takes longer than most tests."""
+    """Return an empty SQLite ledger. It is cached, because migrating takes longer than most tests."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "empty.sqlite3"
         upgrade(f"sqlite:///{path}")
@@ -147,14 +128,14 @@ def empty_ledger() -> bytes:
 
 
 LEASE_S = 6.0
-"""Half of it is what a transaction on PostgreSQL may stand still for: no machine is so busy."""
+"""Long enough that no transaction idles for half of it on a busy machine."""
 
 SHORT_LEASE_S = 1.0
-"""On PostgreSQL a crashed incarnation is fenced only after a whole lease of the next one."""
+"""On PostgreSQL a node waits for a whole lease before it fences a crashed one."""
 
 
 async def opened(rig: Rig, node: NodeId = NODE, *, plans: Callable[[StoredDefinition], Plan] = plan_of) -> Ledger:
-    """An adapter opened for an incarnation, with the definition that the tests' sagas run."""
+    """Open an adapter and store the test definition."""
     ledger = rig.ledger()
     await ledger.open(node, plans=plans)
     await ledger.put_definition(DEFINITION)

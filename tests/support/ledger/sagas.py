@@ -1,4 +1,4 @@
-"""Sagas to store: small ones, and one that uses everything that a row can hold."""
+"""Builders for the sagas that ledger tests store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from amends_coordinator.core.model.states import (
 from amends_coordinator.ports.ledger import NewSaga, StoredSaga, Write
 
 START = Instant(1_796_000_000_000_001)
-"""When the sagas of these tests begin."""
 
 NODE = NodeId("node-1")
 
@@ -29,7 +28,7 @@ _RETRY = RetryPlan(initial_delay_us=1, maximum_delay_us=2, total_timeout_us=3, m
 
 
 def plan_of(definition: StoredDefinition) -> Plan:
-    """What the adapters are opened with: three retriable steps, named by the definition."""
+    """Return a plan with three retriable steps."""
     calls = CallPlan(method="shop.v1.ShopService/Do", timeout_us=5, retry=_RETRY)
     names = (StepName("reserve"), StepName("authorize"), StepName("ship"))
     steps = tuple(StepPlan(name=name, kind=StepKind.RETRIABLE, after=(), action=calls) for name in names)
@@ -42,12 +41,10 @@ DEFINITION = StoredDefinition(
 
 
 def after(microseconds: int) -> Instant:
-    """An instant after `START`."""
     return Instant(START + microseconds)
 
 
 def intent(step: str, *, time: Instant = START, node: NodeId = NODE) -> Intent:
-    """An intent whose first attempt is on its way."""
     return Intent(
         step=StepName(step),
         direction=Direction.ACTION,
@@ -61,7 +58,6 @@ def intent(step: str, *, time: Instant = START, node: NodeId = NODE) -> Intent:
 
 
 def succeeded(pending: Intent, *, time: Instant) -> Intent:
-    """The intent after its attempt succeeded."""
     ended = replace(pending.attempts[-1], end_time=time, status_code="OK", outcome=Outcome.SUCCEEDED)
     return replace(
         pending,
@@ -73,7 +69,7 @@ def succeeded(pending: Intent, *, time: Instant) -> Intent:
 
 
 def saga(saga_id: str, *, time: Instant = START, due_time: Instant | None = None) -> Saga:
-    """A saga as its start decides it: the first step's intent announced, due in case of a crash."""
+    """Return a new saga with its first intent pending."""
     return Saga(
         id=SagaId(saga_id),
         plan=plan_of(DEFINITION),
@@ -88,12 +84,11 @@ def saga(saga_id: str, *, time: Instant = START, due_time: Instant | None = None
 
 
 def new(value: Saga, *, request: str = "request-1", owner: NodeId | None = NODE) -> NewSaga:
-    """The start of a saga, by a request with its own token."""
     return NewSaga(saga=value, start_token=request, owner=owner, input_hash=b"\x01hash", input_hash_recipe="sha256-v1")
 
 
 def advanced(value: Saga, step: str, *, time: Instant) -> Saga:
-    """The saga after its last intent succeeded and the next one is announced."""
+    """Return the saga after its last intent succeeded and the next one was added."""
     done = succeeded(value.intents[-1], time=time)
     return replace(
         value, intents=(*value.intents[:-1], done, intent(step, time=time)), due_time=time, updated_time=time
@@ -101,12 +96,12 @@ def advanced(value: Saga, step: str, *, time: Instant) -> Saga:
 
 
 def write(value: Saga, seen_version: int) -> Write:
-    """A decision that ends in this saga, listing its last two intents."""
+    """Return a write that lists the saga's last two intents."""
     return Write(saga=value, seen_version=seen_version, intents=value.intents[-2:])
 
 
 def full(saga_id: str) -> Saga:
-    """A saga whose every field says something."""
+    """Return a saga with every field set."""
     failure = Failure(
         step=StepName("ship"),
         reason="NO_CARRIER",
@@ -177,5 +172,4 @@ def _letter(
 
 
 def stored(value: Saga, version: int, owner: NodeId | None = NODE) -> StoredSaga:
-    """What the ledger is expected to hold."""
     return StoredSaga(saga=value, version=version, owner=owner)

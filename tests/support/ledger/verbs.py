@@ -1,4 +1,4 @@
-"""What the tests of people's writes share: audit entries, causes of aborts, sagas with open dead letters."""
+"""Builders for audit entries, abort causes and dead-lettered sagas."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from tests.support.ledger.sagas import after, new, saga
 
 
 def entry(saga_id: str, number: int = 1, *, letter: str | None = None, time: Instant | None = None) -> AuditEntry:
-    """What somebody did, as it is kept."""
     return AuditEntry(
         id=f"audit-{number}",
         saga_id=SagaId(saga_id),
@@ -27,7 +26,6 @@ def entry(saga_id: str, number: int = 1, *, letter: str | None = None, time: Ins
 
 
 def cause(message: str = "the customer left", *, time: Instant | None = None) -> Failure:
-    """Why somebody asks for an abort."""
     return Failure(
         step=None, reason="ABORTED", status_code="", message=message, time=after(50) if time is None else time
     )
@@ -41,7 +39,6 @@ def letter(
     reason: DeadLetterReason = DeadLetterReason.BUDGET_SPENT,
     time: Instant | None = None,
 ) -> DeadLetter:
-    """An open dead letter of a step's action."""
     return DeadLetter(
         id=DeadLetterId(f"{saga_id}/{step}/action/{number}"),
         step=StepName(step),
@@ -53,26 +50,25 @@ def letter(
 
 
 def parked(saga_id: str, *letters: DeadLetter, code: str = "UNAVAILABLE") -> Saga:
-    """A saga whose step is parked, with these dead letters (one unless given)."""
     value = saga(saga_id)
     waiting = replace(value.intents[0], state=IntentState.PARKED, last_code=code, last_error="no answer")
     return replace(value, intents=(waiting,), dead_letters=letters or (letter(saga_id),), due_time=None)
 
 
 async def put(ledger: Ledger, value: Saga) -> Saga:
-    """Store a saga: its start, then one decision that makes it so. Its version is 2 afterwards."""
+    """Store a saga with a start and one decision, which leaves it at version 2."""
     await ledger.start(new(saga(value.id)))
     await ledger.append(write(value, 1))
     return value
 
 
 def write(value: Saga, seen_version: int) -> Write:
-    """A decision that lists everything."""
+    """Return a write that lists all intents and dead letters."""
     return Write(saga=value, seen_version=seen_version, intents=value.intents, dead_letters=value.dead_letters)
 
 
 def retried(value: Saga, *, time: Instant) -> Saga:
-    """What a retry decides: the call waits for its time, which is now, and the dead letters are closed."""
+    """Return the saga after a retry: its call is due and its dead letters are closed."""
     again = replace(value.intents[0], state=IntentState.PENDING, next_attempt_time=time, updated_time=time)
     closed = tuple(replace(each, closed_time=time) for each in value.dead_letters)
     return replace(value, intents=(again,), dead_letters=closed, due_time=time, updated_time=time)

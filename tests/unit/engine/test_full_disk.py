@@ -63,7 +63,7 @@ async def test_no_intent_so_no_call(tmp_path: Path) -> None:
             return replace(await succeed(request), response=DoResponse(effect_id="x" * 40_000).SerializeToString())
         return await succeed(request)
 
-    ledger = SqlLedger(dialect(make_file(tmp_path), factory=Disk), patience_s=0.1)
+    ledger = SqlLedger(dialect(make_file(tmp_path), factory=Disk), retry_timeout_s=0.1)
     async with rig(ledger, answer=answer) as stage:
         await stage.start("s")
         await answered.wait()

@@ -1,1 +1,1 @@
-"""What only one adapter of the ledger does, or does in a way that the port doesn't tell."""
+"""Ledger code that needs no database."""

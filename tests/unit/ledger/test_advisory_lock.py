@@ -1,4 +1,4 @@
-"""One process per ledger on PostgreSQL: an advisory lock that can be lost, and a lease before anybody is fenced."""
+"""The advisory lock on PostgreSQL, and the lease that precedes fencing."""
 
 from __future__ import annotations
 
@@ -38,7 +38,6 @@ asyncio.run(hold())
 
 
 def end_session_of_the_lock(url: str) -> None:
-    """End the session that holds the lock, as an administrator does."""
     ended = ask(
         url,
         "SELECT pg_terminate_backend(pid, 5000) FROM pg_locks JOIN pg_stat_activity USING (pid) "
@@ -48,14 +47,13 @@ def end_session_of_the_lock(url: str) -> None:
 
 
 def start_holder(url: str) -> subprocess.Popen[bytes]:
-    """A process that opens the ledger and keeps it."""
     checkout = Path(__file__).resolve().parents[3]
     return subprocess.Popen([sys.executable, "-c", HOLDER, url], cwd=checkout, stdout=subprocess.PIPE)
 
 
 @pytest.mark.crash
 async def test_a_second_process_is_refused_until_the_first_is_killed(postgres_ledger: str) -> None:
-    """S7, L1: the refusal says who has it; kill -9 gives the lock back, and a lease later the dead one's sagas."""
+    """S7, L1: the error names the holder, and its sagas are released one lease after it is killed."""
     holder = start_holder(postgres_ledger)
     try:
         assert holder.stdout is not None
@@ -78,8 +76,8 @@ async def test_a_second_process_is_refused_until_the_first_is_killed(postgres_le
         holder.communicate()
 
 
-async def test_who_starts_right_after_another_waits_for_its_session_to_end(postgres_ledger: str) -> None:
-    """L1: the server notices only after a while that a process is gone; its successor isn't refused for that."""
+async def test_successor_waits_for_previous_session(postgres_ledger: str) -> None:
+    """L1: a quick restart is not refused."""
     before, _ = await open_server(postgres_ledger)
     ledger = SqlLedger(FaultyDialect(postgres_ledger))
     opening = asyncio.create_task(ledger.open(NEXT, plans=plan_of))
@@ -93,8 +91,8 @@ async def test_who_starts_right_after_another_waits_for_its_session_to_end(postg
     await ledger.close()
 
 
-async def test_after_a_graceful_stop_nobody_waits(postgres_ledger: str) -> None:
-    """L1: a process that gave its ledger back fenced itself, so the next one begins at once."""
+async def test_no_lease_wait_after_graceful_stop(postgres_ledger: str) -> None:
+    """L1: a node fences itself when it closes the ledger."""
     ledger = open_ledger(postgres_ledger, lease_s=60)
     await ledger.open(NODE, plans=plan_of)
     await ledger.close()
@@ -105,9 +103,7 @@ async def test_after_a_graceful_stop_nobody_waits(postgres_ledger: str) -> None:
 
 
 async def test_a_lost_lock_ends_the_incarnation(postgres_ledger: str) -> None:
-    """S7: a process that lost its lock writes nothing any more, although it is alive and nobody has fenced it; whoever
-    comes next waits for a lease and takes its sagas.
-    """
+    """S7: a process that lost its lock stops writing before it is fenced."""
     ledger, _ = await open_server(postgres_ledger)
     value = saga("order-1")
     await ledger.start(new(value))
@@ -127,8 +123,8 @@ async def test_a_lost_lock_ends_the_incarnation(postgres_ledger: str) -> None:
     await again.close()
 
 
-async def test_a_lock_that_is_lost_while_its_holder_waits_for_the_lease(postgres_ledger: str) -> None:
-    """S7: nobody is fenced by a process that did not hold the lock for the whole lease."""
+async def test_lock_lost_during_lease_wait(postgres_ledger: str) -> None:
+    """S7: a node fences others only after holding the lock for a whole lease."""
     ledger, _ = await open_server(postgres_ledger)
     await ledger.abandon()
     again = SqlLedger(FaultyDialect(postgres_ledger, lease_s=3))
@@ -140,11 +136,9 @@ async def test_a_lock_that_is_lost_while_its_holder_waits_for_the_lease(postgres
     assert ask(postgres_ledger, "SELECT fenced FROM node WHERE node_id = %s", NODE) == [(False,)]
 
 
-async def test_a_server_that_starts_again(postgres: PostgresServer, postgres_ledger: str) -> None:
-    """S7, L1: with the server goes the lock. While it is away everything holds still; once it is back this incarnation
-    is over, because nobody knows who had the lock meanwhile.
-    """
-    ledger, _ = await open_server(postgres_ledger, patience_s=0.2)
+async def test_server_restart_ends_the_incarnation(postgres: PostgresServer, postgres_ledger: str) -> None:
+    """S7, L1: writes are unavailable during the outage and fenced after it."""
+    ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.2)
     value = saga("order-1")
     await ledger.start(new(value))
     decision = write(advanced(value, "authorize", time=after(1)), 1)
@@ -170,7 +164,6 @@ async def test_a_server_that_starts_again(postgres: PostgresServer, postgres_led
 
 
 async def test_two_ledgers_in_one_database(postgres_ledger: str) -> None:
-    """Each schema of a database can hold a ledger; they lock nobody out."""
     ask(postgres_ledger, "CREATE SCHEMA other")
     other_url = f"{postgres_ledger}?options=-csearch_path%3Dother"
     try:

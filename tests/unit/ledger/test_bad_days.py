@@ -1,4 +1,4 @@
-"""A database that fails: answers that get lost, commits that fail, other writers, data it refuses."""
+"""SQLite failures: lost responses, failed commits, other writers and rejected data."""
 
 from __future__ import annotations
 
@@ -31,19 +31,17 @@ from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, p
 from tests.support.waiting import eventually
 
 
-async def opened_with(fault: Fault, folder: Path, *, patience_s: float = 10.0) -> SqlLedger:
-    """A ledger whose commits fail as `fault` says."""
-    return await open_file(make_file(folder), patience_s=patience_s, factory=faulty(fault))
+async def opened_with(fault: Fault, folder: Path, *, retry_timeout_s: float = 10.0) -> SqlLedger:
+    return await open_file(make_file(folder), retry_timeout_s=retry_timeout_s, factory=faulty(fault))
 
 
 def start(script: str) -> subprocess.Popen[bytes]:
-    """A Python process that runs the script."""
     return subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE)
 
 
 @pytest.mark.timeline
-async def test_v16_a_lost_commit_answer(tmp_path: Path) -> None:
-    """V16: decisions and starts whose commit answer was lost are sent again and applied exactly once."""
+async def test_v16_lost_commit_response(tmp_path: Path) -> None:
+    """V16: decisions and starts are resent and applied exactly once."""
     fault = Fault()
     ledger = await opened_with(fault, tmp_path)
     values = [saga(f"order-{number}") for number in range(10)]
@@ -61,8 +59,8 @@ async def test_v16_a_lost_commit_answer(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeline
-async def test_v22_a_lost_commit_answer_and_an_operators_write_in_between(tmp_path: Path) -> None:
-    """V22: a decision that is stored is recognised, although a non-owner has written the saga since."""
+async def test_v22_lost_commit_response_then_operator_write(tmp_path: Path) -> None:
+    """V22: the stored decision is still recognised."""
     path = make_file(tmp_path)
 
     class Interrupted(sqlite3.Connection):
@@ -88,8 +86,7 @@ async def test_v22_a_lost_commit_answer_and_an_operators_write_in_between(tmp_pa
     await ledger.close()
 
 
-async def test_a_commit_that_fails_is_made_again(tmp_path: Path) -> None:
-    """A transaction that was not committed is sent again; the caller notices nothing."""
+async def test_failed_commit_is_retried(tmp_path: Path) -> None:
     fault = Fault()
     ledger = await opened_with(fault, tmp_path)
     fault.before = 3
@@ -101,10 +98,10 @@ async def test_a_commit_that_fails_is_made_again(tmp_path: Path) -> None:
     await ledger.close()
 
 
-async def test_an_answer_that_stays_lost_is_recognised_when_the_caller_repeats(tmp_path: Path) -> None:
-    """V16: after LedgerUnavailableError the same write, sent again, is applied once, whether it was stored or not."""
+async def test_caller_retry_after_lost_response(tmp_path: Path) -> None:
+    """V16: the write is applied once, whether or not it was already stored."""
     fault = Fault()
-    ledger = await opened_with(fault, tmp_path, patience_s=0.2)
+    ledger = await opened_with(fault, tmp_path, retry_timeout_s=0.2)
     value = saga("order-1")
     await ledger.start(new(value))
     decision = write(advanced(value, "authorize", time=after(1)), 1)
@@ -117,10 +114,9 @@ async def test_an_answer_that_stays_lost_is_recognised_when_the_caller_repeats(t
     await ledger.close()
 
 
-async def test_callers_are_told_in_time_and_later_ones_are_served(tmp_path: Path) -> None:
-    """A database that others keep locked: LedgerUnavailableError in bounded time, and it recovers."""
+async def test_locked_database_times_out_then_recovers(tmp_path: Path) -> None:
     path = make_file(tmp_path)
-    ledger = await open_file(path, patience_s=0.3)
+    ledger = await open_file(path, retry_timeout_s=0.3)
     with closing(sqlite3.connect(path)) as outside:
         outside.execute("BEGIN IMMEDIATE")
         begun = time.monotonic()
@@ -141,7 +137,6 @@ async def test_callers_are_told_in_time_and_later_ones_are_served(tmp_path: Path
 
 
 async def test_a_short_outage_is_not_noticed(tmp_path: Path) -> None:
-    """Whoever waits less than the patience is served when the database is back, without asking again."""
     path = make_file(tmp_path)
     ledger = await open_file(path)
     with closing(sqlite3.connect(path)) as outside:
@@ -154,7 +149,7 @@ async def test_a_short_outage_is_not_noticed(tmp_path: Path) -> None:
 
 
 async def test_f16_an_outside_process_writes_to_the_file(tmp_path: Path) -> None:
-    """F16: 50 sagas at once beside another writer: nothing fails, and "locked" reaches nobody."""
+    """F16: 50 concurrent sagas succeed beside another writer."""
     path = make_file(tmp_path)
     ledger = await open_file(path)
     script = (
@@ -187,8 +182,8 @@ async def test_f16_an_outside_process_writes_to_the_file(tmp_path: Path) -> None
     await ledger.close()
 
 
-async def test_data_that_is_refused_is_refused_alone(tmp_path: Path) -> None:
-    """B3, L2: one value that no database takes fails its own decision; 63 others are applied."""
+async def test_invalid_data_fails_only_its_decision(tmp_path: Path) -> None:
+    """B3, L2: the other 63 decisions are applied."""
     ledger = await open_file(make_file(tmp_path))
     values = [saga(f"order-{number}") for number in range(64)]
     await asyncio.gather(*(ledger.start(new(value)) for value in values))
@@ -211,7 +206,6 @@ async def test_data_that_is_refused_is_refused_alone(tmp_path: Path) -> None:
 
 
 async def test_a_registration_with_bad_data_is_refused(tmp_path: Path) -> None:
-    """A task of its own that the database refuses is told so and spoils nothing."""
     ledger = await open_file(make_file(tmp_path))
     with pytest.raises(WriteRefusedError):
         await ledger.put_definition(dataclasses.replace(DEFINITION, name="other", created_time=after(10**18)))
@@ -220,7 +214,7 @@ async def test_a_registration_with_bad_data_is_refused(tmp_path: Path) -> None:
 
 
 async def test_a_full_disk(tmp_path: Path) -> None:
-    """S1: where nothing can be stored nothing is answered as stored; with space again it goes on by itself."""
+    """S1: nothing is acknowledged while the disk is full, and writes resume afterwards."""
 
     class Bounded(sqlite3.Connection):
         pages = 10_000
@@ -230,13 +224,13 @@ async def test_a_full_disk(tmp_path: Path) -> None:
             self.execute(f"PRAGMA max_page_count = {Bounded.pages}")
 
     path = make_file(tmp_path)
-    ledger = await open_file(path, patience_s=0.2, factory=Bounded)
+    ledger = await open_file(path, retry_timeout_s=0.2, factory=Bounded)
     value = saga("order-1")
     await ledger.start(new(value))
     Bounded.pages = 1
     big = replace(advanced(value, "authorize", time=after(1)), output=b"x" * 1_000_000)
     await ledger.abandon()
-    ledger = await open_file(path, patience_s=0.2, factory=Bounded)
+    ledger = await open_file(path, retry_timeout_s=0.2, factory=Bounded)
     (found,) = await ledger.claim(now=after(1), limit=1, held=frozenset())
     with pytest.raises(LedgerUnavailableError, match="the disk is full"):
         await ledger.append(write(big, found.version))
@@ -246,10 +240,9 @@ async def test_a_full_disk(tmp_path: Path) -> None:
     await ledger.close()
 
 
-async def test_closing_without_a_database_frees_the_ledger(tmp_path: Path) -> None:
-    """Whoever stops while the database is away says so, and the next process is not locked out."""
+async def test_close_during_outage_releases_lock(tmp_path: Path) -> None:
     path = make_file(tmp_path)
-    ledger = await open_file(path, patience_s=0.2)
+    ledger = await open_file(path, retry_timeout_s=0.2)
     await ledger.start(new(saga("order-1")))
     with closing(sqlite3.connect(path)) as outside:
         outside.execute("BEGIN IMMEDIATE")
@@ -260,8 +253,7 @@ async def test_closing_without_a_database_frees_the_ledger(tmp_path: Path) -> No
     await again.close()
 
 
-async def test_a_saga_of_a_newer_release(tmp_path: Path) -> None:
-    """A format that this release doesn't know is neither claimed nor guessed at."""
+async def test_saga_of_newer_format_is_not_claimed(tmp_path: Path) -> None:
     path = make_file(tmp_path)
     ledger = await open_file(path)
     await ledger.start(new(saga("order-1"), owner=None))
@@ -273,8 +265,7 @@ async def test_a_saga_of_a_newer_release(tmp_path: Path) -> None:
     await ledger.close()
 
 
-async def test_a_caller_that_leaves_changes_nothing(tmp_path: Path) -> None:
-    """A cancelled caller's decision is made all the same, and nobody else is disturbed."""
+async def test_cancelled_write_is_still_applied(tmp_path: Path) -> None:
     ledger = await open_file(make_file(tmp_path))
     leaving = asyncio.ensure_future(ledger.start(new(saga("order-1"))))
     await asyncio.sleep(0)
@@ -284,8 +275,7 @@ async def test_a_caller_that_leaves_changes_nothing(tmp_path: Path) -> None:
     await ledger.close()
 
 
-async def test_a_lost_answer_while_the_ledger_is_taken(tmp_path: Path) -> None:
-    """Taking the ledger is safe to repeat: one row of the node, everything released once."""
+async def test_lost_commit_response_during_open(tmp_path: Path) -> None:
     path = make_file(tmp_path)
     ledger = await open_file(path)
     await ledger.start(new(saga("order-1")))

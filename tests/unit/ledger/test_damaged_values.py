@@ -1,4 +1,4 @@
-"""What SQLite lets anybody put into a column: whatever it is, it is one saga that can't be read, and no more."""
+"""A value of the wrong type in SQLite makes only its own saga unreadable."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ OF_THE_ROW = {
 }
 
 
-async def test_a_damaged_count_of_writes_is_one_that_nobody_has_seen(tmp_path: Path) -> None:
-    """L2: whoever watches the saga looks at it and finds that it can't be read; who watches others is told as ever."""
+async def test_corrupt_write_count_triggers_reload(tmp_path: Path) -> None:
+    """L2: watchers of other sagas are unaffected."""
     path = make_file(tmp_path)
     ledger = await open_file(path)
     for saga_id in ("bad", "worse", "good"):
@@ -57,8 +57,8 @@ async def test_a_damaged_count_of_writes_is_one_that_nobody_has_seen(tmp_path: P
 @pytest.mark.parametrize(
     "damage", [*OF_CALLS.values(), *OF_THE_ROW.values()], ids=lambda text: text.partition("SET ")[2]
 )
-async def test_a_damaged_value_is_one_saga_that_cannot_be_read(tmp_path: Path, damage: str) -> None:
-    """L1, L2: others of the same batch are claimed and listed; it gets a dead letter that says what is wrong."""
+async def test_corrupt_value_affects_one_saga(tmp_path: Path, damage: str) -> None:
+    """L1, L2: it is dead-lettered, and the others are claimed and listed."""
     path = make_file(tmp_path)
     ledger = await open_file(path)
     for saga_id in ("bad", "fine", "good"):

@@ -22,14 +22,12 @@ from tests.support.ledger.sagas import advanced, after, new, saga, succeeded, wr
 
 @pytest_asyncio.fixture
 async def ledger(tmp_path: Path) -> AsyncIterator[SqlLedger]:
-    """An open ledger in a file."""
     ledger = await open_file(make_file(tmp_path))
     yield ledger
     await ledger.close()
 
 
 def committed(value: Saga) -> Saga:
-    """The saga after its last step succeeded."""
     last = succeeded(value.intents[-1], time=after(9))
     return replace(
         value, state=SagaState.COMMITTED, intents=(*value.intents[:-1], last), due_time=None, ended_time=after(9)
@@ -37,7 +35,6 @@ def committed(value: Saga) -> Saga:
 
 
 async def run(ledger: SqlLedger, saga_id: str) -> None:
-    """All the decisions of a saga of three steps."""
     value = saga(saga_id)
     await ledger.start(new(value))
     version = 1
@@ -49,14 +46,12 @@ async def run(ledger: SqlLedger, saga_id: str) -> None:
 
 
 async def test_a_saga_alone_costs_a_transaction_per_step_plus_one(ledger: SqlLedger) -> None:
-    """The outcome of a step and the intent of the next share a transaction: three steps need four."""
     before = ledger.statistics.commits
     await run(ledger, "order-1")
     assert ledger.statistics.commits - before == 4
 
 
-async def test_sagas_at_once_share_transactions(ledger: SqlLedger) -> None:
-    """64 sagas at once need nowhere near 64 times the transactions of one."""
+async def test_concurrent_sagas_share_transactions(ledger: SqlLedger) -> None:
     before = ledger.statistics
     await asyncio.gather(*(run(ledger, f"order-{number}") for number in range(64)))
     done = ledger.statistics
@@ -66,17 +61,14 @@ async def test_sagas_at_once_share_transactions(ledger: SqlLedger) -> None:
     assert await ledger.count_by_state() == {SagaState.COMMITTED: 64}
 
 
-async def test_a_flood_is_cut_into_batches(ledger: SqlLedger) -> None:
-    """However much waits, no transaction grows without bound, and everything is answered."""
+async def test_batch_size_is_bounded(ledger: SqlLedger) -> None:
     results = await asyncio.gather(*(ledger.start(new(saga(f"order-{number}"))) for number in range(1200)))
     assert all(result.started for result in results)
     assert ledger.statistics.largest_batch <= 512
 
 
-async def test_what_is_decided_while_a_transaction_begins_joins_it(tmp_path: Path) -> None:
-    """L2: nothing waits for a second transaction that the first can still take along; what comes later about a saga
-    that is in it does.
-    """
+async def test_late_decisions_join_the_open_batch(tmp_path: Path) -> None:
+    """L2: only a second decision for the same saga waits for the next batch."""
     begun, may_go_on = threading.Event(), threading.Event()
 
     class Slow(sqlite3.Connection):

@@ -1,4 +1,4 @@
-"""What the writer remembers of its last writes, and what that spares: columns that don't change."""
+"""Partial updates based on the writer's cache of last writes."""
 
 from __future__ import annotations
 
@@ -14,10 +14,9 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.ids import Instant, StepName
 from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import Direction
-from amends_coordinator.ledger.sql import encode as rows
-from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ledger.sql import encode, schema
 from amends_coordinator.ledger.sql.instants import instant_to_text
-from amends_coordinator.ledger.sql.sqlite.direct import UnlikeSeen
+from amends_coordinator.ledger.sql.sqlite.direct import Guard
 from amends_coordinator.ledger.sql.write import last_writes
 from amends_coordinator.ledger.sql.write.batch import Statements
 from amends_coordinator.ledger.sql.write.last_writes import LastWrites
@@ -31,22 +30,24 @@ ROWS_OF_THEIR_OWN = {"intents"}
 
 
 def rest_of_row(value: Saga) -> dict[str, object]:
-    """What a decision writes into a saga's row, but for what moves with every one."""
-    row = rows.saga_update(write(value, 1), "", lambda time: None if time is None else instant_to_text(time))
-    return {name: cell for name, cell in zip(rows.SAGA_CHANGES, row, strict=False) if name not in rows.SAGA_MOVES}
+    """Return the saga columns of a decision, except the progress columns."""
+    row = encode.saga_update(write(value, 1), "", lambda time: None if time is None else instant_to_text(time))
+    return {
+        name: cell for name, cell in zip(encode.SAGA_CHANGES, row, strict=False) if name not in encode.SAGA_PROGRESS
+    }
 
 
 @pytest.mark.parametrize(
     "name", [name for name in Saga.__struct_fields__ if name not in NEVER_CHANGE | ROWS_OF_THEIR_OWN]
 )
-def test_no_change_of_a_row_is_taken_for_none(name: str) -> None:
-    """S11: whatever a decision changes is written: a saga only moves if the rest of its row is the same."""
+def test_partial_saga_update_loses_no_change(name: str) -> None:
+    """S11: a partial update is used only if the other columns are unchanged."""
     before = replace(saga("order-1"), updated_time=after(1), progress_time=after(1), deadline_time=after(1))
     change: dict[str, Any] = {name: getattr(full("order-1"), name)}  # Any: each field has a type of its own
     later = replace(before, **change)
     assert later != before
-    assert rows.only_moves(before, later) is (rest_of_row(before) == rest_of_row(later))
-    assert rows.only_moves(before, before)
+    assert encode.progress_only(before, later) is (rest_of_row(before) == rest_of_row(later))
+    assert encode.progress_only(before, before)
 
 
 CHANGED_INTENT = replace(
@@ -65,47 +66,43 @@ def as_text(time: Instant | None) -> str | None:
 
 
 def whole_row(value: Saga) -> dict[str, object]:
-    """The row of a saga's only intent."""
-    (row,) = rows.intents(value, value.intents, as_text).whole
-    return dict(zip(rows.INTENT_COLUMNS, row, strict=True))
+    (row,) = encode.intents(value, value.intents, as_text).whole
+    return dict(zip(encode.INTENT_COLUMNS, row, strict=True))
 
 
 @pytest.mark.parametrize("name", Intent.__struct_fields__)
-def test_no_change_of_an_intent_is_taken_for_none(name: str) -> None:
-    """S1, S11: whatever a decision changes of a stored intent is written: where only the columns that an answer changes
-    are, the rest of the row is the same.
-    """
+def test_partial_intent_update_loses_no_change(name: str) -> None:
+    """S1, S11: a partial update is used only if the other columns are unchanged."""
     before = saga("order-1")
     change: dict[str, Any] = {name: getattr(CHANGED_INTENT, name)}  # Any: each field has a type of its own
     later = replace(before, intents=(replace(before.intents[0], **change),))
-    written_ones = {*rows.INTENT_KEY, *rows.INTENT_CHANGES}  # the others stay as they were announced
+    written_ones = {*encode.INTENT_KEY, *encode.INTENT_CHANGES}  # the others stay as they were announced
     wanted = {column: cell for column, cell in whole_row(later).items() if column in written_ones}
     differing = {column for column, cell in wanted.items() if cell != whole_row(before)[column]}
     assert differing or name in {"method", "created_time"}
-    written = rows.intents(later, later.intents, as_text, stored=before.intents)
-    assert (len(written.settled), len(written.whole)) == ((1, 0) if differing <= {*rows.SETTLED_CHANGES} else (0, 1))
+    written = encode.intents(later, later.intents, as_text, stored=before.intents)
+    assert (len(written.settled), len(written.whole)) == ((1, 0) if differing <= {*encode.SETTLED_CHANGES} else (0, 1))
     for row in written.settled:
-        named = zip((*rows.SETTLED_CHANGES, *rows.INTENT_KEY), row, strict=True)
+        named = zip((*encode.SETTLED_CHANGES, *encode.INTENT_KEY), row, strict=True)
         assert whole_row(before) | dict(named) == whole_row(before) | wanted
 
 
 @pytest.mark.parametrize("name", [None, *Intent.__struct_fields__])
-def test_what_a_first_announcement_leaves_out_is_what_it_would_hold(name: str | None) -> None:
-    """S1: a new intent is written with constants only where these are its values."""
+def test_new_intent_constants_match_its_values(name: str | None) -> None:
+    """S1: a new intent uses the constants only if they are correct."""
     change: dict[str, Any] = {} if name is None else {name: getattr(CHANGED_INTENT, name)}  # Any: as above
     value = replace(saga("order-1"), intents=(replace(intent("reserve"), **change),))
-    written = rows.intents(value, value.intents, as_text, stored=())
+    written = encode.intents(value, value.intents, as_text, stored=())
     assert len(written.announced) + len(written.whole) == 1
     assert name is not None or written.announced
     with closing(sqlite3.connect(":memory:")) as database:
-        constants = database.execute(f"SELECT {', '.join(rows.ANNOUNCED_CONSTANTS.values())}").fetchone()
+        constants = database.execute(f"SELECT {', '.join(encode.ANNOUNCED_CONSTANTS.values())}").fetchone()
     for row in written.announced:
-        held = dict(zip((*rows.ANNOUNCED_COLUMNS, *rows.ANNOUNCED_CONSTANTS), (*row, *constants), strict=True))
+        held = dict(zip((*encode.ANNOUNCED_COLUMNS, *encode.ANNOUNCED_CONSTANTS), (*row, *constants), strict=True))
         assert held == whole_row(value)
 
 
-def test_payloads_take_a_bounded_part_of_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thousand sagas of 1 MiB are not kept for having been written; the newest write is recognised all the same."""
+def test_cached_payload_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(last_writes, "REMEMBERED_BYTES", 10)
     last = LastWrites(10)
     first, second, large = (write(replace(saga(f"order-{n}"), input=b"x" * n, intents=()), 1) for n in (4, 6, 11))
@@ -120,8 +117,8 @@ def test_payloads_take_a_bounded_part_of_the_memory(monkeypatch: pytest.MonkeyPa
     assert last.was_sent(large, "batch-3")
 
 
-def test_what_was_only_sent_says_nothing_about_the_row() -> None:
-    """V16, S11: until the commit is answered nobody knows what the row holds, but the write is recognised."""
+def test_unacknowledged_write_is_not_a_baseline() -> None:
+    """V16, S11: a resend is recognised, but the row's contents are unknown."""
     last = LastWrites(10)
     first = saga("order-1")
     decision = write(first, 1)
@@ -141,8 +138,7 @@ def test_what_was_only_sent_says_nothing_about_the_row() -> None:
     assert not last.was_sent(write(first, 2), "batch-2")
 
 
-def test_only_the_newest_are_remembered() -> None:
-    """However many sagas there are, memory stays bounded."""
+def test_cache_keeps_only_newest_writes() -> None:
     last = LastWrites(2)
     starts = [new(saga(f"order-{number}")) for number in range(3)]
     for start in (starts[0], starts[1], starts[0], starts[2]):
@@ -152,13 +148,11 @@ def test_only_the_newest_are_remembered() -> None:
     assert known == [True, False, True]
 
 
-async def test_a_write_that_was_never_stored_is_not_built_upon(tmp_path: Path) -> None:
-    """S11: a decision's commit fails for good, a person writes the saga, and the same comes of the next decision: it is
-    stored whole, although it changes nothing more than the first one would have left to change.
-    """
+async def test_failed_write_is_not_a_baseline(tmp_path: Path) -> None:
+    """S11: after a failed commit and an operator's write, the next row is written in full."""
     fault = Fault()
     path = make_file(tmp_path)
-    ledger = await open_file(path, patience_s=0.2, factory=faulty(fault))
+    ledger = await open_file(path, retry_timeout_s=0.2, factory=faulty(fault))
     value = saga("order-1")
     await ledger.start(new(value))
     passed = replace(advanced(value, "authorize", time=after(1)), point_of_no_return_passed=True)
@@ -174,10 +168,8 @@ async def test_a_write_that_was_never_stored_is_not_built_upon(tmp_path: Path) -
     await ledger.close()
 
 
-async def test_an_answer_whose_call_was_removed_is_refused(tmp_path: Path) -> None:
-    """S11: somebody has removed the row of a call by hand: its answer is not taken for written, others are, and whoever
-    looks at the saga anew can go on.
-    """
+async def test_update_of_deleted_intent_is_refused(tmp_path: Path) -> None:
+    """S11: the write is not acknowledged, and succeeds after a reload."""
     path = make_file(tmp_path)
     ledger = await open_file(path)
     value, other = saga("order-1"), saga("order-2")
@@ -188,16 +180,13 @@ async def test_an_answer_whose_call_was_removed_is_refused(tmp_path: Path) -> No
     lost, kept = (advanced(each, "authorize", time=after(1)) for each in (value, other))
     answers = await asyncio.gather(ledger.append(write(lost, 1)), ledger.append(write(kept, 1)), return_exceptions=True)
     assert isinstance(answers[0], WriteRefusedError)
-    assert "removed its row" in str(answers[0])
+    assert "row was deleted" in str(answers[0])
     assert answers[1] == 2
     assert await ledger.load(other.id) == stored(kept, 2)
     await ledger.close()
 
 
 async def test_columns_that_do_not_change_are_not_written(tmp_path: Path) -> None:
-    """A step that does nothing but move its saga on leaves the columns of most indexes alone; the next change of one is
-    written all the same.
-    """
     path = make_file(tmp_path)
     ledger = await open_file(path)
     value = saga("order-1")
@@ -220,8 +209,7 @@ async def test_columns_that_do_not_change_are_not_written(tmp_path: Path) -> Non
     await ledger.close()
 
 
-def test_no_condition_of_an_index_makes_a_table_for_each_row(tmp_path: Path) -> None:
-    """A list of three values in a condition would be a table that SQLite makes for each row of a saga it writes."""
+def test_index_conditions_need_no_temporary_table(tmp_path: Path) -> None:
     sqlite = dialect(make_file(tmp_path))
     engine = sqlite.writer_engine()
     written: list[str] = []
@@ -232,9 +220,9 @@ def test_no_condition_of_an_index_makes_a_table_for_each_row(tmp_path: Path) -> 
         driver.set_trace_callback(written.append)
         statements = Statements(sqlite, engine.dialect)
         value = saga("order-1")
-        statements.insert_saga.run(connection, [rows.saga_insert(new(value), "", as_text)])
-        statements.move_saga.run(connection, [rows.saga_move(write(value, 1), "", as_text)])
-        statements.update_saga.run(connection, [rows.saga_update(write(value, 1), "", as_text)])
+        statements.insert_saga.run(connection, [encode.saga_insert(new(value), "", as_text)])
+        statements.move_saga.run(connection, [encode.saga_progress(write(value, 1), "", as_text)])
+        statements.update_saga.run(connection, [encode.saga_update(write(value, 1), "", as_text)])
         driver.set_trace_callback(None)
         steps = [row[1] for text in written for row in driver.execute(f"EXPLAIN {text}")]
     engine.dispose()
@@ -243,8 +231,8 @@ def test_no_condition_of_an_index_makes_a_table_for_each_row(tmp_path: Path) -> 
     assert "OpenEphemeral" not in steps
 
 
-async def test_starts_of_which_some_exist_share_a_batch(tmp_path: Path) -> None:
-    """S9, L2: an id that exists keeps its saga, and those beside it are started with all their rows."""
+async def test_batch_mixes_new_and_existing_ids(tmp_path: Path) -> None:
+    """S9, L2: existing sagas are kept and new ones get all their rows."""
     ledger = await open_file(make_file(tmp_path))
     await ledger.start(new(saga("order-1"), request="first"))
     begun = [asyncio.ensure_future(ledger.start(new(saga(f"order-{number}")))) for number in range(3)]
@@ -255,15 +243,14 @@ async def test_starts_of_which_some_exist_share_a_batch(tmp_path: Path) -> None:
     await ledger.close()
 
 
-def test_the_guard_finds_its_sagas_by_their_ids(tmp_path: Path) -> None:
-    """A million sagas cost a batch nothing, and the guard answers of those that are unlike only."""
+def test_guard_uses_primary_key(tmp_path: Path) -> None:
     engine = dialect(make_file(tmp_path)).writer_engine()
     asked: list[str] = []
     with engine.connect() as connection:
         driver = connection.connection.driver_connection
         assert isinstance(driver, sqlite3.Connection)
         driver.set_trace_callback(asked.append)
-        guard = UnlikeSeen(schema.saga)
+        guard = Guard(schema.saga)
         assert guard.fetch(connection, [("order-1", 1, NODE), ("order-2", 1, NODE)]) == {
             "order-1": None,
             "order-2": None,

@@ -1,4 +1,4 @@
-"""One process per ledger, with real processes."""
+"""The SQLite file lock, with real processes."""
 
 from __future__ import annotations
 
@@ -33,14 +33,13 @@ asyncio.run(hold())
 
 
 def start_holder(path: Path) -> subprocess.Popen[bytes]:
-    """A process that opens the ledger and keeps it."""
     checkout = Path(__file__).resolve().parents[3]
     return subprocess.Popen([sys.executable, "-c", HOLDER, str(path)], cwd=checkout, stdout=subprocess.PIPE)
 
 
 @pytest.mark.crash
 async def test_a_second_process_is_refused_until_the_first_is_killed(tmp_path: Path) -> None:
-    """S7, L1: the lock names its file and holder, and kill -9 frees it; the dead one's sagas are released at once."""
+    """S7, L1: the error names the holder, and its sagas are released as soon as it is killed."""
     path = make_file(tmp_path)
     holder = start_holder(path)
     try:

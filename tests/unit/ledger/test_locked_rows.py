@@ -1,4 +1,4 @@
-"""Rows that somebody else keeps locked (PostgreSQL): only their saga waits, without wearing out the database."""
+"""A row that another PostgreSQL session has locked delays only its own saga."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ LOCKS: dict[str, LiteralString] = {
 
 
 async def decide_for(ledger: SqlLedger, numbers: range) -> None:
-    """Take sagas through all their decisions."""
 
     async def drive(number: int) -> None:
         value, version = saga(f"order-{number}"), 1
@@ -38,7 +37,7 @@ async def decide_for(ledger: SqlLedger, numbers: range) -> None:
 @pytest.mark.timeline
 @pytest.mark.parametrize("lock", LOCKS)
 async def test_b08_an_open_transaction_stops_only_its_saga(postgres_ledger: str, lock: str) -> None:
-    """B8, L2: while somebody keeps a row of one saga, 63 others go on; then it does too, and nothing of it is lost."""
+    """B8, L2: the other 63 sagas proceed, and the locked one follows without loss."""
     ledger, _ = await open_server(postgres_ledger)
     await asyncio.gather(*(ledger.start(new(saga(f"order-{number}"))) for number in range(64)))
     first = advanced(saga("order-0"), "authorize", time=after(1))
@@ -56,10 +55,8 @@ async def test_b08_an_open_transaction_stops_only_its_saga(postgres_ledger: str,
 
 
 @pytest.mark.timeline
-async def test_b08_a_locked_saga_is_not_tried_without_pause(postgres_ledger: str) -> None:
-    """B8: whoever waits for a row costs a few transactions, not all that the database can make; later decisions about
-    the same saga stay behind the first.
-    """
+async def test_b08_locked_saga_is_retried_with_backoff(postgres_ledger: str) -> None:
+    """B8: retries are few, and the saga's decisions keep their order."""
     ledger, _ = await open_server(postgres_ledger)
     value = saga("order-0")
     await ledger.start(new(value))
@@ -76,9 +73,9 @@ async def test_b08_a_locked_saga_is_not_tried_without_pause(postgres_ledger: str
     await ledger.close()
 
 
-async def test_whoever_waits_too_long_is_told(postgres_ledger: str) -> None:
-    """S11: a decision that never gets its row is answered as not stored, with whom to blame, and may be sent again."""
-    ledger, _ = await open_server(postgres_ledger, patience_s=0.3)
+async def test_lock_wait_times_out(postgres_ledger: str) -> None:
+    """S11: the error names the cause, and the write can be resent."""
+    ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.3)
     value = saga("order-0")
     await ledger.start(new(value))
     decision = write(advanced(value, "authorize", time=after(1)), 1)
@@ -92,7 +89,7 @@ async def test_whoever_waits_too_long_is_told(postgres_ledger: str) -> None:
 
 
 async def test_many_new_intents_under_one_locked_row(postgres_ledger: str) -> None:
-    """L2: a batch that is split because one of its decisions waits for a lock is applied but for that one."""
+    """L2: a split batch is applied except for the blocked decision."""
     ledger, _ = await open_server(postgres_ledger)
     values = [saga(f"order-{number}") for number in range(100)]
     await asyncio.gather(*(ledger.start(new(value)) for value in values))
@@ -107,9 +104,7 @@ async def test_many_new_intents_under_one_locked_row(postgres_ledger: str) -> No
 
 
 async def test_a_locked_saga_of_a_dead_incarnation(postgres_ledger: str) -> None:
-    """L1, L2: a row that somebody keeps locked holds up neither the start of the next incarnation nor other sagas; its
-    saga is released and claimed once it is free.
-    """
+    """L1, L2: the next node starts, and claims the saga once its row is unlocked."""
     ledger, _ = await open_server(postgres_ledger)
     await asyncio.gather(*(ledger.start(new(saga(f"order-{number}"))) for number in range(3)))
     await ledger.abandon()
@@ -123,15 +118,15 @@ async def test_a_locked_saga_of_a_dead_incarnation(postgres_ledger: str) -> None
     await again.close()
 
 
-async def test_a_participant_that_somebody_keeps(postgres_ledger: str) -> None:
-    """L2: an announcement that meets a locked row is refused for now, and holds up no saga."""
+async def test_locked_participant_row(postgres_ledger: str) -> None:
+    """L2: the registration fails as unavailable and delays no saga."""
     ledger, _ = await open_server(postgres_ledger)
     value = saga("order-0")
     await ledger.start(new(value))
     await ledger.put_participant(*announcement())
     with operator(postgres_ledger, "UPDATE participant SET services = '[]'"):
         begun = time.monotonic()
-        with pytest.raises(LedgerUnavailableError, match="another session of the database keeps rows"):
+        with pytest.raises(LedgerUnavailableError, match="another database session has locked"):
             await ledger.put_participant(*announcement())
         assert await ledger.append(write(advanced(value, "authorize", time=after(1)), 1)) == 2
         assert time.monotonic() - begun < 3
@@ -140,7 +135,6 @@ async def test_a_participant_that_somebody_keeps(postgres_ledger: str) -> None:
 
 
 def announcement() -> tuple[ParticipantRow, InstanceRow]:
-    """A participant with one instance."""
     participant = ParticipantRow(
         name="shop", services=("shop.v1.ShopService",), descriptors=b"", created_time=START, updated_time=START
     )
@@ -151,7 +145,7 @@ def announcement() -> tuple[ParticipantRow, InstanceRow]:
 
 
 async def test_retention_leaves_a_locked_saga_for_later(postgres_ledger: str) -> None:
-    """L2: a row that somebody keeps locked is emptied later and holds up neither the others nor the writer."""
+    """L2: a locked row delays neither other purges nor the writer."""
     ledger, _ = await open_server(postgres_ledger)
     for number in range(3):
         value = saga(f"order-{number}")

@@ -1,4 +1,4 @@
-"""The schema: migrated is what the tables say, everything is commented, and an unknown one is refused."""
+"""Migrations and schema checks on SQLite."""
 
 from __future__ import annotations
 
@@ -27,20 +27,19 @@ from tests.support.ledger.sagas import NODE, plan_of
 
 
 def shape(path: Path) -> list[tuple[object, ...]]:
-    """What SQLite knows of a database, but for Alembic's own table."""
+    """Return the database's DDL, without the version table."""
     rows = query(path, "SELECT type, name, sql FROM sqlite_master WHERE tbl_name <> 'amends_version' ORDER BY 1, 2")
     return [(kind, name, None if sql is None else normal(str(sql))) for kind, name, sql in rows]
 
 
 def normal(sql: str) -> str:
-    """The statement without the layout that differs between the two ways to it; constraints in one order."""
+    """Normalise the whitespace and the order of columns and constraints."""
     flat = re.sub(r"\s+", " ", sql).strip().rstrip(";")
     start, _, rest = flat.partition(" (")
     return start + " (" + ", ".join(sorted(re.split(r", (?![^(]*\))", rest.removesuffix(")").strip())))
 
 
-def test_migrated_is_what_the_tables_say(tmp_path: Path) -> None:
-    """A database that was migrated and one made from the MetaData are the same."""
+def test_migrations_match_metadata(tmp_path: Path) -> None:
     upgrade(f"sqlite:///{tmp_path / 'migrated.sqlite3'}")
     engine = create_engine(f"sqlite:///{tmp_path / 'made.sqlite3'}")
     schema.metadata.create_all(engine)
@@ -48,8 +47,7 @@ def test_migrated_is_what_the_tables_say(tmp_path: Path) -> None:
     assert shape(tmp_path / "migrated.sqlite3") == shape(tmp_path / "made.sqlite3")
 
 
-def test_migrated_is_what_the_tables_say_with_comments() -> None:
-    """The same where the database keeps comments: PostgreSQL's statements, made without one."""
+def test_offline_postgresql_migrations_match_metadata() -> None:
     written: list[str] = []
 
     def collect(statement: Any, *values: object, **options: object) -> None:  # Any: some DDL element
@@ -65,13 +63,11 @@ def test_migrated_is_what_the_tables_say_with_comments() -> None:
     command.upgrade(config, "head", sql=True)
     migrated = [normal(statement) for statement in output.getvalue().split(";\n") if "amends_version" not in statement]
     migrated = [re.sub(r"^-- .*?(?=(CREATE|COMMENT|ALTER|DROP|UPDATE))", "", statement) for statement in migrated]
-    assert sorted(come_to(statement for statement in migrated if statement.strip(" ("))) == sorted(written)
+    assert sorted(fold_statements(statement for statement in migrated if statement.strip(" ("))) == sorted(written)
 
 
-def come_to(statements: Iterable[str]) -> Iterable[str]:
-    """The statements that make at once what these make one after the other: tables with the columns that were added
-    later, and no index that was dropped.
-    """
+def fold_statements(statements: Iterable[str]) -> Iterable[str]:
+    """Fold a sequence of migration statements into the equivalent CREATE statements."""
     made: dict[str, str] = {}
     for statement in statements:
         words = statement.split()
@@ -89,14 +85,12 @@ def come_to(statements: Iterable[str]) -> Iterable[str]:
 
 
 def test_everything_is_commented() -> None:
-    """An operator learns from the database itself what every table and column is."""
     bare = [table.name for table in schema.metadata.sorted_tables if not table.comment]
     bare += [str(column) for table in schema.metadata.sorted_tables for column in table.columns if not column.comment]
     assert bare == []
 
 
-def test_this_release_knows_the_newest_revision() -> None:
-    """`schema.REVISION` is what migrations lead to."""
+def test_revision_is_the_migration_head() -> None:
     assert ScriptDirectory.from_config(migrate.configuration()).get_heads() == [schema.REVISION]
 
 
@@ -113,17 +107,14 @@ async def test_upgrade_repeats_and_needs_the_lock(tmp_path: Path) -> None:
 
 
 def ledger_of(path: Path) -> SqlLedger:
-    """A ledger that nobody has opened."""
     return SqlLedger(SqliteDialect(make_url(f"sqlite:///{path}")))
 
 
 def files_in(folder: Path) -> list[str]:
-    """The names of what is there."""
     return [path.name for path in folder.iterdir()]
 
 
-async def test_no_database_is_refused(tmp_path: Path) -> None:
-    """Where there is no ledger, none is made by accident, and the sentence says how one is made."""
+async def test_missing_file_is_refused_and_not_created(tmp_path: Path) -> None:
     path = tmp_path / "missing.sqlite3"
     with pytest.raises(LedgerSchemaError, match="amends migrate"):
         await ledger_of(path).open(NODE, plans=plan_of)
@@ -131,7 +122,6 @@ async def test_no_database_is_refused(tmp_path: Path) -> None:
 
 
 async def test_an_empty_database_is_refused(tmp_path: Path) -> None:
-    """A database that is somebody else's is left alone."""
     path = tmp_path / "other.sqlite3"
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute("CREATE TABLE something (id INTEGER)")
@@ -140,7 +130,6 @@ async def test_an_empty_database_is_refused(tmp_path: Path) -> None:
 
 
 async def test_an_unknown_schema_is_refused(tmp_path: Path) -> None:
-    """A newer release's schema is neither used nor migrated; afterwards the lock is free."""
     path = make_file(tmp_path)
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute("UPDATE amends_version SET version_num = '9999'")
@@ -151,7 +140,7 @@ async def test_an_unknown_schema_is_refused(tmp_path: Path) -> None:
 
 
 async def refusal(path: Path) -> str:
-    """Why the ledger can't be opened, which is a `LedgerSchemaError`; migrating has to say the same."""
+    """Return the error message, which must be the same for opening and migrating."""
     with pytest.raises(LedgerSchemaError) as opening:
         await ledger_of(path).open(NODE, plans=plan_of)
     with pytest.raises(LedgerSchemaError) as migrating:
@@ -160,8 +149,7 @@ async def refusal(path: Path) -> str:
     return str(opening.value)
 
 
-async def test_a_file_that_is_no_database(tmp_path: Path) -> None:
-    """Garbage is said to be garbage, with what to do; nobody promises to try again by himself."""
+async def test_non_database_file_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "notes.txt"
     path.write_text("these are not the rows you are looking for\n" * 100)
     assert await refusal(path) == (
@@ -170,8 +158,7 @@ async def test_a_file_that_is_no_database(tmp_path: Path) -> None:
     )
 
 
-async def test_a_directory_is_no_ledger(tmp_path: Path) -> None:
-    """A path that was cut off too early is said to be one; nothing is made beside it."""
+async def test_directory_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "ledger"
     path.mkdir()
     assert await refusal(path) == (
@@ -180,8 +167,7 @@ async def test_a_directory_is_no_ledger(tmp_path: Path) -> None:
     assert files_in(tmp_path) == ["ledger"]
 
 
-async def test_a_file_that_may_not_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The ledger of another user is said to be out of reach, before anything of it is touched."""
+async def test_unreadable_file_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = make_file(tmp_path)
 
     def may_not(of: Path, mode: int) -> bool:
@@ -195,8 +181,7 @@ async def test_a_file_that_may_not_be_read(tmp_path: Path, monkeypatch: pytest.M
     assert files_in(tmp_path) == [path.name]
 
 
-async def test_a_database_that_another_process_keeps(tmp_path: Path) -> None:
-    """What may pass is no schema's fault; at the start nobody tries again by himself, and nothing says so."""
+async def test_busy_database_is_unavailable(tmp_path: Path) -> None:
     path = tmp_path / "ledger.sqlite3"
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN EXCLUSIVE")
@@ -204,7 +189,6 @@ async def test_a_database_that_another_process_keeps(tmp_path: Path) -> None:
             migrate.upgrade_database(SqliteDialect(make_url(f"sqlite:///{path}"), busy_timeout_ms=10))
 
 
-def test_a_folder_that_is_missing(tmp_path: Path) -> None:
-    """The message names the file and what to do."""
-    with pytest.raises(LedgerUnavailableError, match="make its folder"):
+def test_missing_directory_is_reported(tmp_path: Path) -> None:
+    with pytest.raises(LedgerUnavailableError, match="its directory must"):
         upgrade(f"sqlite:///{tmp_path / 'missing' / 'ledger.sqlite3'}")

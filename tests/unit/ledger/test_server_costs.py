@@ -1,4 +1,4 @@
-"""What the ledger costs a PostgreSQL: few statements however many sagas, and indexes that are used."""
+"""Statement counts and index use on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sqlalchemy import Connection, event
 
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.read import reads
-from amends_coordinator.ledger.sql.read.reads import Plans
+from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import tasks
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.ledger.sagas import NODE, advanced, after, new, plan_of, saga, write
@@ -19,7 +19,6 @@ from tests.unit.ledger.servers import FaultyDialect, open_server
 
 
 async def test_many_sagas_cost_as_many_statements_as_one(postgres_ledger: str) -> None:
-    """Rule 2: a batch is one transaction of a handful of statements, one per table, whatever its size."""
     ledger, dialect = await open_server(postgres_ledger)
     statements: list[str] = []
 
@@ -46,8 +45,8 @@ async def test_many_sagas_cost_as_many_statements_as_one(postgres_ledger: str) -
     await ledger.close()
 
 
-def plan_of_question(url: str, question: Callable[[Connection], object]) -> str:
-    """How the server would answer the first statement of a question if there were many rows."""
+def explain(url: str, run_query: Callable[[Connection], object]) -> str:
+    """Return the plan that a query's first statement would have on large tables."""
     engine = FaultyDialect(url).writer_engine()
     asked: list[tuple[str, Any]] = []
 
@@ -57,7 +56,7 @@ def plan_of_question(url: str, question: Callable[[Connection], object]) -> str:
     try:
         with engine.connect() as connection:
             event.listen(engine, "before_cursor_execute", note)
-            question(connection)
+            run_query(connection)
             event.remove(engine, "before_cursor_execute", note)
             # The tables are empty, so that any plan would do.
             connection.exec_driver_sql("SET enable_seqscan = off")
@@ -71,32 +70,29 @@ def plan_of_question(url: str, question: Callable[[Connection], object]) -> str:
 
 
 def test_claims_use_the_index_of_due_sagas(postgres_ledger: str) -> None:
-    """L1: a million ended sagas cost a claim, and a restart, nothing."""
-    found = plan_of_question(
+    """L1: ended sagas slow neither claims nor restarts."""
+    found = explain(
         postgres_ledger, lambda connection: tasks.claim(connection, NODE, now=after(1), limit=5, held=frozenset())
     )
     assert "Index Scan using ix_saga_due" in found
-    found = plan_of_question(postgres_ledger, lambda connection: tasks.release_others(connection, NODE))
+    found = explain(postgres_ledger, lambda connection: tasks.release_others(connection, NODE))
     assert "using ix_saga_due" in found
 
 
-def test_retention_uses_the_index_of_what_is_still_whole(postgres_ledger: str) -> None:
-    """L2: a million ended sagas that are young, or emptied already, cost a look for old ones nothing."""
-    found = plan_of_question(
-        postgres_ledger, lambda connection: tasks.purge(connection, ended_before=after(1), limit=5)
-    )
+def test_retention_uses_its_index(postgres_ledger: str) -> None:
+    """L2: recent and purged sagas are not scanned."""
+    found = explain(postgres_ledger, lambda connection: tasks.purge(connection, ended_before=after(1), limit=5))
     assert "Index Scan using ix_saga_retention" in found
     assert "Sort" not in found
 
 
 @pytest.mark.parametrize("states", [frozenset[SagaState](), frozenset({SagaState.COMMITTED})])
 def test_lists_use_an_index_and_sort_nothing(postgres_ledger: str, states: frozenset[SagaState]) -> None:
-    """A page costs as much as it shows, whatever else is in the ledger."""
 
     def first_page(connection: Connection) -> object:
         before = (after(1), saga("x").id)
-        return reads.list_sagas(connection, Plans(plan_of), SagaFilter(states=states), limit=5, before=before)
+        return reads.list_sagas(connection, PlanCache(plan_of), SagaFilter(states=states), limit=5, before=before)
 
-    found = plan_of_question(postgres_ledger, first_page)
+    found = explain(postgres_ledger, first_page)
     assert "Scan Backward using ix_saga_state" in found
     assert "Sort" not in found

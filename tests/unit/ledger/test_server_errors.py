@@ -1,4 +1,4 @@
-"""What a PostgreSQL answers when it does not do what it was asked: commits, clashes, refused data, an outage."""
+"""PostgreSQL failures: lost commits, conflicts, rejected data and outages."""
 
 from __future__ import annotations
 
@@ -27,24 +27,22 @@ from amends_coordinator.ports.ledger import (
 from tests.support.ledger.sagas import advanced, after, new, plan_of, saga, stored, write
 from tests.support.postgres import PostgresServer
 from tests.support.waiting import eventually
-from tests.unit.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, lose_answer, open_server, times
+from tests.unit.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, lose_response, open_server, times
 
 
 def end_session(connection: Connection) -> None:
-    """A hook: the server ends the session that the transaction runs on, as an administrator or a crash does."""
     process_id = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
     url = connection.engine.url.set(drivername="postgresql").render_as_string(hide_password=False)
     ask(url, "SELECT pg_terminate_backend(%s, 5000)", process_id)
 
 
 def fail_silently(connection: Connection) -> None:
-    """A hook: a statement fails, and whoever sent it goes on to commit as if it had not."""
+    """Abort the transaction without letting the writer see the error."""
     with pytest.raises(DBAPIError):
         connection.exec_driver_sql("SELECT 1/0")
 
 
 def raising(sqlstate: str) -> Callable[[Connection], None]:
-    """A hook: the server reports an error of this kind."""
 
     def fail(connection: Connection) -> None:
         connection.exec_driver_sql(f"DO $$ BEGIN RAISE EXCEPTION 'planted' USING ERRCODE = '{sqlstate}'; END $$")
@@ -53,7 +51,6 @@ def raising(sqlstate: str) -> Callable[[Connection], None]:
 
 
 async def started(ledger: SqlLedger, count: int) -> list[Saga]:
-    """So many sagas, started."""
     values = [saga(f"order-{number}") for number in range(count)]
     results = await asyncio.gather(*(ledger.start(new(value)) for value in values))
     assert results == [Started(started=True, stored=stored(value, 1)) for value in values]
@@ -61,16 +58,14 @@ async def started(ledger: SqlLedger, count: int) -> list[Saga]:
 
 
 @pytest.mark.timeline
-@pytest.mark.parametrize("hook", [lose_answer, end_session])
-async def test_v16_a_lost_commit_answer(postgres_ledger: str, hook: Callable[[Connection], None]) -> None:
-    """V16: decisions and starts whose commit answer was lost, on a connection that is gone, are sent again and applied
-    exactly once: no saga is superseded, refused or told to roll back.
-    """
+@pytest.mark.parametrize("hook", [lose_response, end_session])
+async def test_v16_lost_commit_response(postgres_ledger: str, hook: Callable[[Connection], None]) -> None:
+    """V16: decisions and starts are resent on a new connection and applied exactly once."""
     ledger, dialect = await open_server(postgres_ledger)
-    dialect.committed = times(1, hook) if hook is lose_answer else None
+    dialect.committed = times(1, hook) if hook is lose_response else None
     dialect.committing = times(1, hook) if hook is end_session else None
     values = await started(ledger, 10)
-    dialect.committed = times(2, hook) if hook is lose_answer else None
+    dialect.committed = times(2, hook) if hook is lose_response else None
     dialect.committing = times(2, hook) if hook is end_session else None
     changed = [advanced(value, "authorize", time=after(1)) for value in values]
     assert await asyncio.gather(*(ledger.append(write(value, 1)) for value in changed)) == [2] * 10
@@ -80,15 +75,15 @@ async def test_v16_a_lost_commit_answer(postgres_ledger: str, hook: Callable[[Co
 
 
 @pytest.mark.timeline
-async def test_v22_a_lost_commit_answer_and_an_operators_write_in_between(postgres_ledger: str) -> None:
-    """V22: a decision that is stored is recognised, although a non-owner has written the saga since."""
+async def test_v22_lost_commit_response_then_operator_write(postgres_ledger: str) -> None:
+    """V22: the stored decision is still recognised."""
     ledger, dialect = await open_server(postgres_ledger)
     (value,) = await started(ledger, 1)
     changed = advanced(value, "authorize", time=after(1))
 
     def interfere(connection: Connection) -> None:
         ask(postgres_ledger, "UPDATE saga SET version = version + 1, abort_requested = true")
-        lose_answer(connection)
+        lose_response(connection)
 
     dialect.committed = times(1, interfere)
     assert await ledger.append(write(changed, 1)) == 2
@@ -99,14 +94,12 @@ async def test_v22_a_lost_commit_answer_and_an_operators_write_in_between(postgr
 
 
 @pytest.mark.timeline
-async def test_v22_a_lost_commit_answer_and_an_abort_in_between(postgres_ledger: str) -> None:
-    """V22, S10: a decision whose answer stayed lost is repeated by its maker after an abort was accepted: it is
-    recognised as stored, and the next one, which did not see the abort, is decided again.
-    """
-    ledger, dialect = await open_server(postgres_ledger, patience_s=0.3)
+async def test_v22_lost_commit_response_then_abort(postgres_ledger: str) -> None:
+    """V22, S10: the resend is recognised, and the next decision is superseded."""
+    ledger, dialect = await open_server(postgres_ledger, retry_timeout_s=0.3)
     (value,) = await started(ledger, 1)
     changed = advanced(value, "authorize", time=after(1))
-    dialect.committed = lose_answer
+    dialect.committed = lose_response
     with pytest.raises(LedgerUnavailableError):
         await ledger.append(write(changed, 1))
     dialect.committed = None
@@ -126,8 +119,8 @@ async def test_v22_a_lost_commit_answer_and_an_abort_in_between(postgres_ledger:
     await ledger.close()
 
 
-async def test_a_commit_that_is_answered_with_rollback_is_none(postgres_ledger: str) -> None:
-    """S11: the server's word for what became of COMMIT is looked at; what it rolled back is sent again."""
+async def test_commit_that_rolls_back_is_retried(postgres_ledger: str) -> None:
+    """S11: the writer checks the command tag of COMMIT."""
     ledger, dialect = await open_server(postgres_ledger)
     dialect.committing = times(1, fail_silently)
     (value,) = await started(ledger, 1)
@@ -137,9 +130,8 @@ async def test_a_commit_that_is_answered_with_rollback_is_none(postgres_ledger: 
 
 
 @pytest.mark.parametrize("sqlstate", ["40001", "40P01"])
-async def test_clashes_are_sent_again_at_once(postgres_ledger: str, sqlstate: str) -> None:
-    """Rule 4: a deadlock or a serialization failure costs nobody a pause; one that stays is an outage like others."""
-    ledger, dialect = await open_server(postgres_ledger, patience_s=0.2)
+async def test_conflicts_are_retried_without_backoff(postgres_ledger: str, sqlstate: str) -> None:
+    ledger, dialect = await open_server(postgres_ledger, retry_timeout_s=0.2)
     dialect.begun = times(2, raising(sqlstate))
     await started(ledger, 3)
     assert ledger.statistics.sent_again == 0
@@ -150,10 +142,8 @@ async def test_clashes_are_sent_again_at_once(postgres_ledger: str, sqlstate: st
     await ledger.close()
 
 
-async def test_data_that_is_refused_is_refused_alone(postgres_ledger: str) -> None:
-    """B3, L2: one value that the server does not take fails its own decision; all others of the batch are applied.
-    Nothing is cut to what a column holds, and no error quotes what is stored.
-    """
+async def test_invalid_data_fails_only_its_decision(postgres_ledger: str) -> None:
+    """B3, L2: no value is truncated, and no error quotes stored data."""
     ledger, _ = await open_server(postgres_ledger)
     values = await started(ledger, 64)
     decisions = [write(advanced(value, "authorize", time=after(1)), 1) for value in values]
@@ -182,7 +172,7 @@ async def test_data_that_is_refused_is_refused_alone(postgres_ledger: str) -> No
 
 @pytest.mark.timeline
 async def test_b03_nul_in_a_payload_and_in_text(postgres_ledger: str) -> None:
-    """B3: bytes are stored as they came; NUL and lone surrogates in text are cleaned; 63 other sagas notice nothing."""
+    """B3: bytes are stored unchanged, text is cleaned, and other sagas are unaffected."""
     ledger, _ = await open_server(postgres_ledger)
     values = await started(ledger, 64)
     decisions = [write(advanced(value, "authorize", time=after(1)), 1) for value in values]
@@ -195,11 +185,9 @@ async def test_b03_nul_in_a_payload_and_in_text(postgres_ledger: str) -> None:
     await ledger.close()
 
 
-async def test_an_outage_of_the_server(postgres: PostgresServer, postgres_ledger: str) -> None:
-    """L1, S11: while the server is away whoever waits is told in time; once it is back the lost lock ends this
-    incarnation, and the next one finds all that was answered.
-    """
-    ledger, _ = await open_server(postgres_ledger, patience_s=0.3)
+async def test_server_outage(postgres: PostgresServer, postgres_ledger: str) -> None:
+    """L1, S11: calls fail in bounded time, and the next node finds every acknowledged write."""
+    ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.3)
     (value,) = await started(ledger, 1)
     postgres.kill()
     try:
@@ -217,8 +205,8 @@ async def test_an_outage_of_the_server(postgres: PostgresServer, postgres_ledger
     await again.close()
 
 
-async def test_questions_survive_connections_that_ended(postgres_ledger: str) -> None:
-    """L2: a reader whose session the server ended while it rested asks again on a new one, and nobody notices."""
+async def test_reads_reconnect(postgres_ledger: str) -> None:
+    """L2: a query is retried if its connection died while idle."""
     ledger, _ = await open_server(postgres_ledger)
     (value,) = await started(ledger, 1)
     assert await asyncio.gather(*(ledger.load(value.id) for _ in range(10))) == [stored(value, 1)] * 10
@@ -233,7 +221,7 @@ async def test_questions_survive_connections_that_ended(postgres_ledger: str) ->
 
 
 async def test_a_frozen_transaction_is_ended_by_the_server(postgres_ledger: str) -> None:
-    """S7, L1: a node that stops in the middle of a transaction keeps its locks for less than its lease."""
+    """S7, L1: a frozen node holds its row locks for less than a lease."""
     dialect = FaultyDialect(postgres_ledger, lease_s=3)
     engine = dialect.writer_engine()
     connection = engine.connect()
@@ -255,8 +243,8 @@ async def test_a_frozen_transaction_is_ended_by_the_server(postgres_ledger: str)
     engine.dispose()
 
 
-def test_what_sessions_may_do(postgres_ledger: str) -> None:
-    """S7: waits and idle transactions end within half a lease, statements within one, and commits reach the disk."""
+def test_transaction_settings(postgres_ledger: str) -> None:
+    """S7: lock waits and idle transactions end within half a lease, and statements within one."""
     dialect = FaultyDialect(postgres_ledger, lease_s=4)
     engine = dialect.writer_engine()
     with engine.connect() as connection:
@@ -281,8 +269,8 @@ def test_what_sessions_may_do(postgres_ledger: str) -> None:
     }
 
 
-def test_commits_reach_the_disk_whatever_the_server_is_set_to(postgres_ledger: str) -> None:
-    """S11: a server that commits without the disk does not do so for the ledger; a stricter one stays so."""
+def test_synchronous_commit_is_enforced(postgres_ledger: str) -> None:
+    """S11: `off` is overridden and stricter values are kept."""
     for value, expected in (("off", "on"), ("remote_apply", "remote_apply")):
         url = f"{postgres_ledger}?options=-csynchronous_commit%3D{value}"
         dialect = FaultyDialect(url)
@@ -294,11 +282,9 @@ def test_commits_reach_the_disk_whatever_the_server_is_set_to(postgres_ledger: s
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="stops processes that Linux lists")
-async def test_a_server_that_says_nothing(postgres: PostgresServer, postgres_ledger: str) -> None:
-    """S11, L2: a frozen server keeps every connection open and answers nothing. Whoever asks is told in bounded time,
-    and so is whoever closes the ledger; once it goes on, so does everything.
-    """
-    ledger, _ = await open_server(postgres_ledger, patience_s=0.3, lease_s=SHORT_LEASE_S)
+async def test_unresponsive_server(postgres: PostgresServer, postgres_ledger: str) -> None:
+    """S11, L2: reads, writes and close fail in bounded time."""
+    ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.3, lease_s=SHORT_LEASE_S)
     (value,) = await started(ledger, 1)
     decision = write(advanced(value, "authorize", time=after(1)), 1)
     with postgres.frozen():

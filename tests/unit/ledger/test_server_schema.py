@@ -1,4 +1,4 @@
-"""The schema on PostgreSQL: migrated is what the tables say, comments included; what can't be a ledger is refused."""
+"""Migrations and schema checks on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -37,12 +37,10 @@ SHAPES: tuple[LiteralString, ...] = (
 
 
 def shape(url: str) -> list[list[str]]:
-    """What the server's own catalogs say of the tables, columns, constraints, indexes and comments."""
-    return [sorted(map(str, ask(url, question))) for question in SHAPES]
+    return [sorted(map(str, ask(url, run_query))) for run_query in SHAPES]
 
 
-def test_migrated_is_what_the_tables_say(postgres_ledger: str, postgres_database: str) -> None:
-    """A database that was migrated and one made from the MetaData are the same to the server."""
+def test_migrations_match_metadata(postgres_ledger: str, postgres_database: str) -> None:
     engine = create_engine(make_url(postgres_database).set(drivername="postgresql+psycopg"))
     schema.metadata.create_all(engine)
     engine.dispose()
@@ -52,7 +50,6 @@ def test_migrated_is_what_the_tables_say(postgres_ledger: str, postgres_database
 
 
 def test_ids_sort_as_they_do_in_python(postgres_ledger: str) -> None:
-    """Pages of several states are merged by id outside the database, whatever language the database sorts in."""
     collations = ask(
         postgres_ledger,
         "SELECT DISTINCT collation_name FROM information_schema.columns WHERE table_schema = 'public' "
@@ -62,7 +59,6 @@ def test_ids_sort_as_they_do_in_python(postgres_ledger: str) -> None:
 
 
 def test_upgrade_repeats(postgres_database: str) -> None:
-    """Upgrading twice changes nothing."""
     upgrade(postgres_database)
     first = shape(postgres_database)
     upgrade(postgres_database)
@@ -70,20 +66,17 @@ def test_upgrade_repeats(postgres_database: str) -> None:
 
 
 async def refusal(url: str, kind: type[LedgerError]) -> str:
-    """Why the ledger can't be opened."""
     with pytest.raises(kind) as opening:
         await open_ledger(url).open(NODE, plans=plan_of)
     return str(opening.value)
 
 
 async def test_a_database_without_a_ledger(postgres_database: str) -> None:
-    """A database that is somebody else's is left alone, and the sentence says how a ledger is made in it."""
     assert "has no ledger in it: run `amends migrate`" in await refusal(postgres_database, LedgerSchemaError)
     assert ask(postgres_database, "SELECT count(*) FROM pg_tables WHERE schemaname = 'public'") == [(0,)]
 
 
 async def test_an_unknown_schema(postgres_database: str) -> None:
-    """A newer release's schema is neither used nor migrated."""
     upgrade(postgres_database)
     ask(postgres_database, "UPDATE amends_version SET version_num = '9999'")
     assert "9999" in await refusal(postgres_database, LedgerSchemaError)
@@ -91,8 +84,7 @@ async def test_an_unknown_schema(postgres_database: str) -> None:
         upgrade(postgres_database)
 
 
-async def test_a_database_that_is_not_there(postgres: PostgresServer) -> None:
-    """Nobody makes databases by accident: the sentence says how one is made."""
+async def test_missing_database_is_reported(postgres: PostgresServer) -> None:
     url = postgres.url("missing")
     assert await refusal(url, LedgerUnavailableError) == (
         f"the ledger at postgresql://127.0.0.1:{postgres.port}/missing can't be used: there is no such database: make "
@@ -102,8 +94,8 @@ async def test_a_database_that_is_not_there(postgres: PostgresServer) -> None:
         upgrade(url)
 
 
-async def test_a_database_that_can_not_hold_every_text(postgres: PostgresServer) -> None:
-    """B3: texts of participants come in every script, so a database that takes only some is refused from the start."""
+async def test_non_utf8_database_is_refused(postgres: PostgresServer) -> None:
+    """B3: participants may send text in any script."""
     with postgres.connect("postgres") as connection:
         connection.execute("CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
     try:
@@ -124,7 +116,6 @@ async def test_a_database_that_can_not_hold_every_text(postgres: PostgresServer)
     ],
 )
 async def test_no_error_shows_the_password(url: str) -> None:
-    """A server that can't be reached is named, and its password is not."""
     for told in (await refusal(url, LedgerUnavailableError), _migration_refused(url)):
         assert "127.0.0.1" in told
         assert "s3cret" not in told

@@ -1,4 +1,4 @@
-"""What SQL shows and costs: readable rows, indexes that are used, a fixed number of queries."""
+"""Readable rows, index use and query counts on SQLite."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sqlalchemy import Connection, event
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.read import reads
-from amends_coordinator.ledger.sql.read.reads import Plans
+from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import tasks
 from amends_coordinator.ports.ledger import ROOMY, Room
 from amends_coordinator.ports.ledger.filters import SagaFilter
@@ -22,8 +22,7 @@ from tests.support.ledger.databases import dialect, make_file, open_file, query
 from tests.support.ledger.sagas import NODE, advanced, after, full, new, plan_of, saga, write
 
 
-async def test_plain_sql_says_what_is_going_on(tmp_path: Path) -> None:
-    """An operator reads words and times in UTC, not numbers and blobs."""
+async def test_rows_are_readable_with_plain_sql(tmp_path: Path) -> None:
     path = make_file(tmp_path)
     ledger = await open_file(path)
     await ledger.start(new(saga("order-4")))
@@ -43,8 +42,8 @@ async def test_plain_sql_says_what_is_going_on(tmp_path: Path) -> None:
     await ledger.close()
 
 
-def plan_for(path: Path, question: Callable[[Connection], object]) -> str:
-    """How SQLite answers the last statement of a question."""
+def plan_for(path: Path, run_query: Callable[[Connection], object]) -> str:
+    """Return the plan of a query's first statement."""
     engine = dialect(path).writer_engine()
     asked: list[tuple[str, Any]] = []
 
@@ -54,7 +53,7 @@ def plan_for(path: Path, question: Callable[[Connection], object]) -> str:
     try:
         with engine.connect() as connection:
             event.listen(engine, "before_cursor_execute", note)
-            question(connection)
+            run_query(connection)
             event.remove(engine, "before_cursor_execute", note)
             statement, values = asked[0]
             rows = connection.exec_driver_sql(f"EXPLAIN QUERY PLAN {statement}", values).fetchall()
@@ -64,7 +63,6 @@ def plan_for(path: Path, question: Callable[[Connection], object]) -> str:
 
 
 def test_claims_use_the_index_of_due_sagas(tmp_path: Path) -> None:
-    """A million ended sagas cost a claim nothing."""
     path = make_file(tmp_path)
     for room in (ROOMY, Room(each=5, left={"bank": 0, "shop": 0})):
 
@@ -75,35 +73,31 @@ def test_claims_use_the_index_of_due_sagas(tmp_path: Path) -> None:
         assert found.startswith("SEARCH saga USING INDEX ix_saga_due (goes_first=? AND due_time<?)")
 
 
-def test_retention_uses_the_index_of_what_is_still_whole(tmp_path: Path) -> None:
-    """A million ended sagas that are young, or emptied already, cost a look for old ones nothing."""
+def test_retention_uses_its_index(tmp_path: Path) -> None:
     found = plan_for(make_file(tmp_path), lambda connection: tasks.purge(connection, ended_before=after(1), limit=5))
     assert found == "SEARCH saga USING INDEX ix_saga_retention (ended_time<?)"
 
 
-def test_what_is_left_to_empty_is_counted_by_its_index(tmp_path: Path) -> None:
-    """The documented retention query uses the partial index, which requires its exact conditions."""
+def test_documented_retention_query_uses_its_index(tmp_path: Path) -> None:
     page = (CHECKOUT / "docs" / "guides" / "deployment.md").read_text("utf-8").partition("\n## Retention\n")[2]
-    question = page.partition("```sql\n")[2].partition("```")[0]
-    found = plan_for(make_file(tmp_path), lambda connection: connection.exec_driver_sql(question))
+    statement = page.partition("```sql\n")[2].partition("```")[0]
+    found = plan_for(make_file(tmp_path), lambda connection: connection.exec_driver_sql(statement))
     assert found == "SCAN saga USING INDEX ix_saga_retention"
 
 
 def test_releasing_looks_at_active_sagas_only(tmp_path: Path) -> None:
-    """A million ended sagas cost a restart nothing."""
     path = make_file(tmp_path)
-    found = plan_for(path, lambda connection: tasks.give_up(connection, NODE))
+    found = plan_for(path, lambda connection: tasks.retire_node(connection, NODE))
     assert "USING INDEX ix_saga_due" in found
 
 
 def test_lists_use_an_index_and_sort_nothing(tmp_path: Path) -> None:
-    """A page costs as much as it shows, whatever else is in the ledger."""
     path = make_file(tmp_path)
     for states in (frozenset[SagaState](), frozenset({SagaState.COMMITTED})):
 
         def first_page(connection: Connection, states: frozenset[SagaState] = states) -> object:
             before = (after(1), saga("x").id)
-            return reads.list_sagas(connection, Plans(plan_of), SagaFilter(states=states), limit=5, before=before)
+            return reads.list_sagas(connection, PlanCache(plan_of), SagaFilter(states=states), limit=5, before=before)
 
         found = plan_for(path, first_page)
         assert "INDEX ix_saga_state" in found
@@ -111,7 +105,6 @@ def test_lists_use_an_index_and_sort_nothing(tmp_path: Path) -> None:
 
 
 async def test_loading_many_costs_as_many_queries_as_loading_one(tmp_path: Path) -> None:
-    """Claiming 50 sagas asks no question per saga."""
     path = make_file(tmp_path)
     ledger = await open_file(path)
     for number in range(50):
@@ -127,7 +120,7 @@ async def test_loading_many_costs_as_many_queries_as_loading_one(tmp_path: Path)
 
     event.listen(engine, "before_cursor_execute", note)
     with engine.connect() as connection:
-        plans = Plans(plan_of)
+        plans = PlanCache(plan_of)
         for amount in (1, 50):
             counts.append(0)
             ids = [saga(f"order-{number}").id for number in range(amount)]
@@ -139,8 +132,8 @@ async def test_loading_many_costs_as_many_queries_as_loading_one(tmp_path: Path)
     assert counts[2] <= 2 * len(SagaState) + 3
 
 
-async def test_questions_are_answered_while_the_writer_works(tmp_path: Path) -> None:
-    """F17: reading waits for no writer."""
+async def test_reads_run_during_writes(tmp_path: Path) -> None:
+    """F17: reads do not wait for the writer."""
     path = make_file(tmp_path)
     ledger = await open_file(path)
     value = saga("order-1")
@@ -152,5 +145,5 @@ async def test_questions_are_answered_while_the_writer_works(tmp_path: Path) -> 
 
 
 def test_every_active_state_is_in_the_index() -> None:
-    """L1: no state that can still change is missing where due sagas are looked for."""
+    """L1: the index of due sagas covers every non-final state."""
     assert all((f"'{state.value}'" in schema.ACTIVE) is state.ended for state in SagaState)

@@ -1,4 +1,4 @@
-"""Values on their way to the database and back."""
+"""Encoding and decoding of column values."""
 
 from __future__ import annotations
 
@@ -23,27 +23,23 @@ instants = st.integers(EARLIEST, LATEST).map(Instant)
 
 @given(instants, instants)
 def test_instants_survive_and_sort_as_text(one: Instant, other: Instant) -> None:
-    """No microsecond is lost, and what is later sorts later."""
     assert text_to_instant(instant_to_text(one)) == one
     assert (instant_to_text(one) < instant_to_text(other)) == (one < other)
 
 
 def test_an_instant_reads_as_a_time_in_utc() -> None:
-    """What an operator sees."""
     assert instant_to_text(Instant(1)) == "1970-01-01 00:00:00.000001"
     assert instant_to_text(Instant(-1)) == "1969-12-31 23:59:59.999999"
 
 
 @pytest.mark.parametrize("beyond", [EARLIEST - 1, LATEST + 1])
 def test_an_instant_beyond_the_calendar_is_refused(beyond: int) -> None:
-    """It would be read back as another one."""
     with pytest.raises(OverflowError):
         instant_to_text(Instant(beyond))
 
 
 @given(instants)
-def test_instants_survive_where_times_have_a_type(instant: Instant) -> None:
-    """The same through a datetime with a time zone, as PostgreSQL takes it."""
+def test_instants_round_trip_through_datetime(instant: Instant) -> None:
     make_dialect: Any = postgresql.dialect  # SQLAlchemy left it without types
     column, dialect = InstantType(), make_dialect()
     bound = column.process_bind_param(instant, dialect)
@@ -66,21 +62,19 @@ def test_instants_survive_where_times_have_a_type(instant: Instant) -> None:
     ).map(tuple)
 )
 def test_attempts_survive_as_json(attempts: tuple[Attempt, ...]) -> None:
-    """The JSON that is written by hand is JSON, and says the same."""
     text = attempts_to_json(attempts)
     assert len(json.loads(text)) == len(attempts)
     assert attempts_from_json(text) == attempts
 
 
-def test_an_attempt_on_its_way_survives_as_json() -> None:
-    """Without an end it has neither code nor outcome."""
+def test_pending_attempt_round_trips_as_json() -> None:
     attempts = (Attempt(number=1, node=NodeId("n"), start_time=Instant(5)),)
     assert attempts_from_json(attempts_to_json(attempts)) == attempts
 
 
 @given(st.text(st.characters()))
 def test_cleaned_text_can_be_stored(text: str) -> None:
-    """B3: whatever a participant says, what is stored is UTF-8 without NUL, and nothing else of it changes."""
+    """B3: cleaning yields UTF-8 without NUL and changes nothing else."""
     cleaned = clean(text)
     assert "\0" not in cleaned
     assert cleaned.encode("utf-8").decode("utf-8") == cleaned

@@ -1,4 +1,4 @@
-"""What people write on a bad day: the answer to a commit gets lost, somebody keeps a row locked."""
+"""Operator commands with lost commit responses and locked rows."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.ledger.databases import Fault, dialect, faulty, make_file, op
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga
 from tests.support.ledger.sagas import write as decision
 from tests.support.ledger.verbs import cause, entry, parked, put, retried, write
-from tests.unit.ledger.servers import lose_answer, open_server, operator, times
+from tests.unit.ledger.servers import lose_response, open_server, operator, times
 
 SAGA = SagaId("order-1")
 LOCK: LiteralString = "SELECT * FROM saga WHERE id = 'order-1' FOR UPDATE"
@@ -28,7 +28,7 @@ Losing: TypeAlias = tuple[SqlLedger, Callable[[], None]]
 
 @asynccontextmanager
 async def losing(database: str, request: pytest.FixtureRequest, folder: Path) -> AsyncGenerator[Losing]:
-    """An opened ledger, and what makes it lose the answer to its next commit."""
+    """Yield an open ledger and a function that drops its next commit response."""
     if database == "sqlite":
         fault = Fault()
         ledger = await open_file(make_file(folder), factory=faulty(fault))
@@ -39,7 +39,7 @@ async def losing(database: str, request: pytest.FixtureRequest, folder: Path) ->
         ledger, dialect = await open_server(request.getfixturevalue("postgres_ledger"))
 
         def lose() -> None:
-            dialect.committed = times(1, lose_answer)
+            dialect.committed = times(1, lose_response)
 
     yield ledger, lose
     await ledger.close()
@@ -47,10 +47,8 @@ async def losing(database: str, request: pytest.FixtureRequest, folder: Path) ->
 
 @pytest.mark.timeline
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
-async def test_v13_an_aborts_commit_answer_is_lost(
-    database: str, request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
-    """V13, S10: the abort is sent again by itself, is accepted once, and leaves one audit entry."""
+async def test_v13_abort_commit_response_is_lost(database: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """V13, S10: the abort is resent, accepted once and audited once."""
     async with losing(database, request, tmp_path) as (ledger, lose):
         await ledger.start(new(saga("order-1")))
         lose()
@@ -62,8 +60,7 @@ async def test_v13_an_aborts_commit_answer_is_lost(
 
 
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
-async def test_a_verbs_commit_answer_is_lost(database: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """Rule 4: a verb that was written although its answer was lost is recognised by its audit entry."""
+async def test_command_commit_response_is_lost(database: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     async with losing(database, request, tmp_path) as (ledger, lose):
         value = await put(ledger, parked("order-1"))
         lose()
@@ -72,8 +69,8 @@ async def test_a_verbs_commit_answer_is_lost(database: str, request: pytest.Fixt
         assert ledger.statistics.sent_again == 1
 
 
-async def test_a_dead_letter_is_told_once_though_its_commit_answer_is_lost(tmp_path: Path) -> None:
-    """Rule 4, L2: what was opened before the answer was lost is the asker's own, and is told as one."""
+async def test_dead_letter_is_reported_once(tmp_path: Path) -> None:
+    """L2: a lost commit response does not change the count."""
     fault, told = Fault(), list[tuple[DeadLetterReason, int]]()
     path = make_file(tmp_path)
     ledger = SqlLedger(
@@ -95,8 +92,8 @@ async def test_a_dead_letter_is_told_once_though_its_commit_answer_is_lost(tmp_p
 
 
 @pytest.mark.timeline
-async def test_b08_an_abort_of_a_locked_saga_holds_up_no_other(postgres_ledger: str) -> None:
-    """B8, L2: while somebody keeps a saga's row, an abort of it waits, and others are written; then it is accepted."""
+async def test_b08_abort_of_locked_saga_delays_no_other(postgres_ledger: str) -> None:
+    """B8, L2: the abort is accepted once the row is unlocked."""
     ledger, _ = await open_server(postgres_ledger)
     for name in ("order-1", "order-2"):
         await ledger.start(new(saga(name)))
@@ -113,9 +110,9 @@ async def test_b08_an_abort_of_a_locked_saga_holds_up_no_other(postgres_ledger: 
     await ledger.close()
 
 
-async def test_a_saga_that_stays_locked_is_said_to_be(postgres_ledger: str) -> None:
-    """B8: whoever asks is told what is in the way once patience is over, and nothing is changed."""
-    ledger, _ = await open_server(postgres_ledger, patience_s=0.2)
+async def test_abort_of_locked_saga_times_out(postgres_ledger: str) -> None:
+    """B8: the error names the lock, and nothing changes."""
+    ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.2)
     value = await put(ledger, parked("order-1"))
     with operator(postgres_ledger, LOCK), pytest.raises(LedgerUnavailableError, match="keeps its row locked"):
         await ledger.append_verb(write(retried(value, time=after(9)), 2), entry("order-1"))

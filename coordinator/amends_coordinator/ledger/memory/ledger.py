@@ -1,9 +1,8 @@
-"""The ledger in memory: the port's semantics without a database, for unit tests and simulation.
+"""The in-memory ledger, for tests and simulation.
 
-What a database would keep is in a `MemoryStore`; a `MemoryLedger` is one process's access to it. So a test can let an
-incarnation crash (`abandon`) and open the same store again, as a restarted process opens its file again.
-
-What lists of sagas let through, said plainly: the ledger in memory looks at every saga."""
+`MemoryStore` holds the data and `MemoryLedger` is one process's access to it. A test simulates a crash by calling
+`abandon` and opening the same store again.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +16,8 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
-from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, emptied, goes_first, merged
-from amends_coordinator.ledger.picking import Picking
+from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, goes_first, merged, purged
+from amends_coordinator.ledger.picking import ClaimSelector
 from amends_coordinator.ports.ledger import (
     ROOMY,
     DefinitionPage,
@@ -44,15 +43,14 @@ if TYPE_CHECKING:
 
 __all__ = ["MemoryLedger", "MemoryStore"]
 
-_log: Any = structlog.get_logger("amends_coordinator.ledger.memory.ledger")
+_log: Any = structlog.get_logger(__name__)
 _UNREADABLE_PAUSE_US = 60_000_000
 
 
 class MemoryLedger(MemoryOperatorStore):
-    """The ledger port on a `MemoryStore` (a new one unless given)."""
+    """Implements `Ledger` on a `MemoryStore`."""
 
     async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan]) -> None:
-        """See the port."""
         store = self.store
         if store.holder is not None:
             raise LedgerLockedError(f"this in-memory ledger is held by node {store.holder}: close that one first")
@@ -65,23 +63,20 @@ class MemoryLedger(MemoryOperatorStore):
         self._release(lambda owner: owner is not None)
 
     async def close(self) -> None:
-        """See the port."""
         self._release(lambda owner: owner == self._node)
         self.abandon()
 
     def abandon(self) -> None:
-        """Give the ledger up as a crash does: nothing is released, and no other method may follow."""
+        """Close the ledger as a crash would, without releasing any saga."""
         if self._node is not None and self.store.holder == self._node:
             self.store.holder = None
         self._node = None
 
     async def heartbeat(self, now: Instant) -> None:
-        """See the port."""
         node = await self._writing()
         self.store.nodes[node].heartbeat = now
 
     async def start(self, new: NewSaga) -> Started:
-        """See the port."""
         await self._writing()
         record = self.store.records.get(new.saga.id)
         if record is not None:
@@ -90,7 +85,7 @@ class MemoryLedger(MemoryOperatorStore):
         if (plan.name, plan.version) not in self.store.definitions:
             raise WriteRefusedError(
                 f"saga {new.saga.id} was not stored: the ledger has no definition {plan.name} {plan.version}, "
-                "put it there first"
+                "register it first"
             )
         stored = StoredSaga(saga=new.saga, version=1, owner=new.owner)
         self.store.records[new.saga.id] = Record(
@@ -104,7 +99,6 @@ class MemoryLedger(MemoryOperatorStore):
         return Started(started=True, stored=stored)
 
     async def append(self, write: Write) -> int:
-        """See the port."""
         node = await self._writing()
         record = self.store.records.get(write.saga.id)
         if record is None:
@@ -120,7 +114,6 @@ class MemoryLedger(MemoryOperatorStore):
         return record.stored.version
 
     async def load(self, saga_id: SagaId) -> StoredSaga | None:
-        """See the port."""
         await self._reading()
         record = self.store.records.get(saga_id)
         return None if record is None else self._readable(record.stored)
@@ -128,19 +121,18 @@ class MemoryLedger(MemoryOperatorStore):
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
     ) -> Sequence[StoredSaga]:
-        """See the port."""
         node = await self._writing()
         due = sorted(
             (not record.goes_first, record.stored.saga.due_time, saga_id)
             for saga_id, record in self.store.records.items()
             if _is_due(record.stored, node, now) and record.stored.saga.due_time is not None
         )
-        picking = Picking(limit=limit, held=held, room=room)
+        selector = ClaimSelector(limit=limit, held=held, room=room)
         for _, _, saga_id in due:
             record = self.store.records[saga_id]
-            picking.offer(saga_id, "" if _is_over(record.stored.saga, now) else record.waits_for)
+            selector.offer(saga_id, "" if _has_timed_out(record.stored.saga, now) else record.waits_for)
         claimed: list[StoredSaga] = []
-        for saga_id in picking.picked:
+        for saga_id in selector.picked:
             record = self.store.records[saga_id]
             try:
                 stored = self._readable(record.stored)
@@ -164,29 +156,27 @@ class MemoryLedger(MemoryOperatorStore):
                 record.stored = replace(record.stored, saga=replace(saga, due_time=now))
 
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
-        """See the port."""
         await self._writing()
         over = sorted(
             (record.stored.saga.ended_time, saga_id)
             for saga_id, record in self.store.records.items()
-            if _may_be_emptied(record.stored)
+            if _is_purgeable(record.stored)
             and record.stored.saga.ended_time is not None
             and record.stored.saga.ended_time < ended_before
         )
         for _, saga_id in over[:limit]:
             record = self.store.records[saga_id]
-            record.stored, record.last_write = emptied(record), None
+            record.stored, record.last_write = purged(record), None
             record.participants = frozenset()
         return len(over[:limit])
 
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
-        """See the port."""
         await self._reading()
         found = sorted(
             (
                 record.stored
                 for record in self.store.records.values()
-                if (before is None or _position(record.stored) < before) and lets_through(wanted, record)
+                if (before is None or _position(record.stored) < before) and _matches(wanted, record)
             ),
             key=_position,
             reverse=True,
@@ -197,12 +187,10 @@ class MemoryLedger(MemoryOperatorStore):
         return Page(sagas=tuple(self._summaries(shown)), next=further, steps_done=steps_done)
 
     async def write_counts(self, ids: Sequence[SagaId]) -> dict[SagaId, int]:
-        """See the port."""
         await self._reading()
         return {saga_id: self.store.records[saga_id].stored.version for saga_id in ids if saga_id in self.store.records}
 
     async def count_by_state(self) -> dict[SagaState, int]:
-        """See the port."""
         await self._reading()
         counts: dict[SagaState, int] = {}
         for record in self.store.records.values():
@@ -211,12 +199,10 @@ class MemoryLedger(MemoryOperatorStore):
         return counts
 
     async def measure(self, now: Instant) -> Measures:
-        """See the port."""
         await self._reading()
         return measures_of(list(self.store.records.values()), now)
 
     async def put_definition(self, definition: StoredDefinition, *, make_default: bool = False) -> StoredDefinition:
-        """See the port."""
         await self._writing()
         times = [each.created_time for each in self.store.definitions.values() if each.name == definition.name]
         created_time = max([definition.created_time, *(Instant(time + 1) for time in times)])
@@ -227,7 +213,6 @@ class MemoryLedger(MemoryOperatorStore):
         return stored
 
     async def get_definition(self, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:
-        """See the port."""
         await self._reading()
         version = version or self.store.default_versions.get(name)
         return None if version is None else self.store.definitions.get((name, version))
@@ -235,7 +220,6 @@ class MemoryLedger(MemoryOperatorStore):
     async def list_definitions(
         self, *, limit: int, before: tuple[Instant, str, DefinitionVersion] | None
     ) -> DefinitionPage:
-        """See the port."""
         await self._reading()
         newest_first = sorted(self.store.definitions.values(), key=_definition_position, reverse=True)
         rest = [each for each in newest_first if before is None or _definition_position(each) < before]
@@ -243,7 +227,6 @@ class MemoryLedger(MemoryOperatorStore):
         return DefinitionPage(definitions=shown, next=_definition_position(shown[-1]) if len(rest) > limit else None)
 
     async def put_participant(self, participant: ParticipantRow, instance: InstanceRow | None) -> None:
-        """See the port."""
         await self._writing()
         known = self.store.participants.get(participant.name)
         created_time = participant.created_time if known is None else known.created_time
@@ -254,18 +237,15 @@ class MemoryLedger(MemoryOperatorStore):
             self.store.instances[instance.participant, instance.instance_id] = instance
 
     async def remove_instance(self, participant: str, instance_id: str) -> None:
-        """See the port."""
         await self._writing()
         self.store.instances.pop((participant, instance_id), None)
 
     async def remove_participant(self, participant: str) -> None:
-        """See the port."""
         await self._writing()
         self._remove_instances(participant)
         self.store.participants.pop(participant, None)
 
     async def participants(self) -> tuple[Sequence[ParticipantRow], Sequence[InstanceRow]]:
-        """See the port."""
         await self._reading()
         instances = [self.store.instances[key] for key in sorted(self.store.instances)]
         return [self.store.participants[name] for name in sorted(self.store.participants)], instances
@@ -303,7 +283,7 @@ def _definition_position(stored: StoredDefinition) -> tuple[Instant, str, Defini
     return (stored.created_time, stored.name, stored.version)
 
 
-def _may_be_emptied(stored: StoredSaga) -> bool:
+def _is_purgeable(stored: StoredSaga) -> bool:
     saga = stored.saga
     return stored.purged is None and saga.state.ended and saga.due_time is None and not saga.attention_required
 
@@ -314,13 +294,12 @@ def _is_due(stored: StoredSaga, node: NodeId, now: Instant) -> bool:
     return free and due_time is not None and due_time <= now
 
 
-def _is_over(saga: Saga, now: Instant) -> bool:
-    """Whether the saga's timeout rolls it back, so that it is looked at whatever it waits for."""
+def _has_timed_out(saga: Saga, now: Instant) -> bool:
+    """Return whether the saga's timeout rolls it back, which exempts it from quotas."""
     return saga.state is SagaState.RUNNING and not saga.point_of_no_return_passed and saga.deadline_time <= now
 
 
 def measures_of(records: Sequence[Record], now: Instant) -> Measures:
-    """The same of a ledger in memory."""
     stored = [record.stored for record in records]
     sagas = [each.saga for each in stored]
     letters = [letter.opened_time for saga in sagas for letter in saga.dead_letters if letter.closed_time is None]
@@ -337,8 +316,7 @@ def measures_of(records: Sequence[Record], now: Instant) -> Measures:
     )
 
 
-def lets_through(wanted: SagaFilter, record: Record) -> bool:
-    """Whether a saga passes everything that is set."""
+def _matches(wanted: SagaFilter, record: Record) -> bool:
     saga = record.stored.saga
     return (
         saga.state in wanted.possible_states

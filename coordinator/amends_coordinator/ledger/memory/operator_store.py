@@ -1,4 +1,4 @@
-"""The part of the ledger in memory that people need: `ports.repairs`."""
+"""The in-memory implementation of `OperatorStore`."""
 
 from __future__ import annotations
 
@@ -33,10 +33,7 @@ if TYPE_CHECKING:
 
 
 class MemoryOperatorStore(MemoryAccess):
-    """See the module."""
-
     async def append_verb(self, write: Write, audit: AuditEntry) -> int:
-        """See the port."""
         await self._writing()
         record = self.store.records.get(write.saga.id)
         if record is None:
@@ -51,7 +48,6 @@ class MemoryOperatorStore(MemoryAccess):
         return record.stored.version
 
     async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
-        """See the port."""
         await self._writing()
         record = self.store.records.get(saga_id)
         if record is None:
@@ -68,14 +64,13 @@ class MemoryOperatorStore(MemoryAccess):
     async def put_dead_letter(
         self, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant
     ) -> DeadLetterId | None:
-        """See the port."""
         await self._writing()
         return self.put_letter_of(saga_id, reason=reason, last_error=last_error, now=now)
 
     def put_letter_of(
         self, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant
     ) -> DeadLetterId | None:
-        """The same, within another write."""
+        """Open a saga-level dead letter as part of another write."""
         record = self.store.records.get(saga_id)
         known = () if record is None else record.stored.saga.dead_letters
         is_open = any(each.step is None and each.reason is reason and each.closed_time is None for each in known)
@@ -95,7 +90,6 @@ class MemoryOperatorStore(MemoryAccess):
         return letter.id
 
     async def load_dead_letter(self, letter_id: DeadLetterId) -> FoundLetter | None:
-        """See the port."""
         await self._reading()
         everything = self._letters(LetterFilter(closed_too=True))
         return next((found for found in everything if found.letter.id == letter_id), None)
@@ -103,7 +97,6 @@ class MemoryOperatorStore(MemoryAccess):
     async def list_dead_letters(
         self, wanted: LetterFilter, *, limit: int, after: tuple[Instant, DeadLetterId] | None
     ) -> LetterPage:
-        """See the port."""
         await self._reading()
         found = sorted(self._letters(wanted), key=_position)
         following = [each for each in found if after is None or _position(each) > after]
@@ -111,7 +104,6 @@ class MemoryOperatorStore(MemoryAccess):
         return LetterPage(letters=tuple(shown), next=_position(shown[-1]) if len(following) > limit else None)
 
     async def group_dead_letters(self, wanted: LetterFilter) -> Sequence[LetterGroup]:
-        """See the port."""
         await self._reading()
         found = sorted(self._letters(wanted), key=_position, reverse=True)
         counts = Counter(_kind(each) for each in found)
@@ -125,16 +117,14 @@ class MemoryOperatorStore(MemoryAccess):
     async def list_audit_entries(
         self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
     ) -> AuditPage:
-        """See the port."""
         await self._reading()
         chosen = (entry for entry in self.store.audit.values() if saga_id is None or entry.saga_id == saga_id)
-        found = sorted(chosen, key=_moment, reverse=True)
-        following = [entry for entry in found if before is None or _moment(entry) < before]
+        found = sorted(chosen, key=_audit_position, reverse=True)
+        following = [entry for entry in found if before is None or _audit_position(entry) < before]
         shown = following[:limit]
-        return AuditPage(entries=tuple(shown), next=_moment(shown[-1]) if len(following) > limit else None)
+        return AuditPage(entries=tuple(shown), next=_audit_position(shown[-1]) if len(following) > limit else None)
 
     async def list_nodes(self) -> Sequence[NodeRow]:
-        """See the port."""
         await self._reading()
         rows = (
             NodeRow(node_id=node_id, started_time=node.started, heartbeat_time=node.heartbeat, fenced=node.fenced)
@@ -194,5 +184,5 @@ def _position(found: FoundLetter) -> tuple[Instant, DeadLetterId]:
     return (found.letter.opened_time, found.letter.id)
 
 
-def _moment(entry: AuditEntry) -> tuple[Instant, str]:
+def _audit_position(entry: AuditEntry) -> tuple[Instant, str]:
     return (entry.created_time, entry.id)

@@ -1,4 +1,4 @@
-"""What the ledger in memory keeps, and one process's access to it."""
+"""The data of an in-memory ledger, and one process's access to it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, kw_only=True)
 class Record:
-    """One saga as stored, and what recognises a start or a write that is sent again."""
+    """A stored saga, with the data that identifies a resent start or write."""
 
     stored: StoredSaga
     start_token: str
@@ -49,8 +49,6 @@ class Record:
 
 @dataclass(slots=True)
 class Node:
-    """One incarnation's row."""
-
     started: Instant
     heartbeat: Instant | None = None
     fenced: bool = False
@@ -58,7 +56,7 @@ class Node:
 
 @dataclass(slots=True)
 class MemoryStore:
-    """What outlives a process: the rows of one ledger, and who holds its lock."""
+    """The state that outlives a process: a ledger's rows and its lock holder."""
 
     records: dict[SagaId, Record] = field(default_factory=dict[SagaId, Record])
     definitions: dict[tuple[str, DefinitionVersion], StoredDefinition] = field(
@@ -72,14 +70,11 @@ class MemoryStore:
     holder: NodeId | None = None
 
     def fence(self, node: NodeId) -> None:
-        """Shut an incarnation out: nothing that it writes is applied any more."""
         self.nodes[node].fenced = True
 
 
 class MemoryAccess:
-    """A `MemoryStore` (a new one unless given) and the node that has opened it. `letters_opened` is told of each dead
-    letter that isn't part of a decision.
-    """
+    """One node's access to a `MemoryStore`, which is created if none is given."""
 
     def __init__(self, store: MemoryStore | None = None, *, letters_opened: LettersOpened | None = None) -> None:
         self.store = store if store is not None else MemoryStore()
@@ -89,11 +84,11 @@ class MemoryAccess:
         self._plans: dict[tuple[str, DefinitionVersion], Plan] = {}
 
     async def _writing(self) -> NodeId:
-        """Let others run first, as a database would, then answer the node, if it may write."""
+        """Yield to the event loop as a database call would, then check that the node may write."""
         await asyncio.sleep(0)
         node = self._opened()
         if self.store.nodes[node].fenced:
-            raise NodeFencedError(f"node {node} was fenced: drop everything it holds and start as a new incarnation")
+            raise NodeFencedError(f"node {node} was fenced: it must drop its sagas and restart")
         return node
 
     async def _reading(self) -> None:
@@ -102,7 +97,7 @@ class MemoryAccess:
 
     def _opened(self) -> NodeId:
         if self._node is None:
-            raise LedgerUnavailableError("this ledger is not open: open it first, and use it no more once it is closed")
+            raise LedgerUnavailableError("this ledger is not open")
         return self._node
 
     def _readable(self, stored: StoredSaga) -> StoredSaga:
@@ -124,12 +119,12 @@ def _planned(make_plan: Callable[[StoredDefinition], Plan], definition: StoredDe
         return make_plan(definition)
     except Exception as error:
         raise UnknownPlanError(
-            f"definition {definition.name} {definition.version} gives no plan: {error}; run the release that stored it"
+            f"definition {definition.name} {definition.version} cannot be compiled: {error}; "
+            "run the release that stored it"
         ) from error
 
 
-def emptied(record: Record) -> StoredSaga:
-    """A saga as retention leaves it."""
+def purged(record: Record) -> StoredSaga:
     saga = record.stored.saga
     failure = None if saga.failure is None else replace(saga.failure, message="")
     letters = tuple(replace(letter, last_error="") for letter in saga.dead_letters)
@@ -147,12 +142,12 @@ def emptied(record: Record) -> StoredSaga:
 
 
 def goes_first(saga: Saga) -> bool:
-    """Whether a saga that was just written is taken up before others: it rolls back."""
+    """Return whether a saga is claimed with priority because it is rolling back."""
     return saga.state is not SagaState.RUNNING
 
 
 def merged(old: Saga, write: Write) -> Saga:
-    """The saga as a database would hold it: of the intents and dead letters only the listed ones change."""
+    """Apply a write as a database would: only the listed intents and dead letters change."""
     new = write.saga
     intents: dict[tuple[StepName, Direction], Intent] = {intent.key: intent for intent in old.intents}
     intents.update((intent.key, intent) for intent in write.intents)

@@ -1,4 +1,4 @@
-"""The ledger in memory with somebody around its writes, for rehearsals: who may also kill the process that uses it."""
+"""An in-memory ledger with fault hooks around its writes, for rehearsals."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LedgerWrite:
-    """One write of a saga: what it makes of the saga, and the intents that it adds or changes."""
+    """A saga after a write, and the intents that the write adds or updates."""
 
     saga: Saga
     intents: tuple[Intent, ...]
     verb: str = ""
-    """What a person did, "" where the coordinator decided it."""
+    """The operator command, or empty for a decision of the coordinator."""
 
 
 class AroundWrites(Protocol):
-    """Who stands around the writes."""
+    """A hook around each write."""
 
     async def write(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
-        """Stands around a write: `commit` makes it durable."""
+        """Wrap a write. Calling `commit` makes it durable."""
         ...
 
 
 class WatchedLedger(MemoryLedger):
-    """A ledger in memory around whose writes a rehearsal stands, and which a killed incarnation can't use any more."""
+    """An in-memory ledger that passes each write through a hook and can simulate a killed process."""
 
     def __init__(self, store: MemoryStore, *, around: AroundWrites) -> None:
         super().__init__(store)
@@ -46,27 +46,23 @@ class WatchedLedger(MemoryLedger):
         self._is_dead = False
 
     def die(self) -> None:
-        """Give the ledger up as a killed process does: nothing is written or read, and nobody hears of it."""
+        """Simulate a kill. Later reads and writes block forever."""
         self._is_dead = True
         self.abandon()
 
     async def start(self, new: NewSaga) -> Started:
-        """See the port."""
         write = LedgerWrite(saga=new.saga, intents=new.saga.intents)
         return await self._around(write, lambda: super(WatchedLedger, self).start(new))
 
     async def append(self, write: Write) -> int:
-        """See the port."""
         around = LedgerWrite(saga=write.saga, intents=write.intents)
         return await self._around(around, lambda: super(WatchedLedger, self).append(write))
 
     async def append_verb(self, write: Write, audit: AuditEntry) -> int:
-        """See the port."""
         around = LedgerWrite(saga=write.saga, intents=write.intents, verb=audit.verb)
         return await self._around(around, lambda: super(WatchedLedger, self).append_verb(write, audit))
 
     async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
-        """See the port."""
         stored = await self.load(saga_id)
         if stored is None:
             return None
@@ -91,6 +87,6 @@ class WatchedLedger(MemoryLedger):
         await super()._reading()
 
     async def _live(self) -> None:
-        """A dead process does not go on: whoever asks for it waits until it is cancelled."""
+        """Block until cancelled if the process was killed."""
         if self._is_dead:
             await asyncio.get_running_loop().create_future()

@@ -1,4 +1,4 @@
-"""The writer's one connection: transactions on it, and a new one after every error."""
+"""Runs transactions on the writer's connection and reconnects after errors."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import structlog
 from sqlalchemy.exc import DBAPIError
 
-from amends_coordinator.ledger.sql.dialect import Fault
+from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
 from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError, LedgerUnavailableError
 
 if TYPE_CHECKING:
@@ -20,54 +20,51 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-CLASHES_IN_A_ROW = 5
-"""How often a transaction is made again at once because others were in its way; after that it waits like any other."""
+MAX_CONFLICT_ATTEMPTS = 5
+"""Immediate attempts after a deadlock or serialization failure, before normal backoff applies."""
 
-_log: Any = structlog.get_logger("amends_coordinator.ledger.sql.connection")
+_log: Any = structlog.get_logger(__name__)
 
 
 class DataRefusedError(Exception):
-    """The database refuses the data of the transaction; nothing is committed, and repeating it is useless."""
+    """The database rejected the transaction's data. Nothing is committed; do not retry."""
 
 
 class LockWaitError(Exception):
-    """Somebody keeps locked what the transaction needs; nothing is committed, and parts of it may go on."""
+    """The transaction timed out on a lock. Nothing is committed, but parts of it may succeed alone."""
 
 
 class WriteConnection:
-    """Belongs to one thread."""
+    """A connection for use by one thread."""
 
     def __init__(self, dialect: SqlDialect) -> None:
         self._dialect = dialect
         self._engine = dialect.writer_engine()
         self._connection: Connection | None = None
-        self._cut: Callable[[], None] | None = None
+        self._interrupt: Callable[[], None] | None = None
 
     @property
     def compiler(self) -> Dialect:
-        """SQLAlchemy's own dialect, to compile statements with."""
         return self._engine.dialect
 
     def transact(self, work: Callable[[Connection], T], *, wait_briefly: bool = False) -> T:
-        """Do the work in a transaction and commit it. What fails before the commit is rolled back; after any other
-        error the connection is dropped, and with it the transaction.
-
-        Args:
-            work: may be done more than once.
-            wait_briefly: wait for no lock longer than a moment.
+        """Run `work` in a transaction and commit. `work` may run more than once.
 
         Raises:
-            LedgerUnavailableError: the database failed. If that was at the commit, it is open whether it is committed.
-            DataRefusedError, LockWaitError: see there.
-            Exception: what the work raised; nothing is committed.
+            LedgerUnavailableError: The database failed. After a failure at COMMIT the outcome is unknown.
+            DataRefusedError: The database rejected the data.
+            LockWaitError: A lock wait timed out. `wait_briefly` shortens that timeout.
         """
-        clashes = 0
+        conflicts = 0
         while True:
             try:
                 return self._attempt(work, wait_briefly=wait_briefly)
             except DBAPIError as error:
-                clashes += 1
-                if self._dialect.judge(error) is not Fault.CLASH or clashes == CLASHES_IN_A_ROW:
+                conflicts += 1
+                if (
+                    self._dialect.classify(error) is not DatabaseErrorKind.CONFLICT
+                    or conflicts == MAX_CONFLICT_ATTEMPTS
+                ):
                     raise self._translated(error) from error
 
     def _attempt(self, work: Callable[[Connection], T], *, wait_briefly: bool) -> T:
@@ -92,8 +89,8 @@ class WriteConnection:
         return result
 
     def _undo(self, connection: Connection, error: Exception) -> None:
-        """Roll back where the connection is sure to be sound, else drop it."""
-        answered = isinstance(error, DBAPIError) and self._dialect.judge(error) is not Fault.UNAVAILABLE
+        """Roll back if the connection is known to be healthy, and drop it otherwise."""
+        answered = isinstance(error, DBAPIError) and self._dialect.classify(error) is not DatabaseErrorKind.UNAVAILABLE
         if not answered and not isinstance(error, LedgerError):
             self.drop()
             return
@@ -103,17 +100,16 @@ class WriteConnection:
             self.drop()
 
     def _translated(self, error: DBAPIError) -> Exception:
-        """The error as it leaves this module."""
-        fault = self._dialect.judge(error)
-        if fault is Fault.DATA:
+        fault = self._dialect.classify(error)
+        if fault is DatabaseErrorKind.DATA:
             return DataRefusedError(self._dialect.explain(error))
-        if fault is Fault.LOCKED:
+        if fault is DatabaseErrorKind.LOCKED:
             return LockWaitError(self._dialect.explain(error))
         return unavailable(self._dialect, error)
 
     def drop(self) -> None:
-        """Close the connection for good: with it goes whatever transaction it had."""
-        connection, self._connection, self._cut = self._connection, None, None
+        """Close the connection and discard its transaction."""
+        connection, self._connection, self._interrupt = self._connection, None, None
         if connection is None:
             return
         try:
@@ -122,34 +118,32 @@ class WriteConnection:
         except DBAPIError as error:
             _log.warning("ledger connection not closed", reason=self._dialect.explain(error))
 
-    def cut(self) -> None:
-        """End the connection under whoever waits for its answer; the one method that other threads may call."""
-        if self._cut is not None:
-            self._cut()
+    def interrupt(self) -> None:
+        """Break the connection. This is the only method that other threads may call."""
+        if self._interrupt is not None:
+            self._interrupt()
 
     def close(self) -> None:
-        """Drop the connection and make no more."""
         self.drop()
         self._engine.dispose()
 
     def _connected(self) -> Connection:
         if self._connection is None:
             self._connection = self._engine.connect()
-            self._cut = self._dialect.cutter(self._connection)
+            self._interrupt = self._dialect.interrupter(self._connection)
         return self._connection
 
 
 def unavailable(dialect: SqlDialect, error: DBAPIError) -> LedgerUnavailableError:
-    """The database's error in the port's words."""
+    """Translate a driver error of a running ledger."""
     return LedgerUnavailableError(
-        f"the ledger at {dialect.place} can't be used: {dialect.explain(error)}; it is tried again by itself, "
-        "and this call may be repeated"
+        f"the ledger at {dialect.place} can't be used: {dialect.explain(error)}; retry the call"
     )
 
 
 def startup_error(dialect: SqlDialect, error: DBAPIError) -> LedgerError:
     """Translate a driver error during startup or migration, when nothing retries automatically."""
     problem = f"the ledger at {dialect.place} can't be used: {dialect.explain(error)}"
-    if dialect.is_foreign(error):
+    if dialect.is_corrupt(error):
         return LedgerSchemaError(f"{problem}; use another {dialect.noun}, or restore this one from a backup")
     return LedgerUnavailableError(f"{problem}; fix that and start again, or use another {dialect.noun}")

@@ -1,13 +1,7 @@
-"""From rows to the core's values. `rows` goes the other way.
+"""Converts rows to core values and detects corrupt data; `encode` is the inverse.
 
-Holds rows to the kinds of their columns: SQLite keeps whatever is put into one. What isn't text, a number or bytes
-where it has to be must be noticed before anything is made of it. (Times are checked where they are decoded; a flag is
-set by anything that isn't 0.)
-
-Values that no release has written: somebody's hand has. What they must not do is hide the rows beside them.
-
-A time that is none can't even be fetched, and takes the whole answer of the database with it. So where a list meets
-one, it is asked again, for the rows whose times are sound: that costs the list nothing as long as all of them are.
+A row that was corrupted by a manual edit must not hide other rows. An invalid timestamp makes the whole fetch fail, so
+a list that meets one is queried again with a validity filter. Valid data pays nothing for this.
 """
 
 from __future__ import annotations
@@ -43,6 +37,20 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.plan import Plan
 
+_BROKEN = re.compile("[\ud800-\udfff]")
+"""Matches the surrogates that invalid UTF-8 decodes to."""
+
+T = TypeVar("T")
+
+FIRST_INSTANT = Instant(-62_135_596_800_000_000)
+LAST_INSTANT = Instant(253_402_300_799_999_999)
+"""The supported range: the years 1 to 9999."""
+
+NO_TIME_CHECK = ""
+"""The value of `time_check` that disables the timestamp filter."""
+
+_log: Any = structlog.get_logger(__name__)
+
 
 def stored_saga(
     row: RowMapping,
@@ -52,13 +60,9 @@ def stored_saga(
     intents: Sequence[RowMapping],
     dead_letters: Sequence[RowMapping],
 ) -> StoredSaga:
-    """A saga from its row and the rows that hang on it.
-
-    Raises:
-        ValueError, KeyError, TypeError: the rows don't say what this release understands.
-    """
-    if strange := {intent["step"] for intent in intents} - plan.by_name.keys():
-        raise ValueError(f"the definition has no step {', '.join(map(repr, strange))}")
+    """Decode a saga. Raises `ValueError`, `KeyError` or `TypeError` for invalid rows."""
+    if unknown := {intent["step"] for intent in intents} - plan.by_name.keys():
+        raise ValueError(f"the definition has no step {', '.join(map(repr, unknown))}")
     saga = Saga(
         id=SagaId(row["id"]),
         plan=plan,
@@ -134,7 +138,6 @@ def _intent(row: RowMapping) -> Intent:
 
 
 def attempts_from_json(text: str) -> tuple[Attempt, ...]:
-    """The reverse of `rows.attempts_to_json`."""
     return tuple(map(_attempt, json.loads(text)))
 
 
@@ -151,7 +154,6 @@ def _attempt(found: dict[str, Any]) -> Attempt:  # Any: what JSON holds
 
 
 def dead_letter(row: RowMapping) -> DeadLetter:
-    """A dead letter from its row."""
     step, direction = row["step"], row["direction"]
     return DeadLetter(
         id=DeadLetterId(row["id"]),
@@ -165,7 +167,6 @@ def dead_letter(row: RowMapping) -> DeadLetter:
 
 
 def definition(row: RowMapping) -> StoredDefinition:
-    """A definition from its row."""
     return StoredDefinition(
         name=row["name"],
         version=DefinitionVersion(row["version"]),
@@ -175,14 +176,9 @@ def definition(row: RowMapping) -> StoredDefinition:
 
 
 def participant(row: RowMapping) -> ParticipantRow:
-    """A participant from its row.
-
-    Raises:
-        ValueError: its services are no list of names.
-    """
     services: object = json.loads(row["services"])
     if not isinstance(services, list) or not all(isinstance(name, str) for name in cast("list[object]", services)):
-        raise ValueError("its services are no list of names")
+        raise ValueError("services is not a list of names")
     return ParticipantRow(
         name=row["name"],
         services=tuple(cast("list[str]", services)),
@@ -194,7 +190,6 @@ def participant(row: RowMapping) -> ParticipantRow:
 
 
 def instance(row: RowMapping) -> InstanceRow:
-    """A participant's instance from its row."""
     return InstanceRow(
         participant=row["participant"],
         instance_id=row["instance_id"],
@@ -204,17 +199,12 @@ def instance(row: RowMapping) -> InstanceRow:
     )
 
 
-_BROKEN = re.compile("[\ud800-\udfff]")
-"""What bytes that are no UTF-8 are read as."""
+def check_types(table: Table, rows: Iterable[RowMapping]) -> None:
+    """Raise `TypeError` if a text, integer or bytes column holds another type, which SQLite allows.
 
-
-def require_kinds(table: Table, rows: Iterable[RowMapping]) -> None:
-    """Return if the texts, numbers and bytes of these rows are such.
-
-    Raises:
-        TypeError: with the column, and what is in it instead.
+    Timestamps are checked when they are decoded. Any nonzero value is a true boolean.
     """
-    kinds = _kinds(table)
+    kinds = _column_types(table)
     for row in rows:
         for name, kind in kinds.items():
             value = row[name]
@@ -223,11 +213,11 @@ def require_kinds(table: Table, rows: Iterable[RowMapping]) -> None:
             if type(value) is not kind:
                 raise TypeError(f"{table.name}.{name} is {type(value).__name__}, not {kind.__name__}")
             if isinstance(value, str) and not value.isascii() and _BROKEN.search(value):
-                raise TypeError(f"{table.name}.{name} is no UTF-8")
+                raise TypeError(f"{table.name}.{name} is not valid UTF-8")
 
 
 @cache
-def _kinds(table: Table) -> Mapping[str, type[object]]:
+def _column_types(table: Table) -> Mapping[str, type[object]]:
     kinds: dict[str, type[object]] = {}
     for column in table.columns:
         if isinstance(column.type, LargeBinary):
@@ -239,48 +229,34 @@ def _kinds(table: Table) -> Mapping[str, type[object]]:
     return kinds
 
 
-T = TypeVar("T")
-
-FIRST_INSTANT = Instant(-62_135_596_800_000_000)
-LAST_INSTANT = Instant(253_402_300_799_999_999)
-"""What databases know of time: the years 1 to 9999."""
-
-ANYHOW = ""
-"""Stands for the kind of database where nothing is asked about times."""
-
-_log: Any = structlog.get_logger("amends_coordinator.ledger.sql.decode")
-
-
-def problem_of(error: Exception) -> str | None:
-    """What is wrong with a value that could not be fetched; None: the error is no value's, but the database's."""
+def describe_corruption(error: Exception) -> str | None:
+    """Describe a corrupt value, or return None if the database itself failed."""
     if isinstance(error, DBAPIError):
         return str(error.orig) if isinstance(error, DataError) else None
     return None if isinstance(error, SQLAlchemyError) else repr(error)
 
 
-def among_sound(connection: Connection, what: str, ask: Callable[[str], T]) -> T:
-    """The answer to a question about many rows, without those whose times are damaged.
+def skipping_corrupt_times(connection: Connection, what: str, run_query: Callable[[str], T]) -> T:
+    """Run a list query, and run it again without corrupt timestamps if it meets one.
 
-    Args:
-        connection: where it is asked.
-        what: the rows, for the log.
-        ask: asks; it is given the kind of database if it is to leave out what `is_sound` isn't true for.
+    `run_query` receives `time_check`: empty at first, then the dialect name to pass to `is_valid_time`. `what` names
+    the rows in logs.
     """
     try:
-        return ask(ANYHOW)
+        return run_query(NO_TIME_CHECK)
     except Exception as error:
-        problem = problem_of(error)
+        problem = describe_corruption(error)
         if problem is None:
             raise
-    _log.error("rows with a damaged time are left out of a list: mend them with SQL", rows=what, error=problem)
-    return ask(connection.dialect.name)
+    _log.error("skipped rows with a corrupt timestamp: repair them with SQL", rows=what, error=problem)
+    return run_query(connection.dialect.name)
 
 
-def is_sound(column: Column[Any] | ColumnElement[Any], database: str) -> ColumnElement[bool]:
-    """Whether a time, if there is one, can be fetched. (Any: a column's type says nothing here.)"""
+def is_valid_time(column: Column[Any] | ColumnElement[Any], database: str) -> ColumnElement[bool]:
+    """Build a condition that holds if a timestamp is null or can be fetched."""
     if database == "sqlite":
         second = func.substr(column, 1, 19)
-        as_read = func.strftime("%Y-%m-%d %H:%M:%S", second, "+0 days")  # counted anew, so the 30th of February is none
+        as_read = func.strftime("%Y-%m-%d %H:%M:%S", second, "+0 days")  # Normalises dates such as 30 February.
         is_second = and_(as_read == second, second >= literal("0001"))
         return or_(column.is_(None), and_(is_second, func.substr(column, 20).op("GLOB")("." + 6 * "[0-9]")))
     first, last = literal(FIRST_INSTANT, InstantType()), literal(LAST_INSTANT, InstantType())

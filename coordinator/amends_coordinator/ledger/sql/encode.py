@@ -1,7 +1,6 @@
-"""From the core's values to rows of the write path. `values` goes the other way.
+"""Converts core values to rows; `decode` is the inverse.
 
-Each function answers the values of one row in the order of the column names above it. They run for every step of every
-saga, so they are plain code.
+A row is a tuple in the order of one of the column lists below. This code runs for every step, so it is written out.
 """
 
 from __future__ import annotations
@@ -25,8 +24,8 @@ if TYPE_CHECKING:
 
     EncodeInstant = Callable[[Instant | None], object]
     Row = tuple[object, ...]
-    Seen = tuple[str, int, str]  # a saga's id, and the version and the owner that a decision about it saw
-    Unlike = tuple[int, str | None, str]  # the version, owner and written_by that it has instead
+    ExpectedVersion = tuple[str, int, str]  # A saga's id, with the version and owner that a decision expects.
+    ActualVersion = tuple[int, str | None, str]  # The actual version, owner and written_by.
 
 SAGA_CHANGES = (
     "state", "version", "written_by", "due_time", "point_of_no_return_passed", "abort_requested", "unproven",
@@ -34,10 +33,10 @@ SAGA_CHANGES = (
     "failure_message", "failure_time", "updated_time", "progress_time", "ended_time", "deadline_time",
     "goes_first", "waits_for",
 )  # fmt: skip
-"""The columns of a saga that its decisions change."""
+"""The saga columns that decisions can change."""
 
-SAGA_MOVES = ("version", "written_by", "due_time", "waits_for", "updated_time", "progress_time")
-"""Those of them that change with every decision; most change nothing else, see `only_moves`."""
+SAGA_PROGRESS = ("version", "written_by", "due_time", "waits_for", "updated_time", "progress_time")
+"""The saga columns that every decision changes. Most decisions change no others."""
 
 SAGA_COLUMNS = (
     *SAGA_CHANGES, "id", "owner", "definition_name", "definition_version", "input", "created_time", "traceparent",
@@ -60,10 +59,10 @@ ANNOUNCED_CONSTANTS = {
     "unsettled": "false", "refusals": "0", "spent_us": "0", "unsent_us": "0", "response": "NULL", "last_error": "''",
     "last_code": "''", "key_forced": "false", "resolution": "NULL", "resolved_by": "NULL",
 }  # fmt: skip
-"""What a first attempt writes that is announced and has met nothing yet, and what its other columns hold, as SQL."""
+"""The SQL literals for the other columns of a new intent."""
 
 SETTLED_CHANGES = ("state", "attempts", "spent_us", "response", "last_code", "updated_time")
-"""The columns of an intent that an answer changes at its first attempt; most answers change nothing else."""
+"""The intent columns that the response to a first attempt usually changes."""
 
 DEAD_LETTER_CHANGES = ("last_error", "closed_time")
 DEAD_LETTER_COLUMNS = ("id", "saga_id", "position", "step", "direction", "reason", "opened_time", *DEAD_LETTER_CHANGES)
@@ -76,7 +75,7 @@ _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 
 
 def clean(text: str) -> str:
-    """The text without what databases refuse: NUL and lone surrogates become U+FFFD."""
+    """Replace NUL and lone surrogates, which databases reject, with U+FFFD."""
     if not text or (text.isascii() and "\0" not in text):
         return text
     return _UNSTORABLE.sub("\ufffd", text)
@@ -87,20 +86,20 @@ def saga_update(write: Write, written_by: str, instant: EncodeInstant) -> Row:
     return (*_saga_changes(write, write.seen_version + 1, written_by, instant), write.saga.id)
 
 
-_what_may_rest = attrgetter(
+_non_progress_fields = attrgetter(
     "state", "point_of_no_return_passed", "abort_requested", "unproven", "dead_letters", "compensations_owed", "output",
     "failure", "ended_time", "deadline_time",
 )  # fmt: skip
 
 
-def only_moves(before: Saga, after: Saga) -> bool:
-    """Whether nothing but `SAGA_MOVES` differs in the rows of a saga before and after a decision."""
-    rests: bool = _what_may_rest(before) == _what_may_rest(after)
-    return rests
+def progress_only(before: Saga, after: Saga) -> bool:
+    """Return whether a decision changes only the `SAGA_PROGRESS` columns."""
+    unchanged: bool = _non_progress_fields(before) == _non_progress_fields(after)
+    return unchanged
 
 
-def saga_move(write: Write, written_by: str, instant: EncodeInstant) -> Row:
-    """The values of `SAGA_MOVES`, then the id."""
+def saga_progress(write: Write, written_by: str, instant: EncodeInstant) -> Row:
+    """The values of `SAGA_PROGRESS`, then the id."""
     saga = write.saga
     return (
         write.seen_version + 1,
@@ -168,23 +167,15 @@ class IntentRows(NamedTuple):
     whole: Sequence[Row]
     """The values of `INTENT_COLUMNS`."""
     announced: Sequence[Row] = ()
-    """New ones, the values of `ANNOUNCED_COLUMNS`; the others are `ANNOUNCED_CONSTANTS`."""
+    """New intents: the values of `ANNOUNCED_COLUMNS`."""
     settled: Sequence[Row] = ()
-    """Of stored ones that change in nothing else: the values of `SETTLED_CHANGES`, then of `INTENT_KEY`."""
+    """Stored intents with no other change: the values of `SETTLED_CHANGES`, then of `INTENT_KEY`."""
 
 
 def intents(
     saga: Saga, chosen: Sequence[Intent], instant: EncodeInstant, *, stored: Sequence[Intent] | None = None
 ) -> IntentRows:
-    """The rows of the chosen intents of a saga.
-
-    Args:
-        saga, chosen, instant: the saga, those of its intents that are written, and how times are written.
-        stored: the saga's intents as the ledger holds them; None: unknown, so all are written whole.
-
-    Raises:
-        KeyError: a chosen intent isn't one of the saga's.
-    """
+    """Encode the `chosen` intents. If the `stored` intents are unknown, every row is written in full."""
     if stored is None:
         return IntentRows([_intent(saga.id, _position(saga, intent), intent, instant) for intent in chosen])
     whole: list[Row] = []
@@ -193,24 +184,24 @@ def intents(
     for intent in chosen:
         position = _position(saga, intent)
         before = stored[position] if position < len(stored) else None
-        if before is None and _what_is_yet_to_come(intent) == _NOTHING_CAME_YET:
+        if before is None and _outcome_fields(intent) == _INITIAL_OUTCOME:
             announced.append(_announced(saga.id, position, intent, instant))
-        elif before is not None and _what_an_answer_leaves(before) == _what_an_answer_leaves(intent):
+        elif before is not None and _non_response_fields(before) == _non_response_fields(intent):
             settled.append(_settled(saga.id, intent, instant))
         else:
             whole.append(_intent(saga.id, position, intent, instant))
     return IntentRows(whole, announced, settled)
 
 
-_what_an_answer_leaves = attrgetter(
+_non_response_fields = attrgetter(
     "step", "direction", "participant", "attempt", "attempts_left_out", "next_attempt_time", "unsettled", "refusals",
     "unsent_us", "request", "last_error", "key_forced", "resolution", "resolved_by",
 )  # fmt: skip
-_what_is_yet_to_come = attrgetter(
+_outcome_fields = attrgetter(
     "state", "attempt", "attempts_left_out", "next_attempt_time", "unsettled", "refusals", "spent_us", "unsent_us",
     "response", "last_error", "last_code", "key_forced", "resolution", "resolved_by",
 )  # fmt: skip
-_NOTHING_CAME_YET = (
+_INITIAL_OUTCOME = (
     IntentState.PENDING, 1, NONE_LEFT_OUT, None, False, 0, 0, 0, None, "", "", False, None, "",
 )  # fmt: skip
 
@@ -281,11 +272,7 @@ def _intent(saga_id: SagaId, position: int, intent: Intent, instant: EncodeInsta
 
 
 def dead_letters(saga: Saga, chosen: Sequence[DeadLetter], instant: EncodeInstant) -> list[Row]:
-    """A row of `DEAD_LETTER_COLUMNS` for each of the chosen dead letters of a saga.
-
-    Raises:
-        KeyError: a chosen dead letter isn't one of the saga's.
-    """
+    """Return a row of `DEAD_LETTER_COLUMNS` for each chosen dead letter."""
     if not chosen:
         return []
     positions = {letter.id: position for position, letter in enumerate(saga.dead_letters)}
@@ -322,7 +309,7 @@ def participants(new: NewSaga, instant: EncodeInstant) -> list[Row]:
 
 
 def attempts_to_json(attempts: Sequence[Attempt]) -> str:
-    """A JSON list with an object per attempt; written by hand because `json.dumps` takes four times as long."""
+    """Format attempts as JSON directly, because `json.dumps` takes four times as long."""
     if len(attempts) == 1:
         return f"[{_attempt(attempts[0])}]"
     return f"[{','.join(map(_attempt, attempts))}]"

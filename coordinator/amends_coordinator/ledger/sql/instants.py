@@ -1,4 +1,4 @@
-"""Instants in columns: microseconds in the core, a readable time in UTC to whoever asks with SQL."""
+"""Stores the core's microsecond instants as readable UTC timestamps."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from amends_coordinator.core.model.ids import Instant
 if TYPE_CHECKING:
     from sqlalchemy.engine import Dialect
 
-_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - the text forms are UTC without saying so, as SQLite's own functions are
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - the text is implicitly UTC, as in SQLite's date functions
 _SECOND = timedelta(seconds=1)
 
 
@@ -30,17 +30,16 @@ def _text_to_second(text: str) -> int:
 
 @lru_cache(maxsize=16384)
 def instant_to_text(instant: Instant) -> str:
-    """`2026-11-30 10:15:00.000123`, in UTC: sorts as text and is what SQLite's date functions read.
+    """Format as `2026-11-30 10:15:00.000123` (UTC), which sorts as text and which SQLite's date functions read.
 
     Raises:
-        OverflowError: the instant is outside the years 1 to 9999.
+        OverflowError: The instant is outside the years 1 to 9999.
     """
     second, fraction = divmod(instant, 1_000_000)
     return f"{_second_to_text(second)}.{fraction:06d}"
 
 
 def text_to_instant(text: str) -> Instant:
-    """The reverse of `instant_to_text`."""
     return Instant(_text_to_second(text[:19]) * 1_000_000 + int(text[20:]))
 
 
@@ -53,10 +52,9 @@ def _decode(value: str | None) -> Instant | None:
 
 
 class InstantType(TypeDecorator[Instant]):
-    """An `Instant` in a column of the database's own time type.
+    """An `Instant` in the database's native timestamp type.
 
-    It replaces the processors of `DateTime` as a whole where times are text, because a datetime object between the
-    number and the text costs more than everything else that happens to a row.
+    On SQLite it converts straight to text, because an intermediate datetime would dominate the cost of a row.
     """
 
     impl: TypeEngine[Any] | type[TypeEngine[Any]] = DateTime
@@ -66,20 +64,16 @@ class InstantType(TypeDecorator[Instant]):
         super().__init__(timezone=True)
 
     def bind_processor(self, dialect: Dialect) -> Any:  # Any: SQLAlchemy's types of processors are private
-        """How a value goes into a statement."""
         return _encode if dialect.name == "sqlite" else super().bind_processor(dialect)
 
     def result_processor(self, dialect: Dialect, coltype: object) -> Any:  # Any: the same
-        """How a value comes out of a row."""
         return _decode if dialect.name == "sqlite" else super().result_processor(dialect, coltype)
 
     def process_bind_param(self, value: Instant | None, dialect: Dialect) -> datetime | None:
-        """Where times are a type of their own: a datetime in UTC."""
         del dialect
         return None if value is None else datetime.fromisoformat(instant_to_text(value) + "+00:00")
 
     def process_result_value(self, value: datetime | None, dialect: Dialect) -> Instant | None:
-        """Where times are a type of their own: microseconds from a datetime with a time zone."""
         del dialect
         if value is None:
             return None

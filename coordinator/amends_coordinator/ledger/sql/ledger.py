@@ -1,9 +1,4 @@
-"""The ledger port on a SQL database: who does what, in which thread.
-
-Decisions and other writes go through the one writer thread, questions to the read pool; nothing here blocks the event
-loop. Everything about SQL is in the modules that this one puts together.
-
-The part of the SQL adapter that people need: `ports.repairs` on the adapter's own writer and readers."""
+"""The ledger port on a SQL database. Writes go to the writer thread and queries go to the read pool."""
 
 from __future__ import annotations
 
@@ -21,9 +16,8 @@ from amends_coordinator.core.text import clean_text
 from amends_coordinator.ledger.sql import migrate
 from amends_coordinator.ledger.sql.read import dead_letters, reads
 from amends_coordinator.ledger.sql.read.pool import ReadPool
-from amends_coordinator.ledger.sql.read.reads import Plans
-from amends_coordinator.ledger.sql.write import commands as verbs
-from amends_coordinator.ledger.sql.write import tasks
+from amends_coordinator.ledger.sql.read.reads import PlanCache
+from amends_coordinator.ledger.sql.write import commands, tasks
 from amends_coordinator.ledger.sql.write.batch import Applied
 from amends_coordinator.ledger.sql.write.commands import SagaLockedError
 from amends_coordinator.ledger.sql.write.writer import BatchWritten, Statistics, Writer
@@ -71,43 +65,47 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger.filters import SagaFilter
 
 UNREADABLE_PAUSE_US = 60_000_000
-"""How much later a saga that can't be read is due again."""
+"""How long an unreadable saga is postponed."""
 
-LOOK_INTERVAL_S = 0.5
-"""How often a process that waits for a lease to end looks whether it still holds the lock."""
+CHECK_INTERVAL_S = 0.5
+"""How often the lock is checked while waiting for an older node's lease to expire."""
 
-_log: Any = structlog.get_logger("amends_coordinator.ledger.sql.ledger")
+_log: Any = structlog.get_logger(__name__)
+
+T = TypeVar("T")
+
+DEAD_LETTER_BATCH = 100
+"""The maximum number of dead letters opened per transaction."""
+
+LOCKED_PAUSE_S = 0.05
+"""The delay before retrying a command whose saga row is locked."""
 
 
 class _Access:
-    """Everything that exists only while the ledger is open."""
+    """The resources of an open ledger."""
 
-    def __init__(self, *, node: NodeId, lock: Lock, writer: Writer, pool: ReadPool, plans: Plans) -> None:
+    def __init__(self, *, node: NodeId, lock: Lock, writer: Writer, pool: ReadPool, plans: PlanCache) -> None:
         self.node = node
         self.lock = lock
         self.writer = writer
         self.pool = pool
         self.plans = plans
         self.others_left = 0
-        """Sagas that belong to fenced incarnations still, because somebody kept their rows locked."""
+        """The number of sagas that fenced nodes still own because their rows were locked."""
 
     async def stop(self) -> None:
-        """End the threads, then give the lock back."""
         await self.writer.stop()
         await asyncio.to_thread(self.pool.close)
         self.lock.release()
 
 
 class SqlLedger:
-    """The ledger port on one database.
+    """Implements `Ledger`. See `open_ledger` for the callbacks.
 
     Args:
-        dialect: the kind of database, and where it is.
-        read_connections: how many questions are answered at once.
-        patience_s: how long a call waits for a database that fails, before it raises `LedgerUnavailableError`.
-        batch_written: is told in the writer's thread how many decisions were committed together, and in how many
-            seconds.
-        letters_opened: is told on the event loop of each dead letter that isn't part of a decision.
+        dialect: The database.
+        read_connections: The maximum number of concurrent queries.
+        patience_s: How long a write is retried before it raises `LedgerUnavailableError`.
     """
 
     def __init__(
@@ -115,7 +113,7 @@ class SqlLedger:
         dialect: SqlDialect,
         *,
         read_connections: int = 5,
-        patience_s: float = 5.0,
+        retry_timeout_s: float = 5.0,
         batch_written: BatchWritten | None = None,
         letters_opened: LettersOpened | None = None,
     ) -> None:
@@ -123,17 +121,16 @@ class SqlLedger:
         self._letters_opened = letters_opened
         self._batch_written = batch_written
         self._read_connections = read_connections
-        self._patience_s = patience_s
+        self._retry_timeout_s = retry_timeout_s
         self._access: _Access | None = None
         self._statistics = Statistics()
 
     @property
     def statistics(self) -> Statistics:
-        """Counts since the ledger was opened; they stay readable when it is closed."""
+        """Counters since the ledger was opened. They remain readable after it is closed."""
         return self._statistics if self._access is None else self._access.writer.statistics
 
     async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan]) -> None:
-        """See the port."""
         lock = self._dialect.lock()
         await asyncio.to_thread(self._dialect.check_location, must_exist=True)
         await asyncio.to_thread(lock.acquire)
@@ -148,12 +145,12 @@ class SqlLedger:
             writer=Writer(
                 self._dialect,
                 node,
-                patience_s=self._patience_s,
+                retry_timeout_s=self._retry_timeout_s,
                 require_lock=lock.require_held,
                 batch_written=self._batch_written,
             ),
             pool=ReadPool(self._dialect, connections=self._read_connections),
-            plans=Plans(plans),
+            plans=PlanCache(plans),
         )
         try:
             await self._take_over(access)
@@ -161,70 +158,67 @@ class SqlLedger:
             await access.stop()
             raise
         self._access = access
-        with suppress(LedgerError):  # told at the next start, or by whoever looks at one of them
-            await self._tell_of_later_formats(access)
+        with suppress(LedgerError):  # The next start reports them again.
+            await self._report_newer_formats(access)
 
-    async def _tell_of_later_formats(self, access: _Access) -> None:
-        """Have people hear of sagas that a later release has written, since nobody claims them here."""
+    async def _report_newer_formats(self, access: _Access) -> None:
+        """Open dead letters for sagas that a newer release wrote, because this node never claims them."""
         found = await access.pool.run(tasks.of_later_formats)
         if found:
             _log.error("sagas have a later format", count=len(found), example=next(iter(found)))
             errors = {saga_id: reads.of_later_format(saga_id, number) for saga_id, number in found.items()}
-            await self.tell_unreadable(errors, Instant(time.time_ns() // 1_000))
+            await self._report_unreadable(errors, Instant(time.time_ns() // 1_000))
 
     async def _take_over(self, access: _Access) -> None:
-        """Fence the incarnations before this one, as soon as none of them can live on, and release their sagas."""
+        """Fence older nodes once their leases have expired, and release their sagas."""
         node = access.node
-        others = await access.writer.run_unfenced(lambda connection: tasks.arrive(connection, self._dialect, node))
+        others = await access.writer.run_unfenced(
+            lambda connection: tasks.register_node(connection, self._dialect, node)
+        )
         if others:
             await _hold_for(self._dialect.quarantine_s, access.lock)
         await access.writer.run_unfenced(lambda connection: tasks.fence_others(connection, node))
         await self._release_others(access)
 
     async def _release_others(self, access: _Access) -> None:
-        """Release what fenced incarnations own, slice by slice. What somebody keeps locked is left for later."""
+        """Release the sagas of fenced nodes in slices. Locked rows are left for a later claim."""
         released = tasks.SLICE
         while released == tasks.SLICE:
             released = await access.writer.run(lambda connection: tasks.release_others(connection, access.node))
         access.others_left = await access.writer.run(lambda connection: tasks.count_of_others(connection, access.node))
 
     async def close(self) -> None:
-        """See the port."""
         access = self._opened()
         try:
-            await access.writer.run(lambda connection: tasks.give_up(connection, access.node))
+            await access.writer.run(lambda connection: tasks.retire_node(connection, access.node))
         except NodeFencedError:
             _log.warning("node was fenced before it closed the ledger", node=access.node)
         finally:
             await self.abandon()
 
     async def abandon(self) -> None:
-        """Give the ledger up as a crash does: nothing is released, and no other method may follow."""
+        """Close the ledger as a crash would, without releasing any saga."""
         access, self._access = self._opened(), None
         await access.stop()
         self._statistics = access.writer.statistics
 
     async def heartbeat(self, now: Instant) -> None:
-        """See the port."""
         access = self._opened()
         await access.writer.run(lambda connection: tasks.heartbeat(connection, access.node, now))
 
     async def start(self, new: NewSaga) -> Started:
-        """See the port."""
         verdict = await self._opened().writer.decide(new)
         if isinstance(verdict, Applied) and verdict.by_this:
             return Started(started=True, stored=StoredSaga(saga=new.saga, version=verdict.version, owner=new.owner))
         return Started(started=isinstance(verdict, Applied), stored=await self._reload(new.saga.id))
 
     async def append(self, write: Write) -> int:
-        """See the port."""
         verdict = await self._opened().writer.decide(write)
         if isinstance(verdict, Applied):
             return verdict.version
         raise SupersededError(await self._reload(write.saga.id))
 
     async def load(self, saga_id: SagaId) -> StoredSaga | None:
-        """See the port."""
         found = (await self._load([saga_id])).get(saga_id)
         if isinstance(found, UnreadableSagaError):
             raise found
@@ -233,7 +227,6 @@ class SqlLedger:
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
     ) -> Sequence[StoredSaga]:
-        """See the port."""
         access = self._opened()
         if access.others_left:
             await self._release_others(access)
@@ -248,8 +241,8 @@ class SqlLedger:
             _log.error("saga unreadable", saga_id=saga_id, error=str(error))
         if unreadable:
             later = Instant(now + UNREADABLE_PAUSE_US)
-            await access.writer.run(lambda connection: tasks.postpone(connection, list(unreadable), later))
-            await self.tell_unreadable(unreadable, now)
+            await access.writer.run(lambda connection: tasks.set_due_time(connection, list(unreadable), later))
+            await self._report_unreadable(unreadable, now)
         loaded = (found.get(saga_id) for saga_id in ids)
         return [stored for stored in loaded if isinstance(stored, StoredSaga)]
 
@@ -257,83 +250,66 @@ class SqlLedger:
         await self._opened().writer.run(lambda connection: tasks.reschedule_future(connection, now))
 
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
-        """See the port."""
         return await self._opened().writer.run(
             lambda connection: tasks.purge(connection, ended_before=ended_before, limit=limit)
         )
 
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
-        """See the port."""
         access = self._opened()
         return await access.pool.run(
             lambda connection: reads.list_sagas(connection, access.plans, wanted, limit=limit, before=before)
         )
 
     async def write_counts(self, ids: Sequence[SagaId]) -> dict[SagaId, int]:
-        """See the port."""
         return await self._opened().pool.run(lambda connection: reads.write_counts(connection, ids))
 
     async def count_by_state(self) -> dict[SagaState, int]:
-        """See the port."""
         return await self._opened().pool.run(reads.count_by_state)
 
     async def measure(self, now: Instant) -> Measures:
-        """See the port."""
         return await self._opened().pool.run(lambda connection: reads.measure(connection, now))
 
     async def put_definition(self, definition: StoredDefinition, *, make_default: bool = False) -> StoredDefinition:
-        """See the port."""
         return await self._opened().writer.run(
             lambda connection: tasks.put_definition(connection, self._dialect, definition, make_default=make_default)
         )
 
     async def get_definition(self, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:
-        """See the port."""
         return await self._opened().pool.run(lambda connection: reads.get_definition(connection, name, version))
 
     async def list_definitions(
         self, *, limit: int, before: tuple[Instant, str, DefinitionVersion] | None
     ) -> DefinitionPage:
-        """See the port."""
         return await self._opened().pool.run(
             lambda connection: reads.list_definitions(connection, limit=limit, before=before)
         )
 
     async def put_participant(self, participant: ParticipantRow, instance: InstanceRow | None) -> None:
-        """See the port."""
         await self._opened().writer.run(
             lambda connection: tasks.put_participant(connection, self._dialect, participant, instance)
         )
 
     async def remove_instance(self, participant: str, instance_id: str) -> None:
-        """See the port."""
         await self._opened().writer.run(lambda connection: tasks.remove_instance(connection, participant, instance_id))
 
     async def remove_participant(self, participant: str) -> None:
-        """See the port."""
         await self._opened().writer.run(lambda connection: tasks.remove_participant(connection, participant))
 
     async def participants(self) -> tuple[Sequence[ParticipantRow], Sequence[InstanceRow]]:
-        """See the port."""
         return await self._opened().pool.run(reads.participants)
 
     async def append_verb(self, write: Write, audit: AuditEntry) -> int:
-        """See the port."""
         saga_id = write.saga.id
-        version = await self._patiently(
-            saga_id, lambda connection: verbs.append_verb(connection, self._dialect, write, audit)
+        version = await self._retry_while_locked(
+            saga_id, lambda connection: commands.append_verb(connection, self._dialect, write, audit)
         )
         if version is not None:
             return version
-        stored = await self.load(saga_id)
-        if stored is None:
-            raise WriteRefusedError(f"saga {saga_id} was not changed: the ledger has no saga with this id")
-        raise SupersededError(stored)
+        raise SupersededError(await self._reload(saga_id))
 
     async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
-        """See the port."""
-        accepted = await self._patiently(
-            saga_id, lambda connection: verbs.request_abort(connection, saga_id, failure, audit)
+        accepted = await self._retry_while_locked(
+            saga_id, lambda connection: commands.request_abort(connection, saga_id, failure, audit)
         )
         stored = None if accepted is None else await self.load(saga_id)
         return None if accepted is None or stored is None else AbortAnswer(accepted=accepted, stored=stored)
@@ -341,75 +317,67 @@ class SqlLedger:
     async def put_dead_letter(
         self, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant
     ) -> DeadLetterId | None:
-        """See the port."""
-        put = partial(verbs.put_dead_letter, saga_id=saga_id, reason=reason, last_error=last_error, now=now)
-        opening = _Opening(lambda connection: [put(connection)])
-        await self._patiently(saga_id, opening)
-        self._tell_opened(reason, opening.opened)
+        put = partial(commands.put_dead_letter, saga_id=saga_id, reason=reason, last_error=last_error, now=now)
+        opening = _DeadLetterTask(lambda connection: [put(connection)])
+        await self._retry_while_locked(saga_id, opening)
+        self._notify_opened(reason, opening.opened)
         return next(iter(opening.opened), None)
 
-    async def tell_unreadable(self, errors: Mapping[SagaId, UnreadableSagaError], now: Instant) -> None:
-        """Open a dead letter for each of these sagas, a slice in a transaction; the next claim does it for one whose
-        row is locked just now.
-        """
-        told = [(saga_id, clean_text(str(error))) for saga_id, error in errors.items()]
-        for start in range(0, len(told), TOLD_AT_ONCE):
-            part = dict(told[start : start + TOLD_AT_ONCE])
-            put = partial(verbs.put_dead_letters, errors=part, reason=DeadLetterReason.UNREADABLE, now=now)
-            opening = _Opening(put)
+    async def _report_unreadable(self, errors: Mapping[SagaId, UnreadableSagaError], now: Instant) -> None:
+        """Open a dead letter for each saga. The next claim handles sagas whose rows are locked."""
+        errors_by_saga = [(saga_id, clean_text(str(error))) for saga_id, error in errors.items()]
+        for start in range(0, len(errors_by_saga), DEAD_LETTER_BATCH):
+            part = dict(errors_by_saga[start : start + DEAD_LETTER_BATCH])
+            put = partial(commands.put_dead_letters, errors=part, reason=DeadLetterReason.UNREADABLE, now=now)
+            opening = _DeadLetterTask(put)
             await self._opened().writer.run(opening)
-            self._tell_opened(DeadLetterReason.UNREADABLE, opening.opened)
+            self._notify_opened(DeadLetterReason.UNREADABLE, opening.opened)
 
     async def load_dead_letter(self, letter_id: DeadLetterId) -> FoundLetter | None:
-        """See the port."""
         return await self._opened().pool.run(lambda connection: dead_letters.find(connection, letter_id))
 
     async def list_dead_letters(
         self, wanted: LetterFilter, *, limit: int, after: tuple[Instant, DeadLetterId] | None
     ) -> LetterPage:
-        """See the port."""
         return await self._opened().pool.run(
             lambda connection: dead_letters.page(connection, wanted, limit=limit, after=after)
         )
 
     async def group_dead_letters(self, wanted: LetterFilter) -> Sequence[LetterGroup]:
-        """See the port."""
         return await self._opened().pool.run(lambda connection: dead_letters.groups(connection, wanted))
 
     async def list_audit_entries(
         self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
     ) -> AuditPage:
-        """See the port."""
         return await self._opened().pool.run(
             lambda connection: dead_letters.audit_page(connection, saga_id, limit=limit, before=before)
         )
 
     async def list_nodes(self) -> Sequence[NodeRow]:
-        """See the port."""
         return await self._opened().pool.run(dead_letters.nodes)
 
-    def _tell_opened(self, reason: DeadLetterReason, opened: set[DeadLetterId]) -> None:
+    def _notify_opened(self, reason: DeadLetterReason, opened: set[DeadLetterId]) -> None:
         if opened and self._letters_opened is not None:
             self._letters_opened(reason, len(opened))
 
-    async def _patiently(self, saga_id: SagaId, task: Callable[[Connection], T]) -> T:
-        """Run a task of the writer; one whose row somebody keeps locked is tried again, and others go on meanwhile."""
+    async def _retry_while_locked(self, saga_id: SagaId, task: Callable[[Connection], T]) -> T:
+        """Run a writer task, and retry it while the saga's row is locked."""
         loop = asyncio.get_running_loop()
-        end_s = loop.time() + self._patience_s
+        end_s = loop.time() + self._retry_timeout_s
         while True:
             try:
                 return await self._opened().writer.run(task)
             except SagaLockedError as error:
                 if loop.time() >= end_s:
                     raise LedgerUnavailableError(
-                        f"saga {saga_id} can't be changed: another session of the database keeps its row locked; "
+                        f"saga {saga_id} can't be changed: another database session keeps its row locked; "
                         "end that session's transaction, or try again"
                     ) from error
             await asyncio.sleep(LOCKED_PAUSE_S)
 
     def _opened(self) -> _Access:
         if self._access is None:
-            raise LedgerUnavailableError("this ledger is not open: open it first, and use it no more once it is closed")
+            raise LedgerUnavailableError("this ledger is not open")
         return self._access
 
     async def _load(self, ids: Sequence[SagaId]) -> dict[SagaId, StoredSaga | UnreadableSagaError]:
@@ -417,7 +385,6 @@ class SqlLedger:
         return await access.pool.run(lambda connection: reads.load(connection, ids, access.plans))
 
     async def _reload(self, saga_id: SagaId) -> StoredSaga:
-        """The saga that stood in the way of a decision."""
         stored = await self.load(saga_id)
         if stored is None:
             raise WriteRefusedError(f"saga {saga_id} was not changed: the ledger has no saga with this id")
@@ -425,37 +392,22 @@ class SqlLedger:
 
 
 async def _hold_for(seconds: float, lock: Lock) -> None:
-    """Wait while the lock is held. Time in which the machine sleeps counts.
-
-    Raises:
-        NodeFencedError, LedgerUnavailableError: the lock was lost.
-    """
+    """Wait for `seconds`, and raise if the lock is lost meanwhile."""
     end_s = _boot_time_s() + seconds
     while (left_s := end_s - _boot_time_s()) > 0:
         lock.require_held()
-        await asyncio.sleep(min(left_s, LOOK_INTERVAL_S))
+        await asyncio.sleep(min(left_s, CHECK_INTERVAL_S))
     lock.require_held()
 
 
 def _boot_time_s() -> float:
-    """A clock that never goes back, and that goes on while the machine sleeps where the system has one."""
+    """Read a monotonic clock that counts suspended time, where the system has one."""
     clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
     return time.clock_gettime(clock)
 
 
-T = TypeVar("T")
-
-TOLD_AT_ONCE = 100
-"""Sagas that get a dead letter in one transaction at most."""
-
-LOCKED_PAUSE_S = 0.05
-"""How long a write whose row somebody keeps locked waits before it is tried again, in seconds."""
-
-
-class _Opening:
-    """Opens dead letters as a task of the writer. That may run more than once: one that it opened before the answer to
-    a commit was lost is its own, too.
-    """
+class _DeadLetterTask:
+    """A writer task that collects the dead letters opened by all its runs, since a commit response may be lost."""
 
     def __init__(self, put: Callable[[Connection], Iterable[DeadLetterId | None]]) -> None:
         self._put = put

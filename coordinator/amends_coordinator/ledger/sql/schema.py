@@ -1,7 +1,7 @@
-"""The tables of the ledger: one `MetaData` for every database.
+"""The ledger's tables, shared by all databases.
 
-An operator must be able to answer "what is going on" with plain SQL, so states are readable words, instants are times
-in UTC, and every table and column says what it is. Payloads (serialised protobuf) are bytes and nobody's business.
+Operators inspect the ledger with plain SQL, so states are words, times are UTC timestamps, and every table and column
+has a comment. Payloads are opaque serialised protobuf.
 """
 
 from __future__ import annotations
@@ -33,35 +33,31 @@ if TYPE_CHECKING:
 VERSION_TABLE = "amends_version"
 
 REVISION = "0005"
-"""The schema that this release knows: the newest revision in `migrations`."""
+"""The newest revision in `migrations`."""
 
 FORMAT = 1
-"""The newest format of a saga's rows that this release can drive. Nodes claim only sagas whose format they know."""
+"""The newest saga row format that this release can run. Nodes claim only formats that they know."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
-"""The sagas that can still change, or have something left to do (a compensated one may: steps that follow its
-compensation), as the partial index knows them: a query that repeats this text can use it. (Put the other way round, as
-`IN`, SQLite would take the index of states for it and sort.)"""
+"""Sagas with work left, including `on_compensated` steps. With `IN`, SQLite would use the state index and sort."""
 
 SETTLED = "state IN ('COMMITTED', 'COMPENSATED')"
-"""The sagas whose state never changes again, as the indexes of lists know them. A running saga is written at every
-step; what is indexed here costs it nothing until its end. The few that run are found by their state.
-"""
+"""Sagas in a final state. List indexes cover only these, so they add no cost to the steps of a running saga."""
 
 UNFINISHED = "state IN ('COMMITTED', 'COMPENSATED') AND due_time IS NOT NULL"
-"""Those of them that have something left to do all the same."""
+"""Sagas in a final state that still have work left."""
 
 UNPURGED = (
     "state <> 'RUNNING' AND state <> 'COMPENSATING' AND state <> 'COMPENSATION_FAILED' AND due_time IS NULL "
     "AND NOT attention_required AND NOT purged"
 )
-"""The sagas that retention may empty once their time has come, as its index knows them: however many wait for a person,
-it doesn't look at them again and again. (As `IN` the states would lead SQLite to another index, as above; as `NOT IN`
-it would make a table of the three for every row that is written.)
+"""Sagas that retention may purge. Those that need an operator are excluded, so they are not scanned repeatedly.
+
+With `IN`, SQLite would choose another index. With `NOT IN`, it would build a temporary table for every row written.
 """
 
 EPOCH = "1970-01-01 00:00:00.000000"
-"""Stands in columns that were added to rows which exist, until the migration has filled them."""
+"""The placeholder in an added column until its migration fills it."""
 
 metadata = MetaData(
     naming_convention={
@@ -81,7 +77,7 @@ def _added_instant(name: str, comment: str) -> Column[Any]:
 
 
 def _index_where(name: str, where: str, *columns: str) -> Index:
-    """An index of the rows that the condition holds for. It has to be repeated in a query as it is written here."""
+    """Build a partial index. A query must repeat `where` verbatim to use it."""
     return Index(name, *columns, sqlite_where=text(where), postgresql_where=text(where))
 
 
@@ -98,7 +94,7 @@ def _text(name: str, comment: str) -> Column[Any]:
 
 
 def _id_of_saga() -> String:
-    """Ids sort by their bytes on every database, as they do in Python: pages of several states are merged there."""
+    """Sort ids bytewise on every database, because Python merges the pages of several states."""
     return String(128).with_variant(String(128, collation="C"), "postgresql")
 
 

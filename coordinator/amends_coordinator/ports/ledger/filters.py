@@ -1,4 +1,4 @@
-"""What a list of sagas is asked for: one value that every adapter of the ledger understands in the same way."""
+"""Filters for saga lists. Every ledger adapter interprets them in the same way."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId
 
     Position = tuple[Instant, SagaId]
-    """Where a saga stands in a list, newest first: when it was started, then its id."""
+    """A list cursor: a saga's creation time and id."""
 
 ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED})
 """The only states in which compensations are owed."""
@@ -22,28 +22,25 @@ ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Span:
-    """From one instant to another, both included. None: open at this side."""
+    """An inclusive time range. None leaves that end open."""
 
     earliest: Instant | None = None
     latest: Instant | None = None
 
     @property
     def is_bounded(self) -> bool:
-        """Whether it has an end at all."""
         return self.earliest is not None or self.latest is not None
 
     def holds(self, instant: Instant) -> bool:
-        """Whether the instant lies in it."""
         after = self.earliest is None or instant >= self.earliest
         return after and (self.latest is None or instant <= self.latest)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServedBy:
-    """The sagas that a participant serves: those of definitions with a step of its, and those whose input chose it.
+    """Selects the sagas whose definition or input assigns a step to `participant`.
 
-    `names`: definitions of which it serves every version; `versions` (name, version): of the others, those that it
-    serves.
+    It serves every version of the definitions in `names`, and also the (name, version) pairs in `versions`.
     """
 
     participant: str
@@ -53,10 +50,9 @@ class ServedBy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SagaFilter:
-    """Lets a saga through that passes everything which is set; a new one lets all through.
+    """Matches the sagas that satisfy every field that is set.
 
-    `definition_version` needs `definition_name`. `stalled_since`: something is left to do, and it hasn't got on later
-    than this.
+    `definition_version` requires `definition_name`. `stalled_since` selects unfinished sagas with no later progress.
     """
 
     states: frozenset[SagaState] = frozenset()
@@ -73,12 +69,11 @@ class SagaFilter:
 
     @property
     def possible_states(self) -> frozenset[SagaState]:
-        """The states that a saga which is let through can have."""
         states = self.states or frozenset(SagaState)
         return states & ROLLING_BACK if self.compensations_owed else states
 
     @property
     def latest_created_time(self) -> Instant | None:
-        """When a saga was started at the latest: none got on, or was written, before it was started."""
+        """The upper bound on creation time. A saga cannot be updated before it is created."""
         bounds = (self.created.latest, self.updated.latest, self.stalled_since)
         return min((bound for bound in bounds if bound is not None), default=None)

@@ -20,52 +20,50 @@ if TYPE_CHECKING:
 
 
 class LedgerError(Exception):
-    """Root of everything that a ledger raises."""
+    """The base class of ledger errors."""
 
 
 class LedgerUnavailableError(LedgerError):
-    """The database can't be reached, or is full, or broken. Nothing is known to be stored; the same call may be
-    repeated.
-    """
+    """The database is unreachable, full or failing. The write may or may not be stored; retry the same call."""
 
 
 class LedgerLockedError(LedgerError):
-    """Another process holds this ledger. Stop it, or give this one another ledger."""
+    """Another process holds this ledger. Stop it or use another ledger."""
 
 
 class LedgerSchemaError(LedgerError):
-    """The database's schema is not one that this release knows. Run `amends migrate` with the right release."""
+    """The schema is missing or unsupported. Run `amends migrate` with the right release."""
 
 
 class NodeFencedError(LedgerError):
-    """This incarnation was shut out. It must drop everything that it holds and start again as a new one."""
+    """This node was fenced. It must drop its sagas and restart as a new incarnation."""
 
 
 class WriteRefusedError(LedgerError):
-    """The database refuses this write's data, and always will. Repeating it is useless."""
+    """The database rejects this write's data. Do not retry."""
 
 
 class UnreadableSagaError(LedgerError):
-    """The saga is stored, but this release can't make sense of it. Only a person can; other sagas are not affected."""
+    """A stored saga cannot be decoded and needs an operator. Other sagas are unaffected."""
 
 
 class UnreadableDefinitionError(LedgerError):
-    """The definition is stored, but this release can't make sense of it. Mend its row; others are not affected."""
+    """A stored definition cannot be decoded. Repair its row; other definitions are unaffected."""
 
     def __init__(self, name: str, version: str, problem: str) -> None:
         self.resource = f"{name} {version}".rstrip()
         super().__init__(
-            f"saga definition {self.resource} is stored, but this release can't read it ({problem}): mend its row with "
-            "SQL, or run the release that wrote it"
+            f"saga definition {self.resource} is stored, but this release can't read it ({problem}): "
+            "repair its row with SQL, or run the release that wrote it"
         )
 
 
 class UnknownPlanError(UnreadableSagaError):
-    """A stored saga names a definition that the ledger doesn't have, or whose content gives no plan."""
+    """A stored saga's definition is missing or cannot be compiled."""
 
 
 class SupersededError(LedgerError):
-    """Somebody else wrote the saga since the decision was made. Decide the same event again on `current`."""
+    """The saga changed after the decision was made. Decide the same event again on `current`."""
 
     def __init__(self, current: StoredSaga) -> None:
         super().__init__(f"saga {current.saga.id} is at version {current.version} now")
@@ -74,19 +72,16 @@ class SupersededError(LedgerError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InputHash:
-    """What is left of the input of a saga that retention has emptied: its hash, and the name of the recipe that made
-    it.
-    """
+    """The hash of a purged saga's input, and the name of the hashing scheme."""
 
     value: bytes
     recipe: str
 
 
 class StoredSaga(Struct, frozen=True, kw_only=True):
-    """A saga as it stands in the ledger. `version` counts its writes, from 1; `owner` drives it (None: nobody).
+    """A stored saga. `version` counts its writes from 1, and `owner` is the node that runs it, if any.
 
-    `purged` is set where retention has emptied it: only its row is left, and `saga` has neither payloads nor labels nor
-    intents. `waits_for` is as in `Write`, where it was loaded.
+    `purged` is set once retention has removed its payloads, labels and intents. See `Write` for `waits_for`.
     """
 
     saga: Saga
@@ -97,13 +92,14 @@ class StoredSaga(Struct, frozen=True, kw_only=True):
 
 
 class NewSaga(Struct, frozen=True, kw_only=True):
-    """A saga to insert with the intents of its first decision.
+    """A saga to insert, with the intents of its first decision.
 
-    `start_token` is new for every request: only the request whose token is stored is the starter. `owner` is None where
-    this node doesn't drive the saga at once; then its `due_time` says when it is to be claimed.
-    `input_hash` is kept when retention empties the saga, with the name of its recipe. `participants` are those that the
-    saga's input chose for its steps, to be found by; those that its definition names are not among them.
-    `waits_for` is as in `Write`.
+    Attributes:
+        start_token: Unique per request. The request whose token is stored started the saga.
+        owner: None if this node does not run the saga at once. It is then claimed at its `due_time`.
+        input_hash: Kept after retention removes the input.
+        participants: Those chosen by the input rather than the definition, for list filters.
+        waits_for: See `Write`.
     """
 
     saga: Saga
@@ -116,20 +112,22 @@ class NewSaga(Struct, frozen=True, kw_only=True):
 
 
 class Started(Struct, frozen=True, kw_only=True):
-    """What became of a start. `started`: this request began it; else `stored` is the saga that exists."""
+    """The result of a start. If `started` is false, `stored` is the saga that already had this id."""
 
     started: bool
     stored: StoredSaga
 
 
 class Write(Struct, frozen=True, kw_only=True):
-    """One decision about one saga.
+    """One decision about one saga. The plan, input, labels, creation time and trace context never change.
 
-    `saga` is the saga after it; `seen_version` the version that it was decided on; `intents` and `dead_letters` are the
-    rows that it adds or changes (also part of `saga`); others are left as they are stored. What a saga was started with
-    never changes: its plan, input, labels, creation time and trace context. `waits_for` is the participant that its
-    next call goes to ("": none, or several, of which one may have room); what people write leaves it empty, so that the
-    saga is looked at whatever becomes of that participant.
+    Attributes:
+        saga: The saga after the decision.
+        seen_version: The version that the decision was based on.
+        intents: The intents of `saga` to add or update. Others stay as stored.
+        dead_letters: The dead letters of `saga` to add or update.
+        waits_for: The participant of the next call, or empty for none or several. Operator commands leave it empty, so
+            that no quota delays them.
     """
 
     saga: Saga
@@ -141,9 +139,7 @@ class Write(Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Room:
-    """How many more sagas may be taken into memory because of what they wait for (`Write.waits_for`): `each` of any one
-    participant, and fewer of those in `left`.
-    """
+    """How many more sagas may be loaded per participant (`Write.waits_for`): `each`, unless `left` has an entry."""
 
     each: int
     left: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
@@ -151,8 +147,9 @@ class Room:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ParticipantRow:
-    """A participant: its services and the serialised `FileDescriptorSet` that describes them. `connection` is the
-    serialised `StaticConnection` of a static one; None: it announces itself.
+    """A participant. `descriptors` is a serialised `FileDescriptorSet`.
+
+    `connection` is the serialised `StaticConnection` of a static participant, and None for one that registers itself.
     """
 
     name: str
@@ -165,10 +162,9 @@ class ParticipantRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InstanceRow:
-    """One process of a participant, reachable at `address` until `lease_end_time`. `capacity` 0: unknown.
+    """A participant process, reachable at `address` until `lease_end_time`. A `capacity` of 0 means unknown.
 
-    `connection` says how a static participant is reached, whose only instance this then is. That one isn't in the
-    ledger: everything about it stands with the participant.
+    Only the single instance of a static participant has a `connection`. That instance is derived, not stored.
     """
 
     participant: str
@@ -181,10 +177,9 @@ class InstanceRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Page:
-    """One page of a list, newest first. `next` is where the following page begins (None: this is the last).
+    """A page of sagas, newest first. `next` is the cursor of the next page, or None on the last.
 
-    `steps_done`: the steps whose action succeeded or was settled by a person, of each saga that has some (its intents
-    are left out); of a committed one, which has done all, they may be missing.
+    `steps_done` holds the steps whose action succeeded or was resolved. It may omit committed sagas.
     """
 
     sagas: tuple[StoredSaga, ...]
@@ -194,7 +189,7 @@ class Page:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DefinitionPage:
-    """One page of definitions, newest first. `next` is where the following page begins (None: this is the last)."""
+    """A page of definitions, newest first. `next` is None on the last page."""
 
     definitions: tuple[StoredDefinition, ...]
     next: tuple[Instant, str, DefinitionVersion] | None
@@ -202,11 +197,13 @@ class DefinitionPage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measures:
-    """What stands in the ledger just now, for those who watch over it.
+    """The ledger's gauges. A time is None if there is no such saga or dead letter.
 
-    `unfinished`: how many sagas are in each state that is no end, 0 included. `oldest_due_time`: since when the saga is
-    due that has waited longest for a node, `oldest_open_time`: when the oldest open dead letter was opened,
-    `oldest_compensating_time`: since when the saga rolls back that has done so longest; None: there is none.
+    Attributes:
+        unfinished: The number of sagas in each non-final state, including zeros.
+        oldest_open_time: When the oldest open dead letter was opened.
+        oldest_due_time: The earliest due time of an overdue saga without an owner.
+        oldest_compensating_time: When the longest-running rollback began.
     """
 
     unfinished: Mapping[SagaState, int]
@@ -217,16 +214,17 @@ class Measures:
 
 
 ROOMY = Room(each=1_000_000_000)
-"""Room for any number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditEntry:
-    """What a person did to a saga.
+    """The record of an operator command.
 
-    `id` is made by the node that was asked, at most 64 characters: a write that is sent again finds its own entry.
-    `actor` is who did it, as authenticated; `claimed_actor` who the request said it was, which proves nothing.
-    `details` is what was asked for, as JSON.
+    Attributes:
+        id: Up to 64 characters, generated by the node that received the command. It deduplicates a resend.
+        actor: The authenticated caller.
+        claimed_actor: The unverified name given in the request.
+        details: The command's arguments, as JSON.
     """
 
     id: str
@@ -242,9 +240,7 @@ class AuditEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AbortAnswer:
-    """What became of an abort, read from the saga's row after the write. `accepted`: the saga rolls back, or has done
-    so already; else it is past its point of no return, and nothing was changed.
-    """
+    """The result of an abort. If not `accepted`, the saga is past its point of no return and is unchanged."""
 
     accepted: bool
     stored: StoredSaga
@@ -252,9 +248,7 @@ class AbortAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FoundLetter:
-    """A dead letter with what an operator sorts by. `method` and `last_code` are those of its call; "" where it is the
-    saga as a whole, or no answer came.
-    """
+    """A dead letter with its call's `method` and `last_code`, which are empty if there is no call or response."""
 
     saga_id: SagaId
     definition_name: str
@@ -265,9 +259,7 @@ class FoundLetter:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LetterGroup:
-    """How many dead letters have a method, a reason and a last status code in common, and when the oldest was
-    opened.
-    """
+    """The dead letters that share a method, reason and last status code."""
 
     method: str
     reason: DeadLetterReason
@@ -278,7 +270,7 @@ class LetterGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LetterFilter:
-    """Which dead letters are looked for. Each field left out means all."""
+    """Selects dead letters. An unset field matches all, but closed ones need `closed_too`."""
 
     saga_id: SagaId | None = None
     reasons: frozenset[DeadLetterReason] = frozenset()
@@ -288,7 +280,7 @@ class LetterFilter:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LetterPage:
-    """One page of dead letters, oldest first. `next` is where the following page begins (None: this is the last)."""
+    """A page of dead letters, oldest first. `next` is None on the last page."""
 
     letters: tuple[FoundLetter, ...]
     next: tuple[Instant, DeadLetterId] | None
@@ -296,7 +288,7 @@ class LetterPage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditPage:
-    """One page of audit entries, newest first. `next` is where the following page begins (None: this is the last)."""
+    """A page of audit entries, newest first. `next` is None on the last page."""
 
     entries: tuple[AuditEntry, ...]
     next: tuple[Instant, str] | None
@@ -304,7 +296,7 @@ class AuditPage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeRow:
-    """One incarnation that ever held the ledger. `heartbeat_time` None: it gave no sign of life yet."""
+    """One start of a coordinator (an incarnation). `heartbeat_time` is None before its first heartbeat."""
 
     node_id: NodeId
     started_time: Instant
@@ -313,4 +305,4 @@ class NodeRow:
 
 
 LettersOpened: TypeAlias = "Callable[[DeadLetterReason, int], None]"
-"""Is told that so many dead letters were opened without a decision, as `OperatorStore.put_dead_letter` does it."""
+"""Called with the reason and count of dead letters opened outside a decision."""

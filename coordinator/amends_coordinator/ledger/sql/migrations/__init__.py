@@ -1,1 +1,1 @@
-"""The ledger's schema, one revision per file in `versions`. `migrate` runs them."""
+"""The Alembic environment that `migrate` runs."""

@@ -1,13 +1,14 @@
-"""One process per ledger on PostgreSQL: an advisory lock on a connection of its own, and somebody who watches it.
+"""The advisory lock that limits a PostgreSQL ledger to one process.
 
-The server gives the lock back when the connection ends, however that comes about. So a process can lose it and live on:
-because a session was ended by an administrator, because the server was started again, because the network failed. A
-thread notices that, at once where the connection is closed and within a ping where it leads nowhere. From then on
-nothing is written (hence nothing called) any more:
+A dedicated connection holds the lock in an open transaction, which pins it to one server session behind a pooler. The
+transaction has no id and keeps no snapshot, so it does not hold back vacuum.
 
-* while the server can't be reached, writes are answered as unavailable: everything holds still;
-* once it can be reached again, this incarnation is over. Another process may have the lock, may have migrated the
-  schema; the next incarnation finds out when it opens the ledger.
+A live process loses the lock if that connection ends. A watcher thread notices a closed connection at once and a dead
+one on the next ping. The node then writes nothing, and so calls no participant:
+
+* While the server is unreachable, writes raise `LedgerUnavailableError`.
+* Once it is reachable, writes raise `NodeFencedError`. Another process may have taken the lock or migrated the schema,
+  which the next incarnation checks when it opens the ledger.
 """
 
 from __future__ import annotations
@@ -33,10 +34,9 @@ if TYPE_CHECKING:
     from amends_coordinator.ledger.sql.dialect import SqlDialect
 
 LONGEST_RETRY_PAUSE_S = 1.0
-ENDING_S = 2.0
-"""How long the server may take to end the session of a holder that is gone: whoever starts right after it waits for
-that instead of being refused."""
-LOOK_AGAIN_S = 0.05
+ACQUIRE_TIMEOUT_S = 2.0
+"""How long to wait for the lock. The server needs a moment to end the session of a process that just exited."""
+POLL_INTERVAL_S = 0.05
 
 # The schema is part of the key: two ledgers may share a database.
 _KEY = "hashtextextended('amends ledger in ' || :schema, 0)"
@@ -49,17 +49,11 @@ WHERE locktype = 'advisory' AND granted AND session.datname = current_database()
 """)  # noqa: S608 - the key is the constant above
 _PING = text("SELECT 1")
 
-_log: Any = structlog.get_logger("amends_coordinator.ledger.sql.postgresql.advisory_lock")
+_log: Any = structlog.get_logger(__name__)
 
 
 class AdvisoryLock:
-    """See the module.
-
-    Args:
-        dialect: explains errors and names the place.
-        engine: makes a new connection each time.
-        ping_interval_s: how often a connection that says nothing is asked whether it still leads to the server.
-    """
+    """The ledger's lock. `begin` starts the transaction that holds it and returns the ledger's schema."""
 
     def __init__(self, dialect: SqlDialect, begin: Callable[[Connection], str], *, ping_interval_s: float) -> None:
         self._dialect = dialect
@@ -67,15 +61,14 @@ class AdvisoryLock:
         self._engine = dialect.writer_engine()
         self._ping_interval_s = ping_interval_s
         self._connection: Connection | None = None
-        self._watching: threading.Thread | None = None
+        self._watcher_thread: threading.Thread | None = None
         self._wake: socket.socket | None = None
         self._stopped = threading.Event()
-        self._cut: Callable[[], None] | None = None
+        self._interrupt: Callable[[], None] | None = None
         self._lost: str | None = None
         self._server_is_back = False
 
     def acquire(self) -> None:
-        """See the protocol."""
         try:
             connection = self._connection = self._engine.connect()
             self._take(connection)
@@ -85,16 +78,18 @@ class AdvisoryLock:
         except LedgerLockedError:
             self.release()
             raise
-        self._cut = self._dialect.cutter(connection)
+        self._interrupt = self._dialect.interrupter(connection)
         self._wake, woken = socket.socketpair()
-        self._watching = threading.Thread(target=self._watch, args=(connection, woken), name="ledger-lock", daemon=True)
-        self._watching.start()
+        self._watcher_thread = threading.Thread(
+            target=self._watch, args=(connection, woken), name="ledger-lock", daemon=True
+        )
+        self._watcher_thread.start()
 
     def _take(self, connection: Connection) -> None:
         key = {"schema": self._begin(connection)}
-        end_s = time.monotonic() + ENDING_S
+        end_s = time.monotonic() + ACQUIRE_TIMEOUT_S
         while not connection.execute(_TAKE, key).scalar_one():
-            if time.monotonic() > end_s or self._stopped.wait(LOOK_AGAIN_S):
+            if time.monotonic() > end_s or self._stopped.wait(POLL_INTERVAL_S):
                 row = connection.execute(_HOLDER, key).first()
                 holder = "another session" if row is None else f"session {row[0]} ({row[1] or 'unnamed'}) from {row[2]}"
                 raise LedgerLockedError(
@@ -104,28 +99,22 @@ class AdvisoryLock:
         connection.execute(_PING)  # A statement with parameters keeps its snapshot until the next statement.
 
     def require_held(self) -> None:
-        """See the protocol."""
         if self._lost is None:
             return
         if self._server_is_back:
             raise NodeFencedError(
-                f"this process lost the lock of {self._dialect.place} ({self._lost}), so another one may have it: drop "
-                "everything it holds and start as a new incarnation"
+                f"this process lost the lock of {self._dialect.place} ({self._lost}), so another one may have it"
             )
-        raise LedgerUnavailableError(
-            f"the ledger at {self._dialect.place} can't be used: {self._lost}; it is tried again by itself, and this "
-            "call may be repeated"
-        )
+        raise LedgerUnavailableError(f"the ledger at {self._dialect.place} can't be used: {self._lost}; retry the call")
 
     def release(self) -> None:
-        """See the protocol."""
         self._stopped.set()
         if self._wake is not None:
-            self._wake.close()  # which wakes the thread
-        if self._cut is not None:
-            self._cut()  # which it may be waiting for
-        if self._watching is not None:
-            self._watching.join()
+            self._wake.close()  # Wakes the thread.
+        if self._interrupt is not None:
+            self._interrupt()  # The thread may be blocked in a ping.
+        if self._watcher_thread is not None:
+            self._watcher_thread.join()
         connection, self._connection = self._connection, None
         if connection is not None:
             _end(connection)
@@ -134,8 +123,8 @@ class AdvisoryLock:
     # ---- everything below runs in the thread ----
 
     def _watch(self, connection: Connection, woken: socket.socket) -> None:
-        """Ping until told to stop; after a loss wait for the server."""
-        driver_connection: Any = connection.connection.driver_connection  # psycopg's, which SQLAlchemy doesn't type
+        """Ping until stopped. If the lock is lost, wait for the server to return."""
+        driver_connection: Any = connection.connection.driver_connection  # SQLAlchemy does not type it.
         try:
             with woken, selectors.DefaultSelector() as selector:
                 selector.register(driver_connection.fileno(), selectors.EVENT_READ)
@@ -154,7 +143,7 @@ class AdvisoryLock:
         while not self._stopped.is_set():
             try:
                 with self._engine.connect() as connection:
-                    self._cut = self._dialect.cutter(connection)
+                    self._interrupt = self._dialect.interrupter(connection)
                     if self._stopped.is_set():
                         return
                     connection.execute(_PING)  # A pooler accepts connections while the server is down.
@@ -167,7 +156,6 @@ class AdvisoryLock:
 
 
 def _end(connection: Connection) -> None:
-    """Close it for good, whatever state it is in: with it goes the lock."""
     try:
         connection.invalidate()
         connection.close()

@@ -1,7 +1,6 @@
-"""Statements for many rows where a round trip costs more than a row: each column travels as one array.
+"""Bulk statements for PostgreSQL, where a round trip costs more than a row.
 
-`unnest` makes rows of the arrays again. So a batch of decisions is a handful of statements, whose texts never change
-with the number of rows.
+Each column is sent as one array and expanded with `unnest`, so a batch of any size needs the same few statements.
 """
 
 from __future__ import annotations
@@ -36,19 +35,18 @@ if TYPE_CHECKING:
     from sqlalchemy.sql.elements import ClauseElement
     from sqlalchemy.types import TypeEngine
 
-    from amends_coordinator.ledger.sql.encode import Row, Seen, Unlike
+    from amends_coordinator.ledger.sql.encode import ActualVersion, ExpectedVersion, Row
 
 _IDS = "ids"
 
 
 class Arrays:
-    """Implements `dialect.ManyRows` for PostgreSQL."""
+    """Implements `dialect.BulkStatements` for PostgreSQL."""
 
     def __init__(self, compiler: Dialect) -> None:
         self._compiler = compiler
 
     def insert_new(self, table: Table, columns: Sequence[str]) -> ColumnStatement:
-        """See the protocol."""
         given = _given(table, columns)
         rows = insert(table).from_select(list(columns), select_from(*[given.c[name] for name in columns]))
         return self._statement(rows.on_conflict_do_nothing(), columns)
@@ -62,7 +60,6 @@ class Arrays:
         changed: Sequence[str],
         constants: Mapping[str, str] = NONE,
     ) -> ColumnStatement:
-        """See the protocol."""
         given = _given(table, columns)
         values = [*[given.c[name] for name in columns], *map(literal_column, constants.values())]
         rows = insert(table).from_select([*columns, *constants], select_from(*values))
@@ -70,7 +67,6 @@ class Arrays:
         return self._statement(rows.on_conflict_do_update(index_elements=list(key), set_=excluded), columns)
 
     def update(self, table: Table, changed: Sequence[str], *, key: Sequence[str]) -> ColumnStatement:
-        """See the protocol."""
         given = _given(table, (*changed, *key))
         values = {name: given.c[name] for name in changed}
         statement = update(table).values(values)
@@ -78,27 +74,24 @@ class Arrays:
             statement = statement.where(table.c[name] == given.c[name])
         return self._statement(statement, (*changed, *key))
 
-    def select_by_id(self, question: Select[*tuple[Any, ...]], id_column: Column[Any]) -> IdsStatement:
-        """See the protocol."""
-        return IdsStatement(question.where(_is_any(id_column)), self._compiler)
+    def select_by_id(self, query: Select[*tuple[Any, ...]], id_column: Column[Any]) -> IdsStatement:
+        return IdsStatement(query.where(_is_any(id_column)), self._compiler)
 
-    def select_unlike(self, table: Table) -> UnlikeSeen:
-        """See the protocol."""
-        return UnlikeSeen(table, self._compiler)
+    def guard(self, table: Table) -> Guard:
+        return Guard(table, self._compiler)
 
     def _statement(self, statement: ClauseElement, columns: Sequence[str]) -> ColumnStatement:
         return ColumnStatement(statement, columns, self._compiler)
 
 
 class ColumnStatement:
-    """Writes rows that are given as one array per column."""
+    """Writes rows as one array per column."""
 
     def __init__(self, statement: ClauseElement, columns: Sequence[str], compiler: Dialect) -> None:
         self._text = str(statement.compile(dialect=compiler))
         self._columns = tuple(columns)
 
     def run(self, connection: Connection, values: Sequence[Row]) -> int:
-        """See `dialect.RowsStatement`."""
         if not values:
             return 0
         arrays = map(list, zip(*values, strict=True))
@@ -106,20 +99,15 @@ class ColumnStatement:
 
 
 class IdsStatement:
-    """Asks about rows whose ids are given as one array."""
-
     def __init__(self, statement: ClauseElement, compiler: Dialect) -> None:
         self._text = str(statement.compile(dialect=compiler))
 
     def fetch(self, connection: Connection, ids: Sequence[str]) -> list[Any]:
-        """See `dialect.IdsStatement`."""
         return [*connection.exec_driver_sql(self._text, {_IDS: list(ids)})]
 
 
-class UnlikeSeen:
-    """Implements `dialect.UnlikeStatement`: locks the rows that nobody has locked, in the order of their ids, and
-    compares them here.
-    """
+class Guard:
+    """Locks the sagas in id order, skipping locked rows, and compares them in Python."""
 
     def __init__(self, table: Table, compiler: Dialect) -> None:
         guard = select_from(table.c.id, table.c.version, table.c.owner, table.c.written_by).order_by(table.c.id)
@@ -127,8 +115,7 @@ class UnlikeSeen:
             guard.with_for_update(key_share=True, skip_locked=True).where(_is_any(table.c.id)), compiler
         )
 
-    def fetch(self, connection: Connection, seen: Sequence[Seen]) -> dict[str, Unlike | None]:
-        """See the protocol."""
+    def fetch(self, connection: Connection, seen: Sequence[ExpectedVersion]) -> dict[str, ActualVersion | None]:
         found = {row[0]: row[1:] for row in self._rows.fetch(connection, [saga_id for saga_id, _, _ in seen])}
         return {
             saga_id: found.get(saga_id)
@@ -142,15 +129,12 @@ def _is_any(id_column: Column[Any]) -> ColumnElement[bool]:
 
 
 def _given(table: Table, columns: Sequence[str]) -> TableValuedAlias:
-    """The arrays as a table, with columns of the table that is written."""
     arrays = [bindparam(name, type_=ARRAY(_element(table.c[name]))) for name in columns]
     return func.unnest(*arrays).table_valued(*columns, name="given").render_derived()
 
 
 def _element(column: Column[Any]) -> TypeEngine[Any]:
-    """The type of a column's array. Text has no length in it: a cast to one would cut silently what is too long, while
-    the column refuses it.
-    """
+    """Return the array element type. Text has no length, because a cast would silently truncate long values."""
     kind = column.type
     if isinstance(kind, InstantType):
         return DateTime(timezone=True)

@@ -1,13 +1,12 @@
-"""PostgreSQL as a dialect of the ledger: row locks, sessions that give up in time, and commits that are believed only
-when the server says so.
+"""The PostgreSQL dialect.
 
-Every connection is in the driver's autocommit mode, and BEGIN and COMMIT are statements like others: the driver's own
-commit returns normally when the server answered COMMIT with ROLLBACK.
+Connections use autocommit mode and send BEGIN and COMMIT as statements, because psycopg's `commit()` returns normally
+when the server responds with ROLLBACK.
 
-What a session may do to others is bounded by the lease, so that a node that froze in the middle of a transaction blocks
-neither its own fencing nor anybody's rows for longer: the server ends a transaction that idles, a wait for a lock, a
-statement, and a connection whose client is gone. And a server that says nothing for longer than that is given up: the
-connection is cut, and the wait for its answer with it.
+Settings and locks last for one transaction, so a transaction pooler can pass the connection to other clients.
+
+Server-side timeouts derive from the lease. A node that freezes inside a transaction therefore cannot block its own
+fencing, or any row, for longer. The client also closes a connection whose server stays silent for that long.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from sqlalchemy.exc import DataError, DBAPIError, NotSupportedError, Operational
 from sqlalchemy.pool import NullPool, QueuePool
 from sqlalchemy.schema import CreateSchema
 
-from amends_coordinator.ledger.sql.dialect import Fault
+from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.postgresql.advisory_lock import AdvisoryLock
 from amends_coordinator.ledger.sql.postgresql.arrays import Arrays
@@ -40,29 +39,29 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import URL, Dialect
 
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.ledger.sql.dialect import Lock, ManyRows
+    from amends_coordinator.ledger.sql.dialect import BulkStatements, Lock
 
 LONGEST_LOCK_WAIT_S = 1.0
-"""Nothing that a healthy ledger does keeps a lock for longer; below half of the lease in any case."""
+"""A healthy ledger holds no lock for longer. The timeout also stays below half the lease."""
 
 BRIEF_LOCK_WAIT_MS = 50
-"""The wait of a decision that is tried alone because its rows were locked."""
+"""The lock timeout of a decision that is retried alone."""
 
-ANSWER_SLACK_S = 1.0
-"""How much longer than a statement may take its answer is waited for."""
+RESPONSE_SLACK_S = 1.0
+"""How long to wait for a response beyond the statement timeout."""
 
-_CLASHES = frozenset({"40001", "40P01"})  # serialization failure, deadlock
+_CONFLICTS = frozenset({"40001", "40P01"})  # serialization failure, deadlock
 _LOCKED = frozenset({"55P03", "57014"})  # lock timeout, statement timeout
 _DATA_CLASSES = frozenset({"21", "22", "23", "54"})  # cardinality, data, constraints, limits of the program
 _NO_DATABASE = re.compile(r'database ".*" does not exist')
 _REASONS = {
-    "25006": "the server only reads: is it a standby?",
-    "28000": "the server refuses this user",
-    "28P01": "the server refuses the user or the password",
+    "25006": "the server is read-only and may be a standby",
+    "28000": "the server does not authorise this user",
+    "28P01": "password authentication failed",
     "3D000": "there is no such database: make it with createdb",
     "53100": "the server's disk is full",
     "53300": "the server has too many connections",
-    "57P01": "the server ended the session: an administrator did, or it is shutting down",
+    "57P01": "an administrator or a server shutdown terminated the connection",
     "57P02": "the server crashed",
     "57P03": "the server is starting up",
 }
@@ -84,15 +83,12 @@ SELECT coalesce((
 
 
 class PostgresqlDialect:
-    """PostgreSQL at a URL, through psycopg.
-
-    Args:
-        url: as `factory.postgresql_url` makes it.
-        lease_s: how long a node that shows no sign of life keeps its rights.
-    """
+    """PostgreSQL through psycopg. See `open_ledger` for the arguments."""
 
     noun = "database"
-    is_cheap_by_column = False  # An update rewrites the row and all its indexes, and each statement is a round trip.
+    prefers_partial_updates = (
+        False  # An update rewrites the row and all its indexes, and each statement is a round trip.
+    )
     upgrades_on_open = False
 
     def __init__(self, url: URL, *, schema: str = "", lease_s: float = 10.0) -> None:
@@ -107,17 +103,17 @@ class PostgresqlDialect:
         self._set_local = ""
         self.place = without_credentials(url) + (f" (schema {schema})" if schema else "")
         self.quarantine_s = lease_s  # A live process can lose the connection that holds the lock.
-        self.answer_bound_s = lease_s + ANSWER_SLACK_S
+        self.response_timeout_s = lease_s + RESPONSE_SLACK_S
 
-    def cutter(self, connection: Connection) -> Callable[[], None]:
-        """See the protocol. A server that is frozen keeps its connections open, so nobody else ends the wait."""
-        driver: Any = connection.connection.driver_connection  # psycopg's own, which SQLAlchemy doesn't type
+    def interrupter(self, connection: Connection) -> Callable[[], None]:
+        """Shut the socket down. A frozen server keeps connections open, so nothing else would end the wait."""
+        driver: Any = connection.connection.driver_connection  # SQLAlchemy does not type the psycopg connection.
 
-        def cut() -> None:
+        def interrupt() -> None:
             with suppress(OSError, psycopg.Error), socket.socket(fileno=os.dup(driver.fileno())) as line:
                 line.shutdown(socket.SHUT_RDWR)
 
-        return cut
+        return interrupt
 
     def check_location(self, *, must_exist: bool) -> None:
         """A server can only be checked by connecting."""
@@ -149,76 +145,67 @@ class PostgresqlDialect:
         return self._engine(poolclass=QueuePool, pool_size=connections, max_overflow=0)
 
     def begin_write(self, connection: Connection) -> None:
-        """See the protocol."""
         self._begin(connection, "READ COMMITTED READ WRITE")
 
     def begin_read(self, connection: Connection) -> None:
-        """See the protocol."""
         self._begin(connection, "REPEATABLE READ READ ONLY")
 
     def wait_briefly(self, connection: Connection) -> None:
-        """See the protocol."""
         connection.exec_driver_sql(f"SET LOCAL lock_timeout = {BRIEF_LOCK_WAIT_MS}")
 
     def commit(self, connection: Connection) -> None:
-        """See the protocol. COMMIT is a round trip of its own, and its command tag is looked at."""
-        driver: Any = connection.connection.driver_connection  # psycopg's own, which SQLAlchemy doesn't type
+        """Send COMMIT in its own round trip and check the command tag."""
+        driver: Any = connection.connection.driver_connection  # SQLAlchemy does not type the psycopg connection.
         try:
             answer = driver.execute("COMMIT").statusmessage
         except psycopg.Error as error:
             raise OperationalError("COMMIT", None, error) from error
         if answer != "COMMIT":
             raise OperationalError("COMMIT", None, NotCommittedError(answer))
-        connection.commit()  # SQLAlchemy's own notion of a transaction ends too; the server is told nothing more
+        connection.commit()  # Ends SQLAlchemy's transaction state and sends nothing.
 
     def roll_back(self, connection: Connection) -> None:
-        """See the protocol."""
         connection.rollback()
 
-    def many_rows(self, compiler: Dialect) -> ManyRows:
-        """See the protocol."""
+    def bulk_statements(self, compiler: Dialect) -> BulkStatements:
         return Arrays(compiler)
 
     def insert_new(self, table: Table) -> Insert:
-        """See the protocol."""
         return postgresql_insert(table).on_conflict_do_nothing()
 
     def insert_or_update(self, table: Table, *, key: Sequence[str], changed: Sequence[str]) -> Insert:
-        """See the protocol."""
         statement = postgresql_insert(table)
         return statement.on_conflict_do_update(
             index_elements=list(key), set_={name: statement.excluded[name] for name in changed}
         )
 
     def instant(self, value: Instant | None) -> object:
-        """See the protocol. Text costs less than a datetime, and the server reads both."""
+        """Return text, which is cheaper to build than a datetime."""
         return None if value is None else instant_to_text(value) + "+00"
 
-    def judge(self, error: DBAPIError) -> Fault:
-        """See the protocol."""
+    def classify(self, error: DBAPIError) -> DatabaseErrorKind:
         state = _sqlstate(error)
-        if state in _CLASHES:
-            return Fault.CLASH
+        if state in _CONFLICTS:
+            return DatabaseErrorKind.CONFLICT
         if state in _LOCKED:
-            return Fault.LOCKED
+            return DatabaseErrorKind.LOCKED
         refused_by_driver = state is None and isinstance(error, (DataError, NotSupportedError, ProgrammingError))
         if refused_by_driver or (state is not None and state[:2] in _DATA_CLASSES):
-            return Fault.DATA
-        return Fault.UNAVAILABLE
+            return DatabaseErrorKind.DATA
+        return DatabaseErrorKind.UNAVAILABLE
 
     def explain(self, error: DBAPIError) -> str:
-        """See the protocol. Of what the server says only the first line: details and context quote the data."""
+        """Use only the primary message, because the detail and context quote row data."""
         state = _sqlstate(error)
         if state in _REASONS:
             return _REASONS[state]
         diagnosis = getattr(error.orig, "diag", None)
-        said = getattr(diagnosis, "message_primary", None) or " ".join(str(error.orig).split())
+        message = getattr(diagnosis, "message_primary", None) or " ".join(str(error.orig).split())
         for secret in (self._url.password, *self._url.normalized_query.get("password", ())):
-            said = said.replace(str(secret), "***") if secret else said
-        return f"PostgreSQL says: {said}" + ("" if state is None else f" (SQLSTATE {state})")
+            message = message.replace(str(secret), "***") if secret else message
+        return f"PostgreSQL says: {message}" + ("" if state is None else f" (SQLSTATE {state})")
 
-    def is_foreign(self, error: DBAPIError) -> bool:
-        """Whatever answers is a PostgreSQL."""
+    def is_corrupt(self, error: DBAPIError) -> bool:
         del error
         return False
 
@@ -255,7 +242,7 @@ class PostgresqlDialect:
         )
 
     def _connect_arguments(self) -> dict[str, Any]:  # Any: libpq takes text and numbers
-        """How a connection that leads nowhere is noticed; what the URL says itself stays."""
+        """Return libpq options that detect dead connections. The URL can override the timeouts."""
         idle_s = max(1, round(self._lease_s / 4))
         wanted = {
             "connect_timeout": max(2, round(self._lease_s / 2)),
@@ -271,7 +258,6 @@ class PostgresqlDialect:
         return {**defaults, "client_encoding": "UTF8", "prepare_threshold": None}
 
     def _settings(self) -> dict[str, str]:
-        """What the server itself ends in time, see the module."""
         idle_s = max(1, round(self._lease_s / 4))
         return {
             "TimeZone": "UTC",
@@ -292,16 +278,16 @@ class PostgresqlDialect:
 
 
 class NotCommittedError(Exception):
-    """The server answered COMMIT with something else: the transaction had failed before."""
+    """The server responded to COMMIT with another tag, because the transaction had already failed."""
 
     def __init__(self, answer: str | None) -> None:
-        super().__init__(f"COMMIT was answered with {answer}: nothing was committed")
+        super().__init__(f"COMMIT returned {answer}: nothing was committed")
 
 
 def _sqlstate(error: DBAPIError) -> str | None:
     state: str | None = getattr(error.orig, "sqlstate", None)
     if state is None and _NO_DATABASE.search(str(error.orig)):
-        return "3D000"  # of a connection that is refused the driver keeps the text only
+        return "3D000"  # psycopg keeps only the text of a connection error.
     return state
 
 

@@ -1,4 +1,4 @@
-"""What people ask the ledger: dead letters, the audit, the incarnations."""
+"""Queries for dead letters, audit entries and nodes."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from sqlalchemy import ColumnElement, Select, and_, func, literal, select, tuple
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import DeadLetterReason
-from amends_coordinator.ledger.sql import decode as values
-from amends_coordinator.ledger.sql import schema
-from amends_coordinator.ledger.sql.decode import among_sound, is_sound, problem_of, require_kinds
+from amends_coordinator.ledger.sql import decode, schema
+from amends_coordinator.ledger.sql.decode import check_types, describe_corruption, is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ports.ledger import (
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.ports.ledger import LetterFilter
 
-_log: Any = structlog.get_logger("amends_coordinator.ledger.sql.read.dead_letters")
+_log: Any = structlog.get_logger(__name__)
 
 _LETTER = schema.dead_letter
 _WITH_CALL = _LETTER.join(schema.saga, schema.saga.c.id == _LETTER.c.saga_id).outerjoin(
@@ -50,34 +49,36 @@ _FOUND = select(
 
 
 def find(connection: Connection, letter_id: DeadLetterId) -> FoundLetter | None:
-    """A dead letter by its id.
-
-    Raises:
-        UnreadableSagaError: it is damaged.
-    """
+    """Return a dead letter. Raises `UnreadableSagaError` if its row is corrupt."""
     try:
         row = connection.execute(_FOUND.where(_LETTER.c.id == letter_id)).mappings().first()
         return None if row is None else _found(row)
     except Exception as error:
-        problem = problem_of(error)
+        problem = describe_corruption(error)
         if problem is None:
             raise
-        raise UnreadableSagaError(f"dead letter {letter_id} can't be read ({problem}): mend its row") from error
+        raise UnreadableSagaError(f"dead letter {letter_id} can't be read ({problem}): repair its row") from error
 
 
 def page(
     connection: Connection, wanted: LetterFilter, *, limit: int, after: tuple[Instant, DeadLetterId] | None
 ) -> LetterPage:
-    """One page, oldest first."""
-    return among_sound(
-        connection, "dead letters", lambda sound: _page(connection, wanted, limit=limit, after=after, sound=sound)
+    return skipping_corrupt_times(
+        connection,
+        "dead letters",
+        lambda time_check: _page(connection, wanted, limit=limit, after=after, time_check=time_check),
     )
 
 
 def _page(
-    connection: Connection, wanted: LetterFilter, *, limit: int, after: tuple[Instant, DeadLetterId] | None, sound: str
+    connection: Connection,
+    wanted: LetterFilter,
+    *,
+    limit: int,
+    after: tuple[Instant, DeadLetterId] | None,
+    time_check: str,
 ) -> LetterPage:
-    statement = _wanted(_FOUND, wanted, sound).order_by(_LETTER.c.opened_time, _LETTER.c.id).limit(limit + 1)
+    statement = _wanted(_FOUND, wanted, time_check).order_by(_LETTER.c.opened_time, _LETTER.c.id).limit(limit + 1)
     if after is not None:
         position = tuple_(literal(after[0], InstantType()), literal(after[1]))
         statement = statement.where(tuple_(_LETTER.c.opened_time, _LETTER.c.id) > position)
@@ -89,15 +90,16 @@ def _page(
 
 
 def groups(connection: Connection, wanted: LetterFilter) -> Sequence[LetterGroup]:
-    """How many there are of each kind."""
-    return among_sound(connection, "dead letters", lambda sound: _groups(connection, wanted, sound))
+    return skipping_corrupt_times(
+        connection, "dead letters", lambda time_check: _groups(connection, wanted, time_check)
+    )
 
 
-def _groups(connection: Connection, wanted: LetterFilter, sound: str) -> Sequence[LetterGroup]:
+def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Sequence[LetterGroup]:
     kinds = (_called_method.label("method"), _LETTER.c.reason, _called_code.label("last_code"))
     count, oldest = func.count().label("letters"), func.min(_LETTER.c.opened_time).label("oldest_time")
     columns: list[ColumnElement[Any]] = [*kinds, count, oldest]
-    statement = _wanted(select(*columns).select_from(_WITH_CALL), wanted, sound)
+    statement = _wanted(select(*columns).select_from(_WITH_CALL), wanted, time_check)
     statement = statement.group_by(_called_method, _LETTER.c.reason, _called_code)
     rows = connection.execute(statement.order_by(count.desc(), *kinds)).mappings()
     known = set(DeadLetterReason)
@@ -117,21 +119,20 @@ def _groups(connection: Connection, wanted: LetterFilter, sound: str) -> Sequenc
 def audit_page(
     connection: Connection, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
 ) -> AuditPage:
-    """One page, newest first."""
-    return among_sound(
+    return skipping_corrupt_times(
         connection,
         "audit entries",
-        lambda sound: _audit_page(connection, saga_id, limit=limit, before=before, sound=sound),
+        lambda time_check: _audit_page(connection, saga_id, limit=limit, before=before, time_check=time_check),
     )
 
 
 def _audit_page(
-    connection: Connection, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None, sound: str
+    connection: Connection, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None, time_check: str
 ) -> AuditPage:
     table = schema.audit_entry
     statement = select(table).order_by(table.c.created_time.desc(), table.c.id.desc()).limit(limit + 1)
-    if sound:
-        statement = statement.where(is_sound(table.c.created_time, sound))
+    if time_check:
+        statement = statement.where(is_valid_time(table.c.created_time, time_check))
     if saga_id is not None:
         statement = statement.where(table.c.saga_id == saga_id)
     if before is not None:
@@ -144,15 +145,16 @@ def _audit_page(
 
 
 def nodes(connection: Connection) -> Sequence[NodeRow]:
-    """Every incarnation, newest first."""
-    return among_sound(connection, "nodes", lambda sound: _nodes(connection, sound))
+    return skipping_corrupt_times(connection, "nodes", lambda time_check: _nodes(connection, time_check))
 
 
-def _nodes(connection: Connection, sound: str) -> Sequence[NodeRow]:
+def _nodes(connection: Connection, time_check: str) -> Sequence[NodeRow]:
     table = schema.node
     statement = select(table).order_by(table.c.started_time.desc(), table.c.node_id.desc())
-    if sound:
-        statement = statement.where(*(is_sound(time, sound) for time in (table.c.started_time, table.c.heartbeat_time)))
+    if time_check:
+        statement = statement.where(
+            *(is_valid_time(time, time_check) for time in (table.c.started_time, table.c.heartbeat_time))
+        )
     rows = connection.execute(statement).mappings()
     return [
         NodeRow(
@@ -165,9 +167,11 @@ def _nodes(connection: Connection, sound: str) -> Sequence[NodeRow]:
     ]
 
 
-def _wanted(statement: Select[Any], wanted: LetterFilter, sound: str) -> Select[Any]:
-    if sound:
-        statement = statement.where(is_sound(_LETTER.c.opened_time, sound), is_sound(_LETTER.c.closed_time, sound))
+def _wanted(statement: Select[Any], wanted: LetterFilter, time_check: str) -> Select[Any]:
+    if time_check:
+        statement = statement.where(
+            is_valid_time(_LETTER.c.opened_time, time_check), is_valid_time(_LETTER.c.closed_time, time_check)
+        )
     if not wanted.closed_too:
         statement = statement.where(_LETTER.c.closed_time.is_(None))
     if wanted.saga_id is not None:
@@ -180,11 +184,11 @@ def _wanted(statement: Select[Any], wanted: LetterFilter, sound: str) -> Select[
 
 
 def _found(row: RowMapping) -> FoundLetter:
-    require_kinds(_LETTER, (row,))
+    check_types(_LETTER, (row,))
     return FoundLetter(
         saga_id=SagaId(row["saga_id"]),
         definition_name=clean(row["definition_name"]),
-        letter=values.dead_letter(row),
+        letter=decode.dead_letter(row),
         method=clean(row["method"]),
         last_code=clean(row["last_code"]),
     )

@@ -1,11 +1,8 @@
-"""The ways to a list of sagas: indexes that give them newest first, and what is left to ask of a saga found by one.
+"""Builds the candidate query plans for a saga filter; `listing` chooses among them.
 
-A *lane* is one walk along one index: all sagas with a label; all committed sagas of a definition. Of each kind of
-filter `ways` makes the lanes that together hold every saga which it lets through. Which of them is walked is decided by
-`listing`.
-
-Lanes of sagas have one state each: only so an index gives their newest without a sort. Those of states that never
-change again have indexes of their own (`schema.SETTLED`); the few sagas that aren't there yet are found by their state.
+A plan is a set of index scans that together return every matching saga, newest first. A scan of the saga table covers
+one state, because only then does the index order avoid a sort. Final states have partial indexes (`schema.SETTLED`).
+The few sagas in other states are found by state.
 """
 
 from __future__ import annotations
@@ -25,15 +22,13 @@ if TYPE_CHECKING:
 
     Values = Mapping[str, object]
 
-MOST_DEFINITIONS = 32
-"""A participant that serves more definitions is looked for along all sagas."""
+MAX_DEFINITIONS = 32
+"""If a participant serves more definitions than this, its sagas are scanned by state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lane:
-    """Rows in the order of an index, with the values of its parameters. `covers`: the conditions that hold for every
-    saga in it.
-    """
+class IndexScan:
+    """A scan of one index. `covers` names the conditions that hold for all its rows."""
 
     index: str
     values: Values
@@ -41,24 +36,23 @@ class Lane:
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
-    """Lanes that together hold every saga which is wanted."""
+class QueryPlan:
+    """Scans that together return every matching saga."""
 
-    lanes: tuple[Lane, ...]
+    scans: tuple[IndexScan, ...]
     is_window: bool = False
-    """Whether its lanes have to be sorted, so that it is walked only if no other one is short."""
+    """Whether the rows need a sort. Such a plan is used only if no other is short."""
 
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """What is asked of a saga's row."""
+    """A predicate on a saga's row."""
 
     shape: Shape
     values: Values
 
 
 def conditions(wanted: SagaFilter) -> dict[str, Condition]:
-    """Everything that is asked, by name."""
     states, since, served = sorted(wanted.possible_states), wanted.stalled_since, wanted.served_by
     asked: dict[str, tuple[bool, Values]] = {
         "definition_name": (bool(wanted.definition_name), {"of_definition_name": wanted.definition_name}),
@@ -80,14 +74,13 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
 
 
 def window(wanted: SagaFilter) -> Values:
-    """The values of the span in which sagas were written."""
     return _ends(wanted.updated, "updated")
 
 
-def ways(wanted: SagaFilter) -> list[Way]:
-    """The ways to what is wanted, but for the one along what was written in a span of time (`way_of_window`)."""
+def plans(wanted: SagaFilter) -> list[QueryPlan]:
+    """Return the candidate plans, except that of `window_plan`."""
     states = sorted(wanted.possible_states)
-    own: list[Way] = []
+    own: list[QueryPlan] = []
     if wanted.attention_required:
         own.append(_by_state(states, _marked("ix_saga_attention", "attention")))
     if wanted.unproven:
@@ -96,7 +89,7 @@ def ways(wanted: SagaFilter) -> list[Way]:
         own.append(_by_state(states, _unfinished))
     if wanted.definition_name:
         own.append(_by_state(states, _of_definition(wanted.definition_name, wanted.definition_version)))
-    further = [Way((_labelled(key, value),)) for key, value in wanted.labels.items()]
+    further = [QueryPlan((_labelled(key, value),)) for key, value in wanted.labels.items()]
     if wanted.served_by is not None:
         further.append(_served(states, wanted.served_by))
     if not own and (not further or len(states) < STATES):
@@ -104,34 +97,34 @@ def ways(wanted: SagaFilter) -> list[Way]:
     return own + further
 
 
-def way_of_window(wanted: SagaFilter) -> Way:
-    """The way along what was written in a span of time."""
+def window_plan(wanted: SagaFilter) -> QueryPlan:
+    """Return the plan that scans a range of update times."""
 
-    def lane(state: SagaState) -> Lane:
+    def scan(state: SagaState) -> IndexScan:
         return _settled("ix_saga_updated", state, window(wanted), "updated") if state.ended else _in_state(state)
 
-    return replace(_by_state(sorted(wanted.possible_states), lane), is_window=True)
+    return replace(_by_state(sorted(wanted.possible_states), scan), is_window=True)
 
 
-def _by_state(states: Sequence[SagaState], lane: Callable[[SagaState], Lane]) -> Way:
-    return Way(tuple(lane(state) for state in states))
+def _by_state(states: Sequence[SagaState], scan: Callable[[SagaState], IndexScan]) -> QueryPlan:
+    return QueryPlan(tuple(scan(state) for state in states))
 
 
-def _in_state(state: SagaState) -> Lane:
-    return Lane(index="ix_saga_state", values={"state": state.value}, covers=frozenset({"state"}))
+def _in_state(state: SagaState) -> IndexScan:
+    return IndexScan(index="ix_saga_state", values={"state": state.value}, covers=frozenset({"state"}))
 
 
-def _marked(index: str, covered: str) -> Callable[[SagaState], Lane]:
+def _marked(index: str, covered: str) -> Callable[[SagaState], IndexScan]:
     return lambda state: _settled(index, state, {}, covered)
 
 
-def _unfinished(state: SagaState) -> Lane:
-    """Sagas with something left to do. Of what has settled that is next to nothing."""
+def _unfinished(state: SagaState) -> IndexScan:
+    """Scan the sagas with work left. Very few of them are in a final state."""
     return _settled("ix_saga_unfinished", state, {}) if state.ended else _in_state(state)
 
 
-def _of_definition(name: str, version: str) -> Callable[[SagaState], Lane]:
-    def lane(state: SagaState) -> Lane:
+def _of_definition(name: str, version: str) -> Callable[[SagaState], IndexScan]:
+    def scan(state: SagaState) -> IndexScan:
         if not state.ended:
             return _in_state(state)
         if not version:
@@ -139,31 +132,29 @@ def _of_definition(name: str, version: str) -> Callable[[SagaState], Lane]:
         covered = ("definition_name", "definition_version")
         return _settled("ix_saga_definition_version", state, {"definition_version": version}, *covered)
 
-    return lane
+    return scan
 
 
-def _settled(index: str, state: SagaState, values: Values, *covered: str) -> Lane:
-    return Lane(index=index, values={"state": state.value, **values}, covers=frozenset({"state", *covered}))
+def _settled(index: str, state: SagaState, values: Values, *covered: str) -> IndexScan:
+    return IndexScan(index=index, values={"state": state.value, **values}, covers=frozenset({"state", *covered}))
 
 
-def _labelled(key: str, value: str) -> Lane:
+def _labelled(key: str, value: str) -> IndexScan:
     values = {"label_key": key, "label_value": value}
-    return Lane(index="ix_saga_label_key", values=values, covers=frozenset({f"label {key}"}))
+    return IndexScan(index="ix_saga_label_key", values=values, covers=frozenset({f"label {key}"}))
 
 
-def _served(states: Sequence[SagaState], served: ServedBy) -> Way:
-    """Every saga is in the lane of its definition, or in the one of those that chose the participant, or not settled
-    yet; some are in two.
-    """
+def _served(states: Sequence[SagaState], served: ServedBy) -> QueryPlan:
+    """Scan a participant's sagas by definition, by input choice and by unfinished state. The scans may overlap."""
     values = {"participant": served.participant}
-    chosen = Lane(index="ix_saga_participant_participant", values=values, covers=frozenset({"participant"}))
+    chosen = IndexScan(index="ix_saga_participant_participant", values=values, covers=frozenset({"participant"}))
     kinds = [_of_definition(name, "") for name in sorted(served.names)]
     kinds += [_of_definition(name, version) for name, version in sorted(served.versions)]
-    if len(kinds) > MOST_DEFINITIONS:
-        return Way((chosen, *(_in_state(state) for state in states)))
-    settled = [lane(state) for state in states if state.ended for lane in kinds]
-    covering = [replace(lane, covers=lane.covers | {"participant"}) for lane in settled]
-    return Way((chosen, *covering, *(_in_state(state) for state in states if not state.ended)))
+    if len(kinds) > MAX_DEFINITIONS:
+        return QueryPlan((chosen, *(_in_state(state) for state in states)))
+    settled = [scan(state) for state in states if state.ended for scan in kinds]
+    covering = [replace(scan, covers=scan.covers | {"participant"}) for scan in settled]
+    return QueryPlan((chosen, *covering, *(_in_state(state) for state in states if not state.ended)))
 
 
 def _is_served(served: ServedBy) -> Condition:
@@ -178,12 +169,12 @@ def _is_served(served: ServedBy) -> Condition:
 
 
 def _power_of_two(count: int) -> int:
-    """So that few statements are made, whatever a participant serves."""
+    """Round up, so that few distinct statements are built."""
     return 1 << max(0, count - 1).bit_length()
 
 
 def _padded(name: str, values: Sequence[str], count: int) -> Values:
-    """So many parameters: the last value is repeated, and "", which nothing is called, stands for none."""
+    """Return `count` parameters, padded with the last value or with "", which matches no name."""
     filled = [*values, *[values[-1] if values else ""] * (count - len(values))]
     return {f"{name}_{number}": value for number, value in enumerate(filled)}
 

@@ -1,6 +1,6 @@
-"""The statements of lists of sagas, each made once: to make one takes longer than to answer it.
+"""Statements for saga lists. They are cached, because building one takes longer than running it.
 
-What differs from one list to the next are values. `lanes` says which; their names are those of the parameters here.
+`index_scans` supplies the parameter values.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from sqlalchemy import (
 
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql import schema
-from amends_coordinator.ledger.sql.decode import is_sound
+from amends_coordinator.ledger.sql.decode import is_valid_time
 from amends_coordinator.ledger.sql.instants import InstantType
 
 if TYPE_CHECKING:
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     Columns = ColumnCollection[str, Any]
 
 Shape = tuple[str, int, int]
-"""A condition but for its values: its kind, and two numbers that some kinds have."""
+"""A condition without its values: its kind and two kind-specific numbers."""
 
 STATES = len(SagaState)
-"""So many states a condition names; where it is about fewer, the last one is repeated."""
+"""The number of parameters in a state condition."""
 
 CACHED = 512
 
@@ -45,9 +45,7 @@ _saga, _label, _chosen = schema.saga, schema.saga_label, schema.saga_participant
 
 
 class Index(NamedTuple):
-    """An index of sagas, newest first, with the conditions under which it is used. `is_sorted_here`: it has another
-    order, so that what it finds has to be sorted.
-    """
+    """An index and the conditions that select it. `is_sorted_here` means that its rows need a sort."""
 
     table: Table
     id_name: str
@@ -56,7 +54,7 @@ class Index(NamedTuple):
 
 
 def _literally(condition: str) -> ColumnElement[bool]:
-    """The condition of an index, as it has to be repeated for the index to be used."""
+    """A partial index is used only if the query repeats its condition verbatim."""
     return literal_column(condition)
 
 
@@ -78,8 +76,8 @@ INDEXES: dict[str, Index] = {
     "ix_saga_definition": Index(
         _saga, "id", (_of_state, _settled, _saga.c.definition_name == bindparam("definition_name"))
     ),
-    # The name is part of what a version is computed from. Asked for the name as well, PostgreSQL may take the index of
-    # names, and go through all of them for an old version.
+    # The version already implies the name. Filtering on the name too could make PostgreSQL choose the name index and
+    # scan all of it for an old version.
     "ix_saga_definition_version": Index(
         _saga, "id", (_of_state, _settled, _saga.c.definition_version == bindparam("definition_version"))
     ),
@@ -94,34 +92,29 @@ _READ_BY_CONDITIONS = (
     "state", "definition_name", "definition_version", "attention_required", "unproven", "compensations_owed",
     "updated_time", "progress_time", "due_time",
 )  # fmt: skip
-"""What conditions read of a saga's row."""
 
 
 @lru_cache(CACHED)
-def rows(index: str, *, is_below: bool, is_since: bool, sound: str) -> Select[*tuple[Any, ...]]:
-    """The positions of an index's rows, newest first: `size` of them, behind the first `skipped`. They begin below a
-    position (`below_time`, `below_id`) and go down to an instant (`since`), if they do. `sound`: see `damage`.
-    """
-    return _rows(index, (), is_below=is_below, is_since=is_since, sound=sound).offset(
+def rows(index: str, *, is_below: bool, is_since: bool, time_check: str) -> Select[*tuple[Any, ...]]:
+    """Select `size` positions after the first `skipped`, newest first, optionally bounded by `below_*` and `since`."""
+    return _rows(index, (), is_below=is_below, is_since=is_since, time_check=time_check).offset(
         bindparam("skipped", type_=Integer())
     )
 
 
 @lru_cache(CACHED)
-def judged(
-    index: str, shapes: tuple[Shape, ...], *, is_below: bool, is_since: bool, sound: str
+def filtered_rows(
+    index: str, shapes: tuple[Shape, ...], *, is_below: bool, is_since: bool, time_check: str
 ) -> Select[*tuple[Any, ...]]:
-    """The same, of which only those come that fulfil the conditions (`is_wanted`), and the last one (`number` is then
-    `size`).
-    """
+    """Select the rows of a slice that match (`is_wanted`), plus its last row (where `number` equals `size`)."""
     of, size = INDEXES[index], bindparam("size", type_=Integer())
     if of.table is _saga:
         found: FromClause = _rows(
-            index, _READ_BY_CONDITIONS, is_below=is_below, is_since=is_since, sound=sound
+            index, _READ_BY_CONDITIONS, is_below=is_below, is_since=is_since, time_check=time_check
         ).subquery()
         columns, asked = found.c, found
     else:
-        found = _rows(index, (), is_below=is_below, is_since=is_since, sound=sound).subquery()
+        found = _rows(index, (), is_below=is_below, is_since=is_since, time_check=time_check).subquery()
         columns, asked = _saga.c, found.join(_saga, _saga.c.id == found.c.id)
     each = (
         select(
@@ -139,14 +132,14 @@ def judged(
 
 @lru_cache(1)
 def written_count() -> Select[*tuple[Any, ...]]:
-    """How many settled sagas were written in a span of time; it is counted up to `most`."""
+    """Count the sagas in a final state that were updated in a time range, up to `most`."""
     found = select(_saga.c.id).where(_settled, _written).limit(bindparam("most", type_=Integer()))
     hinted = found.with_hint(_saga, "INDEXED BY ix_saga_updated", "sqlite")
     return select(func.count()).select_from(hinted.subquery())
 
 
 def _rows(
-    index: str, further: tuple[str, ...], *, is_below: bool, is_since: bool, sound: str
+    index: str, further: tuple[str, ...], *, is_below: bool, is_since: bool, time_check: str
 ) -> Select[*tuple[Any, ...]]:
     of = INDEXES[index]
     table = of.table.c
@@ -154,11 +147,10 @@ def _rows(
     found = select(*columns).where(*of.where).with_hint(of.table, f"INDEXED BY {index}", "sqlite")
     created_time: ColumnElement[Any] = table.created_time
     saga_id: ColumnElement[Any] = table[of.id_name]
-    if sound:
-        found = found.where(is_sound(created_time, sound))
+    if time_check:
+        found = found.where(is_valid_time(created_time, time_check))
     if of.is_sorted_here:
-        # Without an order inside, a database has no reason to take the index that gives the order, and to go through
-        # all of it for the few rows that were written in the window.
+        # The unordered subquery stops the planner from scanning the whole ordered index for the few rows in range.
         inside = found.offset(0).subquery()
         found, created_time, saga_id = select(inside), inside.c.created_time, inside.c.id
     if is_since:
@@ -169,7 +161,7 @@ def _rows(
 
 
 def _condition(shape: Shape, row: Columns) -> ColumnElement[bool]:
-    """What is asked of a saga's row; it is answered from the row alone, or by one look into an index."""
+    """Build a predicate that needs only the saga's row or one index lookup."""
     kind, first, second = shape
     if kind == "participant":
         chosen = (_chosen.c.saga_id == row.id, _chosen.c.participant == bindparam("of_participant"))
@@ -191,7 +183,6 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
     "updated": lambda row: and_(row.updated_time >= _instant("of_earliest"), row.updated_time <= _instant("of_latest")),
     "stalled": lambda row: and_(row.progress_time <= _instant("of_stalled_since"), _is_unfinished(row)),
 }
-"""The conditions that have one shape."""
 
 
 def _is_unfinished(row: Columns) -> ColumnElement[bool]:
@@ -199,7 +190,7 @@ def _is_unfinished(row: Columns) -> ColumnElement[bool]:
 
 
 def _is_labelled(row: Columns, number: int) -> ColumnElement[bool]:
-    """By the index of labels: its rows lie beside each other, as those of the sagas that are looked at do."""
+    """Use the label index, in which the rows of consecutive sagas are adjacent."""
     there_is = _looked_up(
         _label.c.key == bindparam(f"of_label_key_{number}"),
         _label.c.value == bindparam(f"of_label_value_{number}"),
@@ -214,5 +205,5 @@ def _several(name: str, count: int) -> list[BindParameter[Any]]:
 
 
 def _looked_up(*where: ColumnElement[bool]) -> Select[int]:
-    """One such row, looked up for each saga: of EXISTS a database might make a walk through all of these rows."""
+    """Build a per-row lookup. The planner might turn EXISTS into a full scan."""
     return select(literal_column("1", Integer())).where(*where).limit(1)

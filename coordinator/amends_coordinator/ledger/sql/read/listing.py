@@ -1,16 +1,12 @@
-"""A page of a list of sagas, for a bounded amount of work, whatever is in the ledger and whatever is asked for.
+"""Finds one page of sagas with bounded work, for any filter and ledger size.
 
-1. **Choose the way.** Every filter that has an index offers a way to the wanted sagas (`lanes`). One along which
-   nothing is left to be asked is walked at once. Else each is probed: how many of its rows lie ahead, or, where that is
-   more than `PROBE`, how densely they lie. The sparsest is walked, from where all of them have begun, so a label of
-   last month's sagas is not looked for in this month's.
-2. **Walk.** Rows are taken in slices and asked the remaining conditions; the lanes of the way are merged. After a slice
-   in which nothing was wanted, the walk leaps to where all ways go on.
-3. **Give up in time.** A page looks at `MOST_VISITS` rows at most (and at one slice of each lane). What was found until
-   then is a page, shorter than asked for, and the next one goes on from there. Only filters that are each let through
-   by very many sagas, and together by next to none, come to this.
-
-Then the rows of the chosen sagas are read, and what hangs on them, with a fixed number of queries.
+1. Choose a plan. Each indexed filter offers a query plan (see `index_scans`). A plan that covers every condition is
+   used at once. Otherwise each plan is probed up to `PROBE` rows ahead, and the sparsest wins. It starts at the newest
+   position that all plans reach, so a label used only last month is not sought in this month's sagas.
+2. Scan. Rows are read in slices, tested against the remaining conditions and merged. After a slice without matches, the
+   scan skips to the next position that all plans reach.
+3. Stop early. A page visits at most `MAX_VISITS` rows, plus one slice per scan. It may then be short, and the next page
+   resumes there. This happens only when each filter matches many sagas but together they match few.
 """
 
 from __future__ import annotations
@@ -19,203 +15,201 @@ import heapq
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.ids import Instant, SagaId
-from amends_coordinator.ledger.sql.decode import ANYHOW
-from amends_coordinator.ledger.sql.read import index_scans as lanes
-from amends_coordinator.ledger.sql.read import list_statements
+from amends_coordinator.ledger.sql.decode import NO_TIME_CHECK
+from amends_coordinator.ledger.sql.read import index_scans, list_statements
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from sqlalchemy import Connection
 
-    from amends_coordinator.ledger.sql.read.index_scans import Condition, Lane, Way
+    from amends_coordinator.ledger.sql.read.index_scans import Condition, IndexScan, QueryPlan
     from amends_coordinator.ports.ledger.filters import Position, SagaFilter
 
 PROBE = 1_000
-"""A way with fewer rows is walked to its end without a thought."""
+"""A plan with fewer rows than this counts as cheap."""
 
-MOST_IN_WINDOW = 10_000
-"""So many rows that were written in a span of time are sorted at most."""
+MAX_IN_WINDOW = 10_000
+"""The maximum number of rows sorted for a filter on update time."""
 
 SHORT_SLICE = 20
-"""Rows that are taken at once of a lane of which all are wanted, at least: the page may be full with others."""
+"""The minimum slice of a scan whose rows all match. It is small because other scans may fill the page."""
 
 FIRST_SLICE = 250
-MOST_VISITS = 8_000
+MAX_VISITS = 8_000
 
 
 class Found(NamedTuple):
-    """Where a page's sagas stand, and where the next page begins (None: this is the last)."""
+    """The positions of a page's sagas, and the cursor of the next page (None on the last)."""
 
     positions: list[Position]
     next: Position | None
 
 
-class _Stop(NamedTuple):
-    """A saga; or, if it isn't wanted, the place down to which a lane was looked at when the page's work was over."""
+class _Hit(NamedTuple):
+    """A matching saga or, if not `wanted`, the position at which a scan used up the page's budget."""
 
     position: Position
     wanted: bool
 
 
 class _Bounds(NamedTuple):
-    """A part of a lane: below a position (None: from the newest), down to an instant (None: to the oldest)."""
+    """A range of a scan, from below a position down to an instant. None leaves that end open."""
 
     below: Position | None
     since: Instant | None
 
     @property
     def values(self) -> dict[str, object]:
-        """The values of its parameters."""
         found: dict[str, object] = {} if self.since is None else {"since": self.since}
         if self.below is not None:
             found["below_time"], found["below_id"] = self.below
         return found
 
-    def leap(self, position: Position) -> _Bounds:
-        """The part that begins at a position below."""
+    def skip_to(self, position: Position) -> _Bounds:
+        """Return the range that starts at an older position."""
         start = (Instant(position[0] + 1), SagaId(""))
         return _Bounds(start if self.below is None else min(self.below, start), self.since)
 
 
 def find(
-    connection: Connection, wanted: SagaFilter, *, limit: int, before: Position | None, sound: str = ANYHOW
+    connection: Connection, wanted: SagaFilter, *, limit: int, before: Position | None, time_check: str = NO_TIME_CHECK
 ) -> Found:
-    """Where the sagas of a page stand. `sound`: see `damage`."""
+    """Find the sagas of one page. See `skipping_corrupt_times` for `time_check`."""
     latest = wanted.latest_created_time
     everything = _Bounds(before, wanted.created.earliest)
-    bounds = everything if latest is None else everything.leap((latest, SagaId("")))
-    return _Walk(connection, wanted, limit, sound).page(bounds) if wanted.possible_states else Found([], None)
+    bounds = everything if latest is None else everything.skip_to((latest, SagaId("")))
+    return (
+        _PageSearch(connection, wanted, limit, time_check).page(bounds) if wanted.possible_states else Found([], None)
+    )
 
 
-class _Walk:
+class _PageSearch:
     """The search for one page."""
 
-    def __init__(self, connection: Connection, wanted: SagaFilter, limit: int, sound: str) -> None:
+    def __init__(self, connection: Connection, wanted: SagaFilter, limit: int, time_check: str) -> None:
         self._connection = connection
         self._wanted = wanted
         self._limit = limit
-        self._sound = sound
-        self._conditions = lanes.conditions(wanted)
-        self._visits_left = MOST_VISITS
+        self._time_check = time_check
+        self._conditions = index_scans.conditions(wanted)
+        self._visits_left = MAX_VISITS
 
     def page(self, bounds: _Bounds) -> Found:
-        """The page along the sparsest way."""
-        ways = lanes.ways(self._wanted)
+        plans = index_scans.plans(self._wanted)
         if "updated" in self._conditions and self._is_window_narrow():
-            ways.append(lanes.way_of_window(self._wanted))
-        way = ways[0] if len(ways) == 1 else self._complete(ways, bounds)
-        if way is None:
-            start = self._start(ways, bounds)
+            plans.append(index_scans.window_plan(self._wanted))
+        plan = plans[0] if len(plans) == 1 else self._complete(plans, bounds)
+        if plan is None:
+            start = self._start(plans, bounds)
             if start is None:
                 return Found([], None)
-            bounds = bounds.leap(start)
-            way = min(ways, key=lambda each: self._cost(each, bounds, start))
-        others = [each for each in ways if each is not way]
-        size = min(self._limit + 1, max(SHORT_SLICE, 2 * self._limit // len(way.lanes)))
-        return self._merged([self._stops(lane, bounds, size, others) for lane in way.lanes])
+            bounds = bounds.skip_to(start)
+            plan = min(plans, key=lambda each: self._cost(each, bounds, start))
+        others = [each for each in plans if each is not plan]
+        size = min(self._limit + 1, max(SHORT_SLICE, 2 * self._limit // len(plan.scans)))
+        return self._merged([self._hits(scan, bounds, size, others) for scan in plan.scans])
 
-    def _complete(self, ways: Sequence[Way], bounds: _Bounds) -> Way | None:
-        """A way along which nothing is left to be asked: there is no need to find out which one is sparse. A lane that
-        would spoil that is left out if it is empty, as the one of sagas that chose their participant mostly is.
+    def _complete(self, plans: Sequence[QueryPlan], bounds: _Bounds) -> QueryPlan | None:
+        """Return a plan that covers every condition, which makes probing unnecessary.
+
+        A scan that does not cover them is dropped if it is empty, as the scan of input-chosen participants usually is.
         """
-        for way in ways:
-            if way.is_window:
+        for plan in plans:
+            if plan.is_window:
                 continue
-            spoiling = [lane for lane in way.lanes if self._remaining(lane)]
-            if not spoiling:
-                return way
-            if len(spoiling) == 1 and len(way.lanes) > 1 and self._row(spoiling[0], bounds, 0) is None:
-                return lanes.Way(tuple(lane for lane in way.lanes if lane is not spoiling[0]))
+            incomplete = [scan for scan in plan.scans if self._remaining(scan)]
+            if not incomplete:
+                return plan
+            if len(incomplete) == 1 and len(plan.scans) > 1 and self._row(incomplete[0], bounds, 0) is None:
+                return index_scans.QueryPlan(tuple(scan for scan in plan.scans if scan is not incomplete[0]))
         return None
 
-    def _remaining(self, lane: Lane) -> list[Condition]:
-        """What is left to be asked of the sagas of a lane."""
-        return [condition for name, condition in self._conditions.items() if name not in lane.covers]
+    def _remaining(self, scan: IndexScan) -> list[Condition]:
+        """Return the conditions that a scan does not cover."""
+        return [condition for name, condition in self._conditions.items() if name not in scan.covers]
 
-    def _merged(self, stops: Sequence[Iterator[_Stop]]) -> Found:
+    def _merged(self, hits: Sequence[Iterator[_Hit]]) -> Found:
         found: list[Position] = []
-        for stop in heapq.merge(*stops, key=lambda stop: stop.position, reverse=True):
-            if not stop.wanted:
-                return Found(found, stop.position)
-            if found and found[-1] == stop.position:
-                continue  # it is in two lanes
+        for hit in heapq.merge(*hits, key=lambda hit: hit.position, reverse=True):
+            if not hit.wanted:
+                return Found(found, hit.position)
+            if found and found[-1] == hit.position:
+                continue  # Two scans returned this saga.
             if len(found) == self._limit:
                 return Found(found, found[-1])
-            found.append(stop.position)
+            found.append(hit.position)
         return Found(found, None)
 
     def _is_window_narrow(self) -> bool:
-        """Whether so few settled sagas were written in the wanted span of time that they can be sorted."""
-        values = {**lanes.window(self._wanted), "most": MOST_IN_WINDOW + 1}
+        """Return whether the sagas updated in the requested time range are few enough to sort."""
+        values = {**index_scans.window(self._wanted), "most": MAX_IN_WINDOW + 1}
         count: int = self._connection.execute(list_statements.written_count(), values).scalar_one()
-        return count <= MOST_IN_WINDOW
+        return count <= MAX_IN_WINDOW
 
-    def _start(self, ways: Sequence[Way], bounds: _Bounds) -> Position | None:
-        """Where all ways have begun; None: one of them leads nowhere."""
+    def _start(self, plans: Sequence[QueryPlan], bounds: _Bounds) -> Position | None:
+        """Return the newest position that all plans reach, or None if one of them is empty."""
         start: Position | None = None
-        for way in ways:
-            tops = [top for lane in way.lanes if (top := self._row(lane, bounds, 0)) is not None]
+        for plan in plans:
+            tops = [top for scan in plan.scans if (top := self._row(scan, bounds, 0)) is not None]
             if not tops:
                 return None
             start = max(tops) if start is None else min(start, max(tops))
         return start
 
-    def _cost(self, way: Way, bounds: _Bounds, start: Position) -> tuple[int, int]:
-        """Ways that end soon come first, then what has to be sorted; of the others the one whose rows lie farthest
-        apart.
-        """
-        ends = [self._row(lane, bounds, PROBE - 1) for lane in way.lanes]
+    def _cost(self, plan: QueryPlan, bounds: _Bounds, start: Position) -> tuple[int, int]:
+        """Rank short plans first, then plans that need a sort, then the others from sparse to dense."""
+        ends = [self._row(scan, bounds, PROBE - 1) for scan in plan.scans]
         spans = [start[0] - end[0] for end in ends if end is not None]
         if not spans:
             return (0, 0)
-        return (1, 0) if way.is_window else (2, -min(spans))
+        return (1, 0) if plan.is_window else (2, -min(spans))
 
-    def _row(self, lane: Lane, bounds: _Bounds, number: int) -> Position | None:
-        """The position of a lane's row by its number, from 0."""
-        found = self._rows(lane, bounds, size=1, skipped=number)
+    def _row(self, scan: IndexScan, bounds: _Bounds, number: int) -> Position | None:
+        found = self._rows(scan, bounds, size=1, skipped=number)
         return found[0] if found else None
 
-    def _rows(self, lane: Lane, bounds: _Bounds, *, size: int, skipped: int = 0) -> list[Position]:
-        """The positions of a lane's rows."""
+    def _rows(self, scan: IndexScan, bounds: _Bounds, *, size: int, skipped: int = 0) -> list[Position]:
         statement = list_statements.rows(
-            lane.index, is_below=bounds.below is not None, is_since=bounds.since is not None, sound=self._sound
+            scan.index,
+            is_below=bounds.below is not None,
+            is_since=bounds.since is not None,
+            time_check=self._time_check,
         )
-        values = {**lane.values, **bounds.values, "size": size, "skipped": skipped}
+        values = {**scan.values, **bounds.values, "size": size, "skipped": skipped}
         return [(created_time, saga_id) for created_time, saga_id in self._connection.execute(statement, values)]
 
-    def _stops(self, lane: Lane, bounds: _Bounds, size: int, others: Sequence[Way]) -> Iterator[_Stop]:
-        """What is wanted of a lane: all of it, or what fulfils the remaining conditions."""
-        remaining = self._remaining(lane)
+    def _hits(self, scan: IndexScan, bounds: _Bounds, size: int, others: Sequence[QueryPlan]) -> Iterator[_Hit]:
+        remaining = self._remaining(scan)
         if remaining:
-            yield from self._wanted_stops(lane, bounds, remaining, others)
+            yield from self._filtered_hits(scan, bounds, remaining, others)
             return
         while True:
-            positions = self._rows(lane, bounds, size=size)
-            yield from (_Stop(position, wanted=True) for position in positions)
+            positions = self._rows(scan, bounds, size=size)
+            yield from (_Hit(position, wanted=True) for position in positions)
             if len(positions) < size:
                 return
             bounds = bounds._replace(below=positions[-1])
 
-    def _wanted_stops(
-        self, lane: Lane, bounds: _Bounds, remaining: Sequence[Condition], others: Sequence[Way]
-    ) -> Iterator[_Stop]:
-        """What is wanted of a lane, slice by slice, until the page's work is done."""
+    def _filtered_hits(
+        self, scan: IndexScan, bounds: _Bounds, remaining: Sequence[Condition], others: Sequence[QueryPlan]
+    ) -> Iterator[_Hit]:
+        """Yield the matching rows of a scan, slice by slice, until the page's budget is used up."""
         size = max(FIRST_SLICE, self._limit + 1)
         shapes = tuple(condition.shape for condition in remaining)
         asked = {name: value for condition in remaining for name, value in condition.values.items()}
         while True:
-            statement = list_statements.judged(
-                lane.index,
+            statement = list_statements.filtered_rows(
+                scan.index,
                 shapes,
                 is_below=bounds.below is not None,
                 is_since=bounds.since is not None,
-                sound=self._sound,
+                time_check=self._time_check,
             )
-            values = {**lane.values, **asked, **bounds.values, "size": size}
+            values = {**scan.values, **asked, **bounds.values, "size": size}
             rows = self._connection.execute(statement, values).all()
             self._visits_left -= size
-            fits = [_Stop((created_time, saga_id), wanted=True) for created_time, saga_id, fits, _ in rows if fits]
+            fits = [_Hit((created_time, saga_id), wanted=True) for created_time, saga_id, fits, _ in rows if fits]
             yield from fits
             if not rows or rows[-1][3] < size:
                 return
@@ -225,8 +219,8 @@ class _Walk:
                 start = self._start(others, bounds)
                 if start is None:
                     return
-                bounds = bounds.leap(start)
+                bounds = bounds.skip_to(start)
             if self._visits_left <= 0:
-                yield _Stop(last, wanted=False)
+                yield _Hit(last, wanted=False)
                 return
             size = max(FIRST_SLICE, min(4 * size, self._visits_left))

@@ -1,4 +1,4 @@
-"""Threads that read, each with a connection: a slow question holds up neither the event loop nor the writer."""
+"""A pool of reader threads, so that a slow query blocks neither the event loop nor the writer."""
 
 from __future__ import annotations
 
@@ -21,67 +21,60 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 FOREVER_S = 1e6
-"""Stands for no bound, where a timer wants a number."""
+"""A finite substitute for an infinite timeout."""
 
 
 class ReadPool:
-    """Threads that read, each with a connection."""
-
     def __init__(self, dialect: SqlDialect, *, connections: int) -> None:
         self._dialect = dialect
         self._engine = dialect.reader_engine(connections)
-        self._bound_s = min(dialect.answer_bound_s, FOREVER_S)
+        self._bound_s = min(dialect.response_timeout_s, FOREVER_S)
         self._threads = ThreadPoolExecutor(max_workers=connections, thread_name_prefix="ledger-read")
 
-    async def run(self, question: Callable[[Connection], T]) -> T:
-        """Answer the question in one transaction.
-
-        Raises:
-            LedgerUnavailableError: the database failed; asking again is safe.
-        """
-        loop, line = asyncio.get_running_loop(), _Line()
-        patience = loop.call_later(self._bound_s, line.cut)
+    async def run(self, query: Callable[[Connection], T]) -> T:
+        """Run a query in one transaction. Raises `LedgerUnavailableError` if the database fails."""
+        loop, running = asyncio.get_running_loop(), _RunningQuery()
+        timer = loop.call_later(self._bound_s, running.interrupt)
         try:
-            return await loop.run_in_executor(self._threads, self._ask, question, line)
+            return await loop.run_in_executor(self._threads, self._execute, query, running)
         except DBAPIError as error:
             raise unavailable(self._dialect, error) from error
         except SQLAlchemyError as error:
             raise LedgerUnavailableError(f"the ledger at {self._dialect.place} can't be read: {error}") from error
         finally:
-            patience.cancel()
+            timer.cancel()
 
     def close(self) -> None:
-        """End the threads once they have answered, and close the connections."""
+        """Wait for running queries, then close the connections."""
         self._threads.shutdown(wait=True)
         self._engine.dispose()
 
-    def _ask(self, question: Callable[[Connection], T], line: _Line) -> T:
+    def _execute(self, query: Callable[[Connection], T], running: _RunningQuery) -> T:
         try:
-            return self._ask_once(question, line)
+            return self._execute_once(query, running)
         except DBAPIError as error:
-            if line.was_cut or not error.connection_invalidated:
+            if running.was_interrupted or not error.connection_invalidated:
                 raise
-        return self._ask_once(question, line)  # the connection had ended while it rested; all that rested are gone now
+        return self._execute_once(query, running)  # The connection died while idle, and the pool has been reset.
 
-    def _ask_once(self, question: Callable[[Connection], T], line: _Line) -> T:
+    def _execute_once(self, query: Callable[[Connection], T], running: _RunningQuery) -> T:
         with self._engine.connect() as connection:
-            line.ends = self._dialect.cutter(connection)
+            running.callback = self._dialect.interrupter(connection)
             try:
                 self._dialect.begin_read(connection)
-                return question(connection)
+                return query(connection)
             finally:
-                line.ends = None
+                running.callback = None
 
 
-class _Line:
-    """The connection that answers a question at the moment, to be cut from the event loop."""
+class _RunningQuery:
+    """Lets the event loop break the connection of a running query."""
 
     def __init__(self) -> None:
-        self.ends: Callable[[], None] | None = None
-        self.was_cut = False
+        self.callback: Callable[[], None] | None = None
+        self.was_interrupted = False
 
-    def cut(self) -> None:
-        """End it, if there is one."""
-        self.was_cut = True
-        if (ends := self.ends) is not None:
-            ends()
+    def interrupt(self) -> None:
+        self.was_interrupted = True
+        if (callback := self.callback) is not None:
+            callback()

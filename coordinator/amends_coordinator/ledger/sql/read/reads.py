@@ -1,8 +1,4 @@
-"""The questions that are asked of the ledger. What is asked for many sagas costs a fixed number of queries.
-
-The plans of stored definitions: read where a saga is read, made once per definition and process.
-
-What stands in the ledger just now, in a few questions along indexes: none of them looks at sagas that have ended."""
+"""Queries for sagas, definitions, participants and gauges. A chunk of sagas costs a fixed number of queries."""
 
 from __future__ import annotations
 
@@ -11,14 +7,14 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import structlog
+from cachetools import LRUCache
 from sqlalchemy import Select, bindparam, false, func, literal, select, text, true, tuple_
 
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
 from amends_coordinator.core.model.saga import STEP_DONE
 from amends_coordinator.core.model.states import Direction, SagaState
-from amends_coordinator.ledger.sql import decode as values
-from amends_coordinator.ledger.sql import schema
-from amends_coordinator.ledger.sql.decode import among_sound, is_sound, problem_of, require_kinds
+from amends_coordinator.ledger.sql import decode, schema
+from amends_coordinator.ledger.sql.decode import check_types, describe_corruption, is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.read import listing
 from amends_coordinator.ports.ledger import (
@@ -43,25 +39,31 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.ports.ledger.filters import Position, SagaFilter
 
-    Readings: TypeAlias = dict[SagaId, StoredSaga | UnreadableSagaError]
+    LoadResults: TypeAlias = dict[SagaId, StoredSaga | UnreadableSagaError]
 
 T = TypeVar("T")
 
-MOST_WRITES = 2**63 - 1
-"""What is answered instead of a count that is no number: more than anybody knows of, so the saga is looked at."""
+MAX_WRITE_COUNT = 2**63 - 1
+"""Replaces a corrupt write count. It exceeds any real count, so watchers reload the saga."""
+
+CACHED_PLANS = 1_000
 
 CHUNK = 500
-"""Sagas per query at most."""
+"""The maximum number of sagas per query."""
 
-_log: Any = structlog.get_logger("amends_coordinator.ledger.sql.read.reads")
+_log: Any = structlog.get_logger(__name__)
 
-
-def load(connection: Connection, ids: Sequence[SagaId], plans: Plans) -> dict[SagaId, StoredSaga | UnreadableSagaError]:
-    """Sagas with everything that hangs on them; what isn't there is left out."""
-    return _in_parts(ids, lambda part: _whole(connection, part, plans))
+UNFINISHED_STATES = tuple(state for state in SagaState if not state.ended)
 
 
-def _whole(connection: Connection, ids: Sequence[SagaId], plans: Plans) -> Readings:
+def load(
+    connection: Connection, ids: Sequence[SagaId], plans: PlanCache
+) -> dict[SagaId, StoredSaga | UnreadableSagaError]:
+    """Load sagas with their labels, intents and dead letters. Missing ids are omitted."""
+    return _in_chunks(ids, lambda part: _load_chunk(connection, part, plans))
+
+
+def _load_chunk(connection: Connection, ids: Sequence[SagaId], plans: PlanCache) -> LoadResults:
     chunk = {"ids": list(ids)}
     rows = connection.execute(_SAGAS, chunk).mappings().all()
     labels = _by_saga(connection, _LABELS, chunk)
@@ -70,32 +72,28 @@ def _whole(connection: Connection, ids: Sequence[SagaId], plans: Plans) -> Readi
     return {SagaId(row["id"]): _saga(connection, row, plans, labels, intents, letters) for row in rows}
 
 
-def _in_parts(ids: Sequence[SagaId], read: Callable[[Sequence[SagaId]], Readings]) -> Readings:
-    """What is read of many sagas, a chunk at a time."""
-    found: Readings = {}
+def _in_chunks(ids: Sequence[SagaId], read: Callable[[Sequence[SagaId]], LoadResults]) -> LoadResults:
+    found: LoadResults = {}
     for start in range(0, len(ids), CHUNK):
-        found.update(_in_halves(ids[start : start + CHUNK], read))
+        found.update(_bisect(ids[start : start + CHUNK], read))
     return found
 
 
-def _in_halves(ids: Sequence[SagaId], read: Callable[[Sequence[SagaId]], Readings]) -> Readings:
-    """What is read of some sagas. Where a value can't even be fetched, such as a time that is none, the halves are read
-    by themselves, until the guilty saga is alone.
-    """
+def _bisect(ids: Sequence[SagaId], read: Callable[[Sequence[SagaId]], LoadResults]) -> LoadResults:
+    """Read sagas. If a value cannot be fetched, bisect the ids to find the corrupt saga."""
     try:
         return read(ids)
-    except Exception as error:  # somebody's hand may have written anything
-        problem = problem_of(error)
+    except Exception as error:  # A manual edit can store anything.
+        problem = describe_corruption(error)
         if problem is None:
             raise
     if len(ids) == 1:
         return {ids[0]: _damaged(ids[0], problem)}
     middle = len(ids) // 2
-    return _in_halves(ids[:middle], read) | _in_halves(ids[middle:], read)
+    return _bisect(ids[:middle], read) | _bisect(ids[middle:], read)
 
 
 def of_later_format(saga_id: str, number: int) -> UnreadableSagaError:
-    """What to say of a saga that a later release has written."""
     return UnreadableSagaError(
         f"saga {saga_id} has format {number}, this release knows {schema.FORMAT}: run a newer one"
     )
@@ -103,14 +101,14 @@ def of_later_format(saga_id: str, number: int) -> UnreadableSagaError:
 
 def _damaged(saga_id: str, problem: str) -> UnreadableSagaError:
     return UnreadableSagaError(
-        f"saga {saga_id} can't be read by this release ({problem}): mend its rows, or run the release that wrote them"
+        f"saga {saga_id} can't be read by this release ({problem}): repair its rows, or run the release that wrote them"
     )
 
 
 def _saga(
     connection: Connection,
     row: RowMapping,
-    plans: Plans,
+    plans: PlanCache,
     labels: Mapping[str, Sequence[RowMapping]],
     intents: Mapping[str, Sequence[RowMapping]],
     letters: Mapping[str, Sequence[RowMapping]],
@@ -124,17 +122,17 @@ def _saga(
         return error
     mine = (labels.get(saga_id, ()), intents.get(saga_id, ()), letters.get(saga_id, ()))
     try:
-        require_kinds(schema.saga, (row,))
+        check_types(schema.saga, (row,))
         for table, rows in zip((schema.saga_label, schema.intent, schema.dead_letter), mine, strict=True):
-            require_kinds(table, rows)
-        return values.stored_saga(
+            check_types(table, rows)
+        return decode.stored_saga(
             row,
             plan=plan,
             labels={label["key"]: label["value"] for label in mine[0]},
             intents=mine[1],
             dead_letters=mine[2],
         )
-    except Exception as error:  # noqa: BLE001 - the same
+    except Exception as error:  # noqa: BLE001 - a manual edit can store anything
         return _damaged(saga_id, repr(error))
 
 
@@ -146,15 +144,16 @@ def _by_saga(
 
 
 def list_sagas(
-    connection: Connection, plans: Plans, wanted: SagaFilter, *, limit: int, before: Position | None
+    connection: Connection, plans: PlanCache, wanted: SagaFilter, *, limit: int, before: Position | None
 ) -> Page:
-    """One page; see `listing` for how its sagas are found."""
-    positions, following = among_sound(
-        connection, "sagas", lambda sound: listing.find(connection, wanted, limit=limit, before=before, sound=sound)
+    positions, following = skipping_corrupt_times(
+        connection,
+        "sagas",
+        lambda time_check: listing.find(connection, wanted, limit=limit, before=before, time_check=time_check),
     )
     ids = [saga_id for _, saga_id in positions]
     found: dict[SagaId, StoredSaga] = {}
-    for saga_id, stored in _in_parts(ids, lambda part: _summaries(connection, part, plans)).items():
+    for saga_id, stored in _in_chunks(ids, lambda part: _summaries(connection, part, plans)).items():
         if isinstance(stored, UnreadableSagaError):
             _log.error("saga unreadable", saga_id=saga_id, error=str(stored))
         else:
@@ -167,8 +166,8 @@ def list_sagas(
     return Page(sagas=sagas, next=following, steps_done=steps)
 
 
-def _summaries(connection: Connection, ids: Sequence[SagaId], plans: Plans) -> Readings:
-    """Sagas without their intents."""
+def _summaries(connection: Connection, ids: Sequence[SagaId], plans: PlanCache) -> LoadResults:
+    """Load sagas without their intents."""
     chunk = {"ids": list(ids)}
     labels, letters = _by_saga(connection, _LABELS, chunk), _by_saga(connection, _DEAD_LETTERS, chunk)
     rows = connection.execute(_SAGAS, chunk).mappings().all()
@@ -176,7 +175,7 @@ def _summaries(connection: Connection, ids: Sequence[SagaId], plans: Plans) -> R
 
 
 def _steps_done(connection: Connection, ids: Sequence[str]) -> dict[SagaId, frozenset[StepName]]:
-    """The steps whose action succeeded or was settled by a person. Of a committed saga they needn't be asked for."""
+    """Return the steps whose action succeeded or was resolved by an operator."""
     rows = connection.execute(_STEPS_DONE, {"ids": ids}) if ids else ()
     return {
         SagaId(saga_id): frozenset(StepName(step) for _, step in group)
@@ -185,27 +184,24 @@ def _steps_done(connection: Connection, ids: Sequence[str]) -> dict[SagaId, froz
 
 
 def write_counts(connection: Connection, ids: Sequence[SagaId]) -> dict[SagaId, int]:
-    """How often each saga was written: a look at the primary key, and at one number beside it."""
     found: dict[SagaId, int] = {}
     for start in range(0, len(ids), CHUNK):
         rows = connection.execute(_WRITE_COUNTS, {"ids": list(ids[start : start + CHUNK])})
-        found.update((SagaId(saga_id), version if type(version) is int else MOST_WRITES) for saga_id, version in rows)
+        found.update(
+            (SagaId(saga_id), version if type(version) is int else MAX_WRITE_COUNT) for saga_id, version in rows
+        )
     return found
 
 
 def count_by_state(connection: Connection) -> dict[SagaState, int]:
-    """How many sagas are in each state; those in none that this release knows are left out."""
+    """Count sagas by state, omitting states that this release does not know."""
     rows = connection.execute(select(schema.saga.c.state, func.count()).group_by(schema.saga.c.state))
     known = frozenset(SagaState)
     return {SagaState(state): count for state, count in rows if state in known}
 
 
 def get_definition(connection: Connection, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:
-    """A definition by name and version, or the newest by name.
-
-    Raises:
-        UnreadableDefinitionError: it is damaged.
-    """
+    """Return the given or the default version. Raises `UnreadableDefinitionError` if its row is corrupt."""
     table = schema.saga_definition
     statement = select(table).where(table.c.name == name)
     if version is not None:
@@ -214,10 +210,10 @@ def get_definition(connection: Connection, name: str, version: DefinitionVersion
     try:
         row = connection.execute(statement.limit(1)).mappings().first()
         if row is not None:
-            require_kinds(table, (row,))
-        return None if row is None else values.definition(row)
+            check_types(table, (row,))
+        return None if row is None else decode.definition(row)
     except Exception as error:
-        problem = problem_of(error)
+        problem = describe_corruption(error)
         if problem is None:
             raise
         raise UnreadableDefinitionError(name, version or "", problem) from error
@@ -226,19 +222,21 @@ def get_definition(connection: Connection, name: str, version: DefinitionVersion
 def list_definitions(
     connection: Connection, *, limit: int, before: tuple[Instant, str, DefinitionVersion] | None
 ) -> DefinitionPage:
-    """One page. What is sorted are keys: contents are big, and only those of the page are read."""
-    return among_sound(
-        connection, "definitions", lambda sound: _list_definitions(connection, limit=limit, before=before, sound=sound)
+    """Return one page. Contents are large, so only the keys are sorted."""
+    return skipping_corrupt_times(
+        connection,
+        "definitions",
+        lambda time_check: _list_definitions(connection, limit=limit, before=before, time_check=time_check),
     )
 
 
 def _list_definitions(
-    connection: Connection, *, limit: int, before: tuple[Instant, str, DefinitionVersion] | None, sound: str
+    connection: Connection, *, limit: int, before: tuple[Instant, str, DefinitionVersion] | None, time_check: str
 ) -> DefinitionPage:
     table = schema.saga_definition
     keys = select(table.c.created_time, table.c.name, table.c.version)
-    if sound:
-        keys = keys.where(is_sound(table.c.created_time, sound))
+    if time_check:
+        keys = keys.where(is_valid_time(table.c.created_time, time_check))
     if before is not None:
         position = tuple_(literal(before[0], InstantType()), literal(before[1]), literal(before[2]))
         keys = keys.where(tuple_(table.c.created_time, table.c.name, table.c.version) < position)
@@ -247,37 +245,36 @@ def _list_definitions(
     shown = [(row.name, row.version) for row in chosen[:limit]]
     whole = select(table).where(tuple_(table.c.name, table.c.version).in_(shown)).order_by(*newest_first)
     rows = connection.execute(whole).mappings() if shown else ()
-    found: tuple[StoredDefinition, ...] = tuple(values.definition(row) for row in rows)
+    found: tuple[StoredDefinition, ...] = tuple(decode.definition(row) for row in rows)
     last = found[-1] if len(chosen) > limit else None
     following = None if last is None else (last.created_time, last.name, last.version)
     return DefinitionPage(definitions=found, next=following)
 
 
 def participants(connection: Connection) -> tuple[Sequence[ParticipantRow], Sequence[InstanceRow]]:
-    """Everybody whose row can be read, in a fixed order."""
     return (
-        _readable(connection, schema.participant, values.participant),
-        _readable(connection, schema.participant_instance, values.instance),
+        _readable(connection, schema.participant, decode.participant),
+        _readable(connection, schema.participant_instance, decode.instance),
     )
 
 
 def _readable(connection: Connection, table: Table, value_of: Callable[[RowMapping], T]) -> list[T]:
-    """All rows of a table that can be read, by their key; the others are told of."""
+    """Return a table's readable rows in key order, and log the others."""
     key = tuple(table.primary_key)
     ordered = select(table).order_by(*key)
     try:
         return _values_of(connection, ordered, table, value_of)
     except Exception as error:
-        if problem_of(error) is None:
+        if describe_corruption(error) is None:
             raise
     found: list[T] = []
     for row in connection.execute(select(*key).order_by(*key)).all():
         try:
             found += _values_of(connection, select(table).where(tuple_(*key) == tuple_(*row)), table, value_of)
         except Exception as error:
-            if (problem := problem_of(error)) is None:
+            if (problem := describe_corruption(error)) is None:
                 raise
-            _log.error("a damaged row is left out: mend it with SQL", table=table.name, key=list(row), error=problem)
+            _log.error("skipped a corrupt row: repair it with SQL", table=table.name, key=list(row), error=problem)
     return found
 
 
@@ -285,7 +282,7 @@ def _values_of(
     connection: Connection, statement: Select[*tuple[Any, ...]], table: Table, value_of: Callable[[RowMapping], T]
 ) -> list[T]:
     rows = connection.execute(statement).mappings().all()
-    require_kinds(table, rows)
+    check_types(table, rows)
     return [value_of(row) for row in rows]
 
 
@@ -314,25 +311,22 @@ _INTENTS = _of_sagas(schema.intent, "position")
 _DEAD_LETTERS = _of_sagas(schema.dead_letter, "position")
 
 
-class Plans:
-    """The plans of stored definitions, each made once."""
+class PlanCache:
+    """A thread-safe LRU cache of the plans of stored definitions."""
 
     def __init__(self, make_plan: Callable[[StoredDefinition], Plan]) -> None:
         self._make_plan = make_plan
-        self._made: dict[tuple[str, str], Plan] = {}
-        self._making = threading.Lock()
+        self._plans: LRUCache[tuple[str, str], Plan] = LRUCache(CACHED_PLANS)
+        self._lock = threading.Lock()
 
     def get(self, connection: Connection, name: str, version: str) -> Plan:
-        """The plan of a definition.
-
-        Raises:
-            UnknownPlanError: it isn't stored, or can't be understood.
-        """
-        plan = self._made.get((name, version))
+        """Return a definition's plan, or raise `UnknownPlanError`."""
+        with self._lock:
+            plan = self._plans.get((name, version))
         if plan is None:
-            with self._making:
-                plan = self._made.get((name, version)) or self._make(connection, name, version)
-                self._made[name, version] = plan
+            plan = self._make(connection, name, version)  # Outside the lock, so that cache hits do not wait.
+            with self._lock:
+                plan = self._plans.setdefault((name, version), plan)
         return plan
 
     def _make(self, connection: Connection, name: str, version: str) -> Plan:
@@ -343,15 +337,11 @@ class Plans:
             return self._make_plan(definition)
         except Exception as error:
             raise UnknownPlanError(
-                f"definition {name} {version} gives no plan: {error}; run the release that stored it"
+                f"definition {name} {version} cannot be compiled: {error}; run the release that stored it"
             ) from error
 
 
-UNFINISHED_STATES = tuple(state for state in SagaState if not state.ended)
-
-
 def measure(connection: Connection, now: Instant) -> Measures:
-    """See the port."""
     saga, letter = schema.saga, schema.dead_letter
     unfinished = saga.c.state.in_([state.value for state in UNFINISHED_STATES])
     by_state = connection.execute(select(saga.c.state, func.count()).where(unfinished).group_by(saga.c.state))
@@ -369,7 +359,7 @@ def measure(connection: Connection, now: Instant) -> Measures:
 
 
 def _oldest_due_time(connection: Connection, now: Instant) -> Instant | None:
-    """Along the index that claims use: of the sagas that go first, then of the others."""
+    """Query each priority separately, so that the index of due sagas applies."""
     saga = schema.saga
     oldest = (
         connection.execute(

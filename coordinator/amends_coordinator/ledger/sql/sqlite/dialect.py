@@ -1,6 +1,4 @@
-"""SQLite as a dialect of the ledger: one file, one writer at a time, and a lock file beside it.
-
-One process per ledger: a lock that the operating system takes back when its holder dies, however it dies."""
+"""The SQLite dialect: one database file, one writer and a lock file."""
 
 from __future__ import annotations
 
@@ -19,7 +17,7 @@ from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, InterfaceError, NotSupportedError, ProgrammingError
 from sqlalchemy.pool import NullPool, QueuePool
 
-from amends_coordinator.ledger.sql.dialect import Fault
+from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.sqlite import direct
 from amends_coordinator.ledger.sql.sqlite.direct import RowByRow
@@ -32,7 +30,7 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import URL, Dialect
 
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.ledger.sql.dialect import Lock, ManyRows
+    from amends_coordinator.ledger.sql.dialect import BulkStatements, Lock
 
 _SQLITE_REASONS = {
     "SQLITE_BUSY": "another process keeps writing to the file",
@@ -40,39 +38,36 @@ _SQLITE_REASONS = {
     "SQLITE_CORRUPT": "the file is damaged",
     "SQLITE_FULL": "the disk is full",
     "SQLITE_IOERR": "reading or writing the file failed",
-    "SQLITE_LOCKED": "another connection keeps the table",
+    "SQLITE_LOCKED": "another connection has locked the table",
     "SQLITE_NOTADB": "the file is not a SQLite database",
     "SQLITE_READONLY": "the file is not writable",
 }
 
 
 _TEXT = partial(str, encoding="utf-8", errors="surrogateescape")
-"""Makes a text of its bytes. SQLite keeps whatever is put into a column, and by itself Python ends a whole question at
-bytes that are no UTF-8: one such value would keep the sagas of everybody else from being claimed.
-"""
+"""Decodes text leniently. Otherwise one value with invalid UTF-8 would fail a whole query and block all claims."""
 
 
 class _Compiler(SQLiteCompiler):
-    """Lets a statement name the index that it is to be answered by."""
+    """Enables INDEXED BY hints, which SQLAlchemy omits for SQLite."""
 
     def get_from_hint_text(self, table: FromClause, text: str | None) -> str | None:
-        """SQLAlchemy leaves hints out for SQLite, which has one: INDEXED BY."""
         return text
 
 
 class SqliteDialect:
-    """SQLite in a file, in WAL mode, with every commit on disk before it counts.
+    """A SQLite file in WAL mode, with an fsync on every commit.
 
     Args:
         url: `sqlite:///path`.
-        busy_timeout_ms: how long one statement waits for another process that writes to the file.
-        connect_arguments: given to `sqlite3.connect` as they are.
+        busy_timeout_ms: How long a statement waits for another writer.
+        connect_arguments: Passed to `sqlite3.connect`.
     """
 
     noun = "file"
     quarantine_s = 0.0  # Only a dead process loses a file lock.
-    answer_bound_s = float("inf")  # There is no network, and lock waits time out.
-    is_cheap_by_column = True  # SQLite updates only the indexes of the columns that a statement writes.
+    response_timeout_s = float("inf")  # There is no network, and lock waits time out.
+    prefers_partial_updates = True  # SQLite updates only the indexes of the columns that a statement writes.
     upgrades_on_open = True  # The coordinator creates the file, so its users never have to run `amends migrate`.
 
     def __init__(
@@ -84,8 +79,7 @@ class SqliteDialect:
         self.path = Path(url.database or "")
         self.place = str(self.path)
 
-    def cutter(self, connection: Connection) -> Callable[[], None]:
-        """Nothing leads anywhere."""
+    def interrupter(self, connection: Connection) -> Callable[[], None]:
         del connection
         return lambda: None
 
@@ -112,7 +106,6 @@ class SqliteDialect:
         return FileLock(Path(f"{os.path.realpath(self.path)}.lock"))
 
     def writer_engine(self) -> Engine:
-        """See the protocol."""
         engine = create_engine(
             self._url, poolclass=NullPool, hide_parameters=True, connect_args=self._connect_arguments
         )
@@ -120,7 +113,6 @@ class SqliteDialect:
         return engine
 
     def reader_engine(self, connections: int) -> Engine:
-        """See the protocol."""
         engine = create_engine(
             self._url, poolclass=QueuePool, pool_size=connections, max_overflow=0, hide_parameters=True
         )
@@ -129,56 +121,46 @@ class SqliteDialect:
         return engine
 
     def begin_write(self, connection: Connection) -> None:
-        """Take the write lock at once: a transaction that asks for it later can be refused in its middle."""
+        """Take the write lock at once, because upgrading a read transaction can fail midway."""
         direct.execute(connection, "BEGIN IMMEDIATE")
 
     def begin_read(self, connection: Connection) -> None:
-        """See the protocol."""
         connection.exec_driver_sql("BEGIN")
 
     def commit(self, connection: Connection) -> None:
-        """See the protocol."""
         direct.commit(connection)
 
     def roll_back(self, connection: Connection) -> None:
-        """See the protocol."""
         direct.roll_back(connection)
 
     def insert_new(self, table: Table) -> Insert:
-        """See the protocol."""
         return sqlite_insert(table).on_conflict_do_nothing()
 
     def insert_or_update(self, table: Table, *, key: Sequence[str], changed: Sequence[str]) -> Insert:
-        """See the protocol."""
         statement = sqlite_insert(table)
         return statement.on_conflict_do_update(
             index_elements=list(key), set_={name: statement.excluded[name] for name in changed}
         )
 
     def instant(self, value: Instant | None) -> object:
-        """See the protocol."""
         return None if value is None else instant_to_text(value)
 
     def wait_briefly(self, connection: Connection) -> None:
-        """There are no row locks to wait for."""
+        """SQLite has no row locks."""
 
-    def many_rows(self, compiler: Dialect) -> ManyRows:
-        """One execution per row: there is no round trip that it could save."""
+    def bulk_statements(self, compiler: Dialect) -> BulkStatements:
         return RowByRow(self, compiler)
 
-    def judge(self, error: DBAPIError) -> Fault:
-        """See the protocol."""
+    def classify(self, error: DBAPIError) -> DatabaseErrorKind:
         refused = (DataError, IntegrityError, InterfaceError, NotSupportedError, ProgrammingError)
-        return Fault.DATA if isinstance(error, refused) else Fault.UNAVAILABLE
+        return DatabaseErrorKind.DATA if isinstance(error, refused) else DatabaseErrorKind.UNAVAILABLE
 
     def explain(self, error: DBAPIError) -> str:
-        """See the protocol."""
         name = getattr(error.orig, "sqlite_errorname", "") or ""
         known = next((reason for start, reason in _SQLITE_REASONS.items() if name.startswith(start)), None)
         return known or f"SQLite says: {error.orig}"
 
-    def is_foreign(self, error: DBAPIError) -> bool:
-        """See the protocol."""
+    def is_corrupt(self, error: DBAPIError) -> bool:
         name = getattr(error.orig, "sqlite_errorname", "") or ""
         return name.startswith(("SQLITE_NOTADB", "SQLITE_CORRUPT"))
 
@@ -191,35 +173,29 @@ class SqliteDialect:
     def _prepare_reader(self, connection: sqlite3.Connection, record: object) -> None:
         self._prepare(connection)
         connection.execute("PRAGMA query_only = ON")
-        connection.execute("PRAGMA cache_size = -16384")  # a list walks through indexes of big files again and again
+        connection.execute("PRAGMA cache_size = -16384")  # Lists scan large indexes repeatedly.
 
     def _prepare(self, connection: sqlite3.Connection) -> None:
-        direct.know_plain_values()
+        direct.register_adapters()
         connection.text_factory = _TEXT
-        connection.isolation_level = None  # transactions begin and end where this module says so
+        connection.isolation_level = None  # Disables the driver's implicit transactions.
         connection.execute(f"PRAGMA busy_timeout = {self._busy_timeout_ms}")
         connection.execute("PRAGMA foreign_keys = ON")
 
 
 class FileLock:
-    """An exclusive `flock` on a file. The file stays; only the lock on it means anything."""
+    """An exclusive `flock`, which the operating system releases when the process dies. The file is never deleted."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._descriptor: int | None = None
 
     def acquire(self) -> None:
-        """Take the lock, or say at once who has it.
-
-        Raises:
-            LedgerLockedError: another process holds it.
-            LedgerUnavailableError: the file can't be made.
-        """
         try:
             descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise LedgerUnavailableError(
-                f"the lock file {self._path} can't be opened ({error.strerror}): make its folder exist and be writable"
+                f"the lock file {self._path} can't be opened ({error.strerror}): its directory must be writable"
             ) from error
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -235,10 +211,9 @@ class FileLock:
         self._descriptor = descriptor
 
     def require_held(self) -> None:
-        """The operating system takes it from no process that lives."""
+        """A live process cannot lose a file lock."""
 
     def release(self) -> None:
-        """Give the lock back; nothing happens if it isn't held."""
         if self._descriptor is not None:
             descriptor, self._descriptor = self._descriptor, None
             with contextlib.suppress(OSError):

@@ -1,11 +1,9 @@
-"""One transaction of decisions: what each of them writes, under its guard, and what became of it.
+"""Applies a batch of decisions in one transaction.
 
-The order of statements is semantics.md section 8, rule 3: the node's own row first; then the guard, which locks the
-sagas and finds those whose owner or version is not what their decision saw; everything else writes only for the others.
-New sagas come last, in the order of their ids. So a decision is applied whole or not at all, and one that is refused
-spoils no other.
-
-The statements of the write path, compiled once: many rows per statement, and no work of SQLAlchemy's per row."""
+The statements run in a fixed order. The first locks this node's row. The guard then locks the sagas and finds those
+whose owner or version has changed. The remaining statements write only the other sagas, and insert new sagas last, in
+id order. Each decision is therefore atomic, and a rejected one affects no other.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from sqlalchemy import false, select
 
-from amends_coordinator.ledger.sql import encode as rows
-from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ledger.sql import encode, schema
 from amends_coordinator.ports.ledger import NewSaga, NodeFencedError, Write
 
 if TYPE_CHECKING:
@@ -28,14 +25,14 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import NodeId, SagaId
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.ledger.sql.dialect import SqlDialect
-    from amends_coordinator.ledger.sql.encode import EncodeInstant, IntentRows, Row, Seen, Unlike
+    from amends_coordinator.ledger.sql.encode import ActualVersion, EncodeInstant, ExpectedVersion, IntentRows, Row
     from amends_coordinator.ledger.sql.write.last_writes import LastWrites
 
     Token = tuple[str, str, str, int]
 
 
 class Applied(NamedTuple):
-    """The decision is stored. `by_this`: its rows are exactly as it wrote them, nobody has written since."""
+    """The decision is stored. `by_this` means that nothing has written the saga since."""
 
     version: int
     by_this: bool = True
@@ -43,12 +40,12 @@ class Applied(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NotApplied:
-    """The saga is not as the decision saw it: load it and see."""
+    """The saga changed after the decision was made. Reload it."""
 
 
 @dataclass(frozen=True, slots=True)
 class LockedElsewhere:
-    """Somebody keeps the saga's row locked: try the decision again with the next batch."""
+    """Another session has locked the saga's row. Retry in a later batch."""
 
 
 Verdict = Applied | NotApplied | LockedElsewhere
@@ -56,70 +53,66 @@ Verdict = Applied | NotApplied | LockedElsewhere
 
 @dataclass(eq=False, slots=True)
 class Decision:
-    """A start or a write that waits for its transaction. `rows` are made once, for the batch that sends it."""
+    """A queued start or write. `rows` is encoded once, for the batch that sends it."""
 
     future: asyncio.Future[Verdict]
     queued_time_s: float
     content: NewSaga | Write
     saga_id: SagaId
     rows: DecisionRows | None = None
-    held_up: int = 0
-    """How often in a row its rows were locked by somebody else."""
+    deferrals: int = 0
+    """The number of consecutive attempts that found its rows locked."""
     not_before_s: float = 0.0
-    """When it is tried again, by the monotonic clock."""
+    """The monotonic time of the next attempt."""
     alone: bool = False
-    """Whether it is sent in a transaction of its own, because somebody's lock held up a whole batch."""
+    """Whether it gets its own transaction."""
 
 
 class DecisionRows(NamedTuple):
-    """The rows that a decision writes. `only_moves`: that of the saga has no more than `rows.SAGA_MOVES`."""
+    """The rows of a decision. With `progress_only`, the saga row holds only `SAGA_PROGRESS`."""
 
     saga: Row
     intents: IntentRows
     dead_letters: Sequence[Row]
     labels: Sequence[Row] = ()
     participants: Sequence[Row] = ()
-    only_moves: bool = False
+    progress_only: bool = False
 
 
 @dataclass(slots=True)
 class Batch:
-    """Decisions that share a transaction. `name` goes into `written_by`; sent again after a lost answer it keeps it."""
+    """Decisions that share a transaction. `name` is stored in `written_by` and is kept on a resend."""
 
     name: str
     decisions: list[Decision] = field(default_factory=list[Decision])
     is_open: bool = False
-    """Whether decisions that have come meanwhile may still join it."""
+    """Whether more decisions may join."""
 
 
-def encode(
+def encode_decision(
     content: NewSaga | Write, written_by: str, instant: EncodeInstant, *, before: Saga | None = None
 ) -> DecisionRows:
-    """The rows of a decision. `before`: the saga as its row holds it, if that is known.
-
-    Raises:
-        KeyError, TypeError, ValueError, OverflowError: a value in it can't be stored.
-    """
+    """Encode a decision, raising if a value cannot be stored. `before` is the stored saga, if known."""
     saga = content.saga
     if isinstance(content, NewSaga):
         return DecisionRows(
-            saga=rows.saga_insert(content, written_by, instant),
-            intents=rows.intents(saga, saga.intents, instant, stored=()),
-            dead_letters=rows.dead_letters(saga, saga.dead_letters, instant),
-            labels=rows.labels(saga, instant),
-            participants=rows.participants(content, instant),
+            saga=encode.saga_insert(content, written_by, instant),
+            intents=encode.intents(saga, saga.intents, instant, stored=()),
+            dead_letters=encode.dead_letters(saga, saga.dead_letters, instant),
+            labels=encode.labels(saga, instant),
+            participants=encode.participants(content, instant),
         )
-    only_moves = before is not None and rows.only_moves(before, saga)
+    progress_only = before is not None and encode.progress_only(before, saga)
     return DecisionRows(
-        saga=(rows.saga_move if only_moves else rows.saga_update)(content, written_by, instant),
-        intents=rows.intents(saga, content.intents, instant, stored=None if before is None else before.intents),
-        dead_letters=rows.dead_letters(saga, content.dead_letters, instant),
-        only_moves=only_moves,
+        saga=(encode.saga_progress if progress_only else encode.saga_update)(content, written_by, instant),
+        intents=encode.intents(saga, content.intents, instant, stored=None if before is None else before.intents),
+        dead_letters=encode.dead_letters(saga, content.dead_letters, instant),
+        progress_only=progress_only,
     )
 
 
 class Transaction:
-    """Applies batches on one connection; begins and commits nothing itself."""
+    """Applies batches on a connection. The caller begins and commits."""
 
     def __init__(self, connection: Connection, statements: Statements, node: NodeId) -> None:
         self._connection = connection
@@ -127,18 +120,12 @@ class Transaction:
         self._node = node
 
     def require_unfenced(self) -> None:
-        """Lock the node's own row, so that nobody fences it before the commit.
-
-        Raises:
-            NodeFencedError: this incarnation was shut out.
-        """
+        """Lock this node's row against fencing until the commit, or raise `NodeFencedError`."""
         if not self._statements.is_unfenced(self._connection, self._node):
-            raise NodeFencedError(
-                f"node {self._node} was fenced: drop everything it holds and start as a new incarnation"
-            )
+            raise NodeFencedError(f"node {self._node} was fenced: it must drop its sagas and restart")
 
     def apply(self, batch: Batch, last: LastWrites) -> list[Verdict]:
-        """Write what the guard lets through; answers a verdict per decision, in their order."""
+        """Write the decisions that pass the guard, and return one verdict per decision."""
         verdicts: dict[Decision, Verdict] = {}
         self._apply_writes(batch, last, verdicts)
         self._apply_starts(batch, verdicts)
@@ -149,28 +136,28 @@ class Transaction:
         if not writes:
             return
         seen = sorted((decision.saga_id, write.seen_version, self._node) for decision, write in writes)
-        unlike = self._statements.unlike(self._connection, seen)
-        locked = self._locked_elsewhere([saga_id for saga_id, row in unlike.items() if row is None])
+        mismatches = self._statements.mismatches(self._connection, seen)
+        locked = self._locked_elsewhere([saga_id for saga_id, row in mismatches.items() if row is None])
         passed: list[DecisionRows] = []
         for decision, write in writes:
-            if decision.saga_id not in unlike:
+            if decision.saga_id not in mismatches:
                 verdicts[decision] = Applied(write.seen_version + 1)
                 passed.append(_rows(decision))
                 continue
-            row = unlike[decision.saga_id]
+            row = mismatches[decision.saga_id]
             if row is None:
                 verdicts[decision] = LockedElsewhere() if decision.saga_id in locked else NotApplied()
             elif row[2] == batch.name or last.was_sent(write, row[2]):
                 verdicts[decision] = Applied(write.seen_version + 1, by_this=False)
             else:
                 verdicts[decision] = NotApplied()
-        self._statements.update_saga.run(self._connection, [rows.saga for rows in passed if not rows.only_moves])
-        self._statements.move_saga.run(self._connection, [rows.saga for rows in passed if rows.only_moves])
+        self._statements.update_saga.run(self._connection, [rows.saga for rows in passed if not rows.progress_only])
+        self._statements.update_progress.run(self._connection, [rows.saga for rows in passed if rows.progress_only])
         self._put_intents(passed)
         self._statements.put_dead_letter.run(self._connection, [row for rows in passed for row in rows.dead_letters])
 
     def _locked_elsewhere(self, ids: Sequence[str]) -> set[str]:
-        """Which of the sagas that the guard did not give are there all the same."""
+        """Return the sagas that exist although the guard skipped them."""
         return {row[0] for row in self._statements.tokens(self._connection, ids)} if ids else set()
 
     def _apply_starts(self, batch: Batch, verdicts: dict[Decision, Verdict]) -> None:
@@ -196,14 +183,14 @@ class Transaction:
         self._statements.put_intent.run(self._connection, [row for rows in passed for row in rows.intents.whole])
         settled = [row for rows in passed for row in rows.intents.settled]
         if self._statements.settle_intent.run(self._connection, settled) != len(settled):
-            raise LookupError("a call that the ledger held is not there any more: somebody has removed its row")
+            raise LookupError("an intent row was deleted outside the coordinator")
         announced = [row for rows in passed for row in rows.intents.announced]
         self._statements.announce_intent.run(self._connection, announced)
 
     def _started_by_this(
         self, batch: Batch, starts: Sequence[tuple[Decision, NewSaga]], verdicts: dict[Decision, Verdict]
     ) -> list[DecisionRows]:
-        """Where some of the ids existed already: who started these sagas. Answers the rows of this batch's own."""
+        """Compare start tokens after an id conflict, and return the rows of the sagas that this batch inserted."""
         ids = [decision.saga_id for decision, _ in starts]
         found = {row[0]: row for row in self._statements.tokens(self._connection, ids)}
         passed: dict[SagaId, DecisionRows] = {}
@@ -223,45 +210,43 @@ def _rows(decision: Decision) -> DecisionRows:
 
 
 class Statements:
-    """Every statement that a batch of decisions needs, for one database."""
+    """The statements of a batch, compiled once so that SQLAlchemy does no work per row."""
 
     def __init__(self, dialect: SqlDialect, compiler: Dialect) -> None:
-        many = dialect.many_rows(compiler)
-        self.insert_saga = many.insert_new(schema.saga, rows.SAGA_COLUMNS)
-        self.update_saga = many.update(schema.saga, rows.SAGA_CHANGES, key=("id",))
-        self.move_saga = many.update(schema.saga, rows.SAGA_MOVES, key=("id",))
+        many = dialect.bulk_statements(compiler)
+        self.insert_saga = many.insert_new(schema.saga, encode.SAGA_COLUMNS)
+        self.update_saga = many.update(schema.saga, encode.SAGA_CHANGES, key=("id",))
+        self.update_progress = many.update(schema.saga, encode.SAGA_PROGRESS, key=("id",))
         self.put_intent = many.insert_or_update(
-            schema.intent, rows.INTENT_COLUMNS, key=rows.INTENT_KEY, changed=rows.INTENT_CHANGES
+            schema.intent, encode.INTENT_COLUMNS, key=encode.INTENT_KEY, changed=encode.INTENT_CHANGES
         )
         self.announce_intent = many.insert_or_update(
             schema.intent,
-            rows.ANNOUNCED_COLUMNS,
-            key=rows.INTENT_KEY,
-            changed=rows.INTENT_CHANGES,
-            constants=rows.ANNOUNCED_CONSTANTS,
+            encode.ANNOUNCED_COLUMNS,
+            key=encode.INTENT_KEY,
+            changed=encode.INTENT_CHANGES,
+            constants=encode.ANNOUNCED_CONSTANTS,
         )
-        self.settle_intent = many.update(schema.intent, rows.SETTLED_CHANGES, key=rows.INTENT_KEY)
-        self.insert_dead_letter = many.insert_new(schema.dead_letter, rows.DEAD_LETTER_COLUMNS)
+        self.settle_intent = many.update(schema.intent, encode.SETTLED_CHANGES, key=encode.INTENT_KEY)
+        self.insert_dead_letter = many.insert_new(schema.dead_letter, encode.DEAD_LETTER_COLUMNS)
         self.put_dead_letter = many.insert_or_update(
-            schema.dead_letter, rows.DEAD_LETTER_COLUMNS, key=("id",), changed=rows.DEAD_LETTER_CHANGES
+            schema.dead_letter, encode.DEAD_LETTER_COLUMNS, key=("id",), changed=encode.DEAD_LETTER_CHANGES
         )
-        self.insert_label = many.insert_new(schema.saga_label, rows.LABEL_COLUMNS)
-        self.insert_participant = many.insert_new(schema.saga_participant, rows.PARTICIPANT_COLUMNS)
+        self.insert_label = many.insert_new(schema.saga_label, encode.LABEL_COLUMNS)
+        self.insert_participant = many.insert_new(schema.saga_participant, encode.PARTICIPANT_COLUMNS)
         saga, node = schema.saga, schema.node
-        self._guard = many.select_unlike(saga)
+        self._guard = many.guard(saga)
         tokens = select(saga.c.id, saga.c.start_token, saga.c.written_by, saga.c.version)
         self._tokens = many.select_by_id(tokens, saga.c.id)
         unfenced = select(node.c.node_id).where(node.c.fenced == false()).with_for_update(read=True)
         self._unfenced = many.select_by_id(unfenced, node.c.node_id)
 
     def is_unfenced(self, connection: Connection, node_id: str) -> bool:
-        """Lock the node's row against fencing, and answer whether it is there and not fenced."""
         return bool(self._unfenced.fetch(connection, (node_id,)))
 
-    def unlike(self, connection: Connection, seen: Sequence[Seen]) -> dict[str, Unlike | None]:
-        """The guard, see `dialect.UnlikeStatement`."""
+    def mismatches(self, connection: Connection, seen: Sequence[ExpectedVersion]) -> dict[str, ActualVersion | None]:
         return self._guard.fetch(connection, seen)
 
     def tokens(self, connection: Connection, ids: Sequence[str]) -> list[Token]:
-        """(id, start_token, written_by, version) of the sagas."""
+        """Return (id, start_token, written_by, version) for each saga."""
         return self._tokens.fetch(connection, ids)

@@ -1,8 +1,7 @@
-"""What people write: aborts, verbs with their audit entries, dead letters of sagas that can't be decided on.
+"""Writes for operator commands, aborts and saga-level dead letters.
 
-Each runs in a transaction of its own and may run more than once, so each comes to the same result when it is repeated.
-The saga's row is locked first, without waiting: one that somebody else keeps locked is tried again later by whoever
-asked, and holds up nobody else.
+Each has its own transaction and is idempotent. It first locks the saga's row without waiting. If another session holds
+that lock, it writes nothing and raises `SagaLockedError`, so the writer is never blocked.
 """
 
 from __future__ import annotations
@@ -14,8 +13,7 @@ from sqlalchemy import and_, func, insert, select, update
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ledger.sql import encode as rows
-from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ledger.sql import encode, schema
 from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
 
 if TYPE_CHECKING:
@@ -29,20 +27,16 @@ if TYPE_CHECKING:
     from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ports.ledger import AuditEntry, Write
 
-_OWNERS_ALONE = frozenset({"version", "written_by"})
-"""What of a decision's columns a verb sets in its own way, or not at all."""
+_OWNER_COLUMNS = frozenset({"version", "written_by"})
+"""Columns that a command does not copy from its decision."""
 
 
 class SagaLockedError(LedgerError):
-    """Somebody else keeps the saga's row locked. Try it again a little later."""
+    """Another session has locked the saga's row. Retry shortly."""
 
 
 def append_verb(connection: Connection, dialect: SqlDialect, write: Write, audit: AuditEntry) -> int | None:
-    """Write what a person decided; answers the saga's version, or None where it isn't as the decision saw it.
-
-    Raises:
-        SagaLockedError: nothing was written.
-    """
+    """Apply an operator command. Returns the saga's version, or None if the saga changed or is missing."""
     row = _locked(connection, write.saga.id)
     if row is None:
         return None
@@ -51,28 +45,23 @@ def append_verb(connection: Connection, dialect: SqlDialect, write: Write, audit
         return version
     if version != write.seen_version:
         return None
-    *changes, _ = rows.saga_update(write, "", _as_it_is)
-    columns = zip(rows.SAGA_CHANGES, changes, strict=True)
-    _change_saga(connection, write.saga.id, {name: value for name, value in columns if name not in _OWNERS_ALONE})
-    intents = rows.intents(write.saga, write.intents, _as_it_is).whole
+    *changes, _ = encode.saga_update(write, "", _identity)
+    columns = zip(encode.SAGA_CHANGES, changes, strict=True)
+    _change_saga(connection, write.saga.id, {name: value for name, value in columns if name not in _OWNER_COLUMNS})
+    intents = encode.intents(write.saga, write.intents, _identity).whole
     if intents:
-        put = dialect.insert_or_update(schema.intent, key=rows.INTENT_KEY, changed=rows.INTENT_CHANGES)
-        connection.execute(put, _named(rows.INTENT_COLUMNS, intents))
-    letters = rows.dead_letters(write.saga, write.dead_letters, _as_it_is)
+        put = dialect.insert_or_update(schema.intent, key=encode.INTENT_KEY, changed=encode.INTENT_CHANGES)
+        connection.execute(put, _named(encode.INTENT_COLUMNS, intents))
+    letters = encode.dead_letters(write.saga, write.dead_letters, _identity)
     if letters:
-        put = dialect.insert_or_update(schema.dead_letter, key=("id",), changed=rows.DEAD_LETTER_CHANGES)
-        connection.execute(put, _named(rows.DEAD_LETTER_COLUMNS, letters))
+        put = dialect.insert_or_update(schema.dead_letter, key=("id",), changed=encode.DEAD_LETTER_CHANGES)
+        connection.execute(put, _named(encode.DEAD_LETTER_COLUMNS, letters))
     _put_audit(connection, audit)
     return version + 1
 
 
 def request_abort(connection: Connection, saga_id: SagaId, failure: Failure, audit: AuditEntry) -> bool | None:
-    """Mark a saga that can still roll back; answers whether it rolls back or has done so, None where it isn't there.
-
-    Raises:
-        SagaLockedError: nothing was written.
-        UnreadableSagaError: the same.
-    """
+    """Mark a saga as aborted if it can roll back. Returns whether the abort is accepted, or None if it is missing."""
     row = _locked(connection, saga_id)
     if row is None:
         return None
@@ -94,9 +83,9 @@ def request_abort(connection: Connection, saga_id: SagaId, failure: Failure, aud
     if row["is_without_failure"]:
         changes |= {
             "failure_step": failure.step,
-            "failure_reason": rows.clean(failure.reason),
-            "failure_code": rows.clean(failure.status_code),
-            "failure_message": rows.clean(failure.message),
+            "failure_reason": encode.clean(failure.reason),
+            "failure_code": encode.clean(failure.status_code),
+            "failure_message": encode.clean(failure.message),
             "failure_time": failure.time,
         }
     _change_saga(connection, saga_id, changes)
@@ -107,18 +96,14 @@ def request_abort(connection: Connection, saga_id: SagaId, failure: Failure, aud
 def put_dead_letter(
     connection: Connection, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant
 ) -> DeadLetterId | None:
-    """Open a dead letter of the whole saga, unless one is open for this reason or there is no such saga.
-
-    Raises:
-        SagaLockedError: nothing was written.
-    """
+    """Open a saga-level dead letter, unless the saga is missing or has an open one for this reason."""
     if _locked(connection, saga_id) is None:
         return None
     letter = schema.dead_letter
-    # No time is fetched here: it may be what can't be read.
+    # Fetch no timestamps, because they may be the corrupt values.
     is_open = and_(letter.c.step.is_(None), letter.c.closed_time.is_(None))
     known = connection.execute(select(letter.c.reason, is_open).where(letter.c.saga_id == saga_id)).all()
-    if (reason.value, True) in {(told, bool(is_open)) for told, is_open in known}:
+    if (reason.value, True) in {(cause, bool(is_open)) for cause, is_open in known}:
         return None
     letter_id = DeadLetterId(f"{saga_id}/-/-/{len(known) + 1}")
     row = {
@@ -126,7 +111,7 @@ def put_dead_letter(
         "saga_id": saga_id,
         "position": len(known),
         "reason": reason.value,
-        "last_error": rows.clean(last_error),
+        "last_error": encode.clean(last_error),
         "opened_time": now,
     }
     connection.execute(insert(letter), row)
@@ -137,7 +122,7 @@ def put_dead_letter(
 def put_dead_letters(
     connection: Connection, *, errors: Mapping[SagaId, str], reason: DeadLetterReason, now: Instant
 ) -> list[DeadLetterId | None]:
-    """The same for several sagas, with what happened to each; those whose rows somebody keeps locked are left out."""
+    """Open a dead letter for each saga whose row is not locked."""
     opened: list[DeadLetterId | None] = []
     for saga_id, last_error in errors.items():
         with suppress(SagaLockedError):
@@ -146,11 +131,7 @@ def put_dead_letters(
 
 
 def _locked(connection: Connection, saga_id: SagaId) -> RowMapping | None:
-    """The saga's own columns, locked until the transaction ends; None where there is no such saga.
-
-    Raises:
-        SagaLockedError: somebody else has them locked.
-    """
+    """Lock and return the saga's row, or None if it is missing."""
     saga = schema.saga
     columns = (
         saga.c.version,
@@ -182,19 +163,19 @@ def _put_audit(connection: Connection, audit: AuditEntry) -> None:
         "saga_id": audit.saga_id,
         "dead_letter_id": audit.dead_letter_id,
         "verb": audit.verb,
-        "actor": rows.clean(audit.actor),
-        "claimed_actor": rows.clean(audit.claimed_actor),
-        "reason": rows.clean(audit.reason),
-        "details": rows.clean(audit.details),
+        "actor": encode.clean(audit.actor),
+        "claimed_actor": encode.clean(audit.claimed_actor),
+        "reason": encode.clean(audit.reason),
+        "details": encode.clean(audit.details),
         "created_time": audit.created_time,
     }
     connection.execute(insert(schema.audit_entry), row)
 
 
-def _named(columns: Sequence[str], values: Sequence[rows.Row]) -> list[dict[str, object]]:
+def _named(columns: Sequence[str], values: Sequence[encode.Row]) -> list[dict[str, object]]:
     return [dict(zip(columns, row, strict=True)) for row in values]
 
 
-def _as_it_is(value: Instant | None) -> object:
-    """SQLAlchemy's own types turn instants into what the driver takes."""
+def _identity(value: Instant | None) -> object:
+    """Leave the conversion to SQLAlchemy's column type."""
     return value

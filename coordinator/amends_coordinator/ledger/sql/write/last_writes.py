@@ -1,7 +1,7 @@
-"""What this writer wrote last of each saga: to recognise a write that is sent again, and to write only what changes.
+"""Remembers each saga's last write, to recognise a resend and to skip unchanged columns.
 
-A decision whose commit answer was lost is stored or not: so what was sent tells how to recognise it (`written_by` in
-the row names its batch), but what the row holds is known only once the commit was answered.
+A write can be recognised as soon as it is sent, because `written_by` names its batch. The row's contents are known only
+after the commit is acknowledged.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 REMEMBERED_BYTES = 64 << 20
-"""Payloads of all remembered writes together: most are small, and few of the largest are worth the memory."""
+"""The limit on the total payload size of remembered writes."""
 
 
 @dataclass(eq=False, slots=True)
@@ -30,11 +30,7 @@ class _Last:
 
 
 class LastWrites:
-    """Belongs to the writer's thread.
-
-    Args:
-        limit: of so many sagas the last write is remembered, the newest ones; of fewer if their payloads are large.
-    """
+    """The last writes of up to `limit` sagas. Used only by the writer thread."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -42,7 +38,7 @@ class LastWrites:
         self._payload_bytes = 0
 
     def sent(self, content: NewSaga | Write, batch: str) -> None:
-        """The guard let it through, so it is stored if the batch is committed."""
+        """Record a write that passed the guard but is not committed yet."""
         saga = content.saga
         self._forget(saga.id)
         last = self._of[saga.id] = _Last(content, batch, _payload_bytes(saga))
@@ -56,13 +52,13 @@ class LastWrites:
             self._payload_bytes -= last.payload_bytes
 
     def stored(self, content: NewSaga | Write) -> None:
-        """The batch was committed for certain, and the rows are as this one wrote them."""
+        """Record that the write's commit was acknowledged."""
         last = self._of.get(content.saga.id)
         if last is not None and last.content is content:
             last.is_stored = True
 
     def before(self, write: Write) -> Saga | None:
-        """The saga as its row holds it, if the guard lets this write through; None: nobody here knows."""
+        """Return the stored saga at the version that `write` saw, or None if it is unknown."""
         last = self._of.get(write.saga.id)
         if last is None or not last.is_stored:
             return None
@@ -70,9 +66,7 @@ class LastWrites:
         return last.content.saga if version == write.seen_version else None
 
     def was_sent(self, write: Write, batch: str) -> bool:
-        """Whether an equal write was sent in this batch, which wrote the saga last: its answer was lost, not its
-        effect.
-        """
+        """Return whether an equal write was sent in `batch`."""
         last = self._of.get(write.saga.id)
         return last is not None and last.batch == batch and (last.content is write or last.content == write)
 

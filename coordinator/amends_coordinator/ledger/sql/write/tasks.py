@@ -1,10 +1,6 @@
-"""What is written besides decisions: nodes, claims, definitions, participants. Each in a transaction of its own.
+"""Writes other than decisions: nodes, claims, definitions, participants and retention.
 
-The writer may run a task again after an error that left open whether it was committed, so every one of them comes to
-the same result when it is repeated.
-
-What retention removes of sagas that ended long ago. Runs in a transaction of its own, and may run more than once:
-what was emptied is not found again.
+Each task has its own transaction and must be idempotent, because the writer repeats it after an ambiguous commit.
 """
 
 from __future__ import annotations
@@ -32,9 +28,9 @@ from sqlalchemy import (
 
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ledger.picking import Picking
+from amends_coordinator.ledger.picking import ClaimSelector
 from amends_coordinator.ledger.sql import schema
-from amends_coordinator.ledger.sql.decode import among_sound, is_sound
+from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ports.ledger import ROOMY
@@ -50,11 +46,11 @@ if TYPE_CHECKING:
 
 
 SLICE = 500
-"""Sagas that are released in one transaction at most."""
+"""The maximum number of sagas released per transaction."""
 
 
-def arrive(connection: Connection, dialect: SqlDialect, node_id: NodeId) -> bool:
-    """Add this incarnation's row; answers whether there are others that nobody has fenced."""
+def register_node(connection: Connection, dialect: SqlDialect, node_id: NodeId) -> bool:
+    """Insert this node's row, and return whether other unfenced nodes exist."""
     node = schema.node
     started_time = Instant(time.time_ns() // 1_000)
     row = {"node_id": node_id, "started_time": started_time, "fenced": False, "format": schema.FORMAT}
@@ -64,8 +60,9 @@ def arrive(connection: Connection, dialect: SqlDialect, node_id: NodeId) -> bool
 
 
 def fence_others(connection: Connection, node_id: NodeId) -> None:
-    """Fence every other incarnation. Only the holder of the lock may do this. Rows are locked in the order of their
-    ids, this incarnation's own among them, so that two that fence each other do not wait for each other.
+    """Fence all other nodes. The caller must hold the ledger's lock.
+
+    Rows are locked in id order, including this node's, so two nodes that fence each other cannot deadlock.
     """
     node = schema.node
     unfenced = or_(node.c.fenced == false(), node.c.node_id == node_id)
@@ -74,27 +71,25 @@ def fence_others(connection: Connection, node_id: NodeId) -> None:
 
 
 def release_others(connection: Connection, node_id: NodeId) -> int:
-    """Release a slice of the sagas that other incarnations own; answers how many. Rows that somebody keeps locked are
-    left out.
-    """
+    """Release a slice of the sagas that other nodes own, skipping locked rows. Returns the count."""
     return _release(connection, schema.saga.c.owner != node_id, SLICE)
 
 
 def count_of_others(connection: Connection, node_id: NodeId) -> int:
-    """How many sagas other incarnations own, locked ones included."""
+    """Count the sagas that other nodes own, including locked rows."""
     saga = schema.saga
     owned = select(func.count()).select_from(saga).where(text(schema.ACTIVE), saga.c.owner != node_id)
     return connection.execute(owned).scalar_one()
 
 
-def give_up(connection: Connection, node_id: NodeId) -> None:
-    """Release this incarnation's sagas, and fence it: it will never write again, so the next one need not wait."""
+def retire_node(connection: Connection, node_id: NodeId) -> None:
+    """Release this node's sagas and fence it, so that its successor need not wait for a lease."""
     _release(connection, schema.saga.c.owner == node_id, None)
     connection.execute(update(schema.node).where(schema.node.c.node_id == node_id).values(fenced=True))
 
 
 def _release(connection: Connection, owned: ColumnElement[bool], limit: int | None) -> int:
-    """Let anybody claim the sagas at once: due since they were last written, so that the oldest come first."""
+    """Make sagas claimable. They become due as of their last write, so the oldest are claimed first."""
     saga = schema.saga
     chosen = select(saga.c.id).where(text(schema.ACTIVE), saga.c.owner.is_not(None), owned).limit(limit)
     ids = connection.execute(chosen.with_for_update(key_share=True, skip_locked=True)).scalars().all()
@@ -107,52 +102,49 @@ def _release(connection: Connection, owned: ColumnElement[bool], limit: int | No
 
 
 def heartbeat(connection: Connection, node_id: NodeId, now: Instant) -> None:
-    """Write the node's sign of life."""
     connection.execute(update(schema.node).where(schema.node.c.node_id == node_id).values(heartbeat_time=now))
 
 
 def claim(
     connection: Connection, node_id: NodeId, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
 ) -> Sequence[SagaId]:
-    """Become the owner of sagas that are due; answers their ids, those that go first, then the others, of both the
-    oldest due first.
-    """
+    """Take ownership of due sagas and return their ids, in the order that `Ledger.claim` describes."""
     saga = schema.saga
-    picking = Picking(limit=limit, held=held, room=room)
+    selector = ClaimSelector(limit=limit, held=held, room=room)
     unowned: list[dict[str, str]] = []
     for goes_first in (True, False):
         more = True
-        while more and picking.wanted > 0:
-            # As many more are looked at as are held or picked already, so that those never hide others.
-            most = picking.wanted + picking.passed_over
-            due = _due(goes_first=goes_first, is_crowded=bool(picking.crowded))
-            asked = {"me": node_id, "now": now, "most": most, "crowded": sorted(picking.crowded)}
+        while more and selector.wanted > 0:
+            # Fetch extra rows, so that sagas already held or picked cannot hide others.
+            most = selector.wanted + selector.passed_over
+            due = _due(goes_first=goes_first, any_saturated=bool(selector.saturated))
+            asked = {"me": node_id, "now": now, "most": most, "saturated": sorted(selector.saturated)}
             found = connection.execute(due, asked).all()
-            for saga_id, owner, waits_for, is_over in found:
-                if picking.offer(SagaId(saga_id), "" if is_over else waits_for) and owner is None:
+            for saga_id, owner, waits_for, timed_out in found:
+                if selector.offer(SagaId(saga_id), "" if timed_out else waits_for) and owner is None:
                     unowned.append({"row_id": saga_id})
-            more = len(found) == most  # some were passed over for want of room: they are left out from now on
+            more = len(found) == most  # The next query excludes participants whose quota is now full.
     if unowned:
         claimed = and_(saga.c.id == bindparam("row_id"), saga.c.owner.is_(None))
         connection.execute(update(saga).where(claimed).values(owner=node_id, version=saga.c.version + 1), unowned)
-    return list(picking.picked)
+    return list(selector.picked)
 
 
 @cache
-def _due(*, goes_first: bool, is_crowded: bool) -> Select[Any, Any, Any, bool]:
-    """The sagas that are due, oldest first, without those that wait for a crowded participant; but one whose timeout
-    rolls it back is looked at whatever it waits for. Made once, since it is asked every second, and making it takes
-    longer than asking. (Any: what SQLAlchemy knows of a column's type.)
+def _due(*, goes_first: bool, any_saturated: bool) -> Select[Any, Any, Any, bool]:
+    """Build the query for due sagas. It is cached, because building it takes longer than running it.
+
+    The query skips sagas that wait for a participant with a full quota, unless their timeout rolls them back.
     """
     saga, now = schema.saga, bindparam("now", type_=schema.saga.c.due_time.type)
-    is_over = and_(
+    timed_out = and_(
         saga.c.deadline_time <= now,
         saga.c.state == SagaState.RUNNING.value,
         saga.c.point_of_no_return_passed == false(),
     )
-    fits = or_(saga.c.waits_for.not_in(bindparam("crowded", expanding=True)), is_over) if is_crowded else true()
+    fits = or_(saga.c.waits_for.not_in(bindparam("saturated", expanding=True)), timed_out) if any_saturated else true()
     return (
-        select(saga.c.id, saga.c.owner, saga.c.waits_for, is_over)
+        select(saga.c.id, saga.c.owner, saga.c.waits_for, timed_out)
         .where(
             text(schema.ACTIVE),
             saga.c.goes_first == (true() if goes_first else false()),
@@ -168,16 +160,13 @@ def _due(*, goes_first: bool, is_crowded: bool) -> Select[Any, Any, Any, bool]:
 
 
 def of_later_formats(connection: Connection) -> dict[SagaId, int]:
-    """The sagas with something left to do whose rows have a format that this release doesn't know: nobody claims them.
-    With their formats.
-    """
+    """Return the format of each active saga that this release is too old to run."""
     saga = schema.saga
     found = select(saga.c.id, saga.c.format).where(text(schema.ACTIVE), saga.c.format > schema.FORMAT)
     return {SagaId(saga_id): number for saga_id, number in connection.execute(found)}
 
 
-def postpone(connection: Connection, ids: Sequence[SagaId], due_time: Instant) -> None:
-    """Make sagas due later; nothing else about them changes."""
+def set_due_time(connection: Connection, ids: Sequence[SagaId], due_time: Instant) -> None:
     saga = schema.saga
     rows = [{"row_id": saga_id} for saga_id in ids]
     connection.execute(update(saga).where(saga.c.id == bindparam("row_id")).values(due_time=due_time), rows)
@@ -189,19 +178,17 @@ def reschedule_future(connection: Connection, now: Instant) -> None:
         text(schema.ACTIVE), saga.c.owner.is_(None), saga.c.due_time > now, saga.c.updated_time > now
     )
     if ids := connection.execute(future.with_for_update(key_share=True, skip_locked=True)).scalars().all():
-        postpone(connection, ids, now)
+        set_due_time(connection, ids, now)
 
 
 def put_definition(
     connection: Connection, dialect: SqlDialect, definition: StoredDefinition, *, make_default: bool = False
 ) -> StoredDefinition:
-    """Store a definition unless it exists, as the newest of its name; answers what is stored.
-
-    Raises:
-        UnreadableDefinitionError: it exists and is damaged.
-    """
+    """Implement `Ledger.put_definition`. A new version takes the top rank and wins the tie by being newest."""
     table = schema.saga_definition
-    newest = among_sound(connection, "definitions", lambda sound: _newest_time(connection, definition.name, sound))
+    newest = skipping_corrupt_times(
+        connection, "definitions", lambda time_check: _newest_time(connection, definition.name, time_check)
+    )
     row = {
         "name": definition.name,
         "version": definition.version,
@@ -217,22 +204,21 @@ def put_definition(
         connection.execute(chosen.values(default_rank=top_rank + 1))
     stored = reads.get_definition(connection, definition.name, definition.version)
     if stored is None:
-        raise LookupError(f"definition {definition.name} {definition.version} was stored and isn't there")
+        raise LookupError(f"definition {definition.name} {definition.version} is missing after its insert")
     return stored
 
 
-def _newest_time(connection: Connection, name: str, sound: str) -> Instant | None:
+def _newest_time(connection: Connection, name: str, time_check: str) -> Instant | None:
     created_time = schema.saga_definition.c.created_time
     statement = select(func.max(created_time)).where(schema.saga_definition.c.name == name)
-    if sound:
-        statement = statement.where(is_sound(created_time, sound))
+    if time_check:
+        statement = statement.where(is_valid_time(created_time, time_check))
     return connection.execute(statement).scalar()
 
 
 def put_participant(
     connection: Connection, dialect: SqlDialect, participant: ParticipantRow, instance: InstanceRow | None
 ) -> None:
-    """Add or replace a participant and one of its instances; without one it is static and has none."""
     changed = ("services", "descriptors", "updated_time", "connection")
     row = {
         "name": participant.name,
@@ -258,13 +244,11 @@ def put_participant(
 
 
 def remove_instance(connection: Connection, participant: str, instance_id: str) -> None:
-    """Remove an instance if it is there."""
     table = schema.participant_instance
     connection.execute(delete(table).where(table.c.participant == participant, table.c.instance_id == instance_id))
 
 
 def remove_participant(connection: Connection, participant: str) -> None:
-    """Remove a participant and its instances if they are there."""
     _remove_instances(connection, participant)
     connection.execute(delete(schema.participant).where(schema.participant.c.name == participant))
 
@@ -275,9 +259,6 @@ def _remove_instances(connection: Connection, participant: str) -> None:
 
 
 def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
-    """Empty the sagas that ended first, at most `limit` of those that ended before an instant; answers how many. Rows
-    that somebody keeps locked are left out.
-    """
     saga = schema.saga
     over = (
         select(saga.c.id)

@@ -1,8 +1,7 @@
-"""Decisions that wait for their transaction, and which of them go into the next one.
+"""Queues decisions and selects the next batch.
 
-A batch holds at most one decision per saga, apart from starts that compete for an id, and decisions about one saga keep
-their order. A decision whose rows are locked by somebody else is held up: it waits for a pause that grows each time,
-and with it whatever comes later about the same saga, and nothing else.
+A batch holds at most one decision per saga, except for starts that compete for an id. Decisions for one saga keep their
+order. A decision whose rows are locked backs off, and delays only later decisions for the same saga.
 """
 
 from __future__ import annotations
@@ -19,61 +18,57 @@ if TYPE_CHECKING:
     from amends_coordinator.ledger.sql.write.batch import Decision
 
 BATCH_LIMIT = 512
-"""Decisions in one transaction at most."""
+"""The maximum number of decisions per transaction."""
 
 FIRST_PAUSE_S = 0.01
 LONGEST_PAUSE_S = 0.5
-"""Pauses of a decision whose saga's row is found locked, which costs the batch nothing."""
+"""Backoff when SKIP LOCKED finds a saga's row locked, which does not delay the batch."""
 
 FIRST_PAUSE_ALONE_S = 0.05
 LONGEST_PAUSE_ALONE_S = 2.0
-"""Pauses of one that has to wait for a lock to find out."""
+"""Backoff for an isolated decision, where each attempt costs a lock timeout."""
 
 LARGEST_DOUBLING = 16
 
-LONELY_LIMIT = 1_000
+ISOLATED_LIMIT = 1_000
 
 
-class WaitingDecisions:
-    """Belongs to the writer's thread."""
+class DecisionQueue:
+    """Used only by the writer thread."""
 
     def __init__(self) -> None:
         self._waiting: deque[Decision] = deque()
-        self._lonely: dict[SagaId, None] = {}
-        """Sagas whose decisions travel alone, until one of them is answered; the newest are remembered."""
+        self._isolated: dict[SagaId, None] = {}
+        """Sagas whose decisions are sent alone until one completes."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def add(self, decision: Decision) -> None:
-        """Put a decision behind all others."""
-        decision.alone = decision.saga_id in self._lonely
+        decision.alone = decision.saga_id in self._isolated
         self._waiting.append(decision)
 
     def isolate(self, decision: Decision) -> None:
-        """Have this and later decisions about its saga travel alone: a lock of somebody's held up the whole batch."""
+        """Send this saga's decisions alone, because a lock on its rows blocked a whole batch."""
         decision.alone = True
-        self._lonely[decision.saga_id] = None
-        if len(self._lonely) > LONELY_LIMIT:
-            self._lonely.pop(next(iter(self._lonely)))
+        self._isolated[decision.saga_id] = None
+        if len(self._isolated) > ISOLATED_LIMIT:
+            self._isolated.pop(next(iter(self._isolated)))
 
     def answered(self, decision: Decision) -> None:
-        """Whatever kept the saga's rows has let go of them."""
-        self._lonely.pop(decision.saga_id, None)
+        self._isolated.pop(decision.saga_id, None)
 
-    def hold_up(self, decision: Decision, now_s: float) -> None:
-        """Put back a decision whose rows are locked; it stays before whatever came later."""
+    def defer(self, decision: Decision, now_s: float) -> None:
+        """Requeue a blocked decision with backoff, ahead of later decisions."""
         first_s, longest_s = FIRST_PAUSE_S, LONGEST_PAUSE_S
         if decision.alone:
             first_s, longest_s = FIRST_PAUSE_ALONE_S, LONGEST_PAUSE_ALONE_S
-        decision.not_before_s = now_s + min(longest_s, first_s * 2 ** min(decision.held_up, LARGEST_DOUBLING))
-        decision.held_up += 1
+        decision.not_before_s = now_s + min(longest_s, first_s * 2 ** min(decision.deferrals, LARGEST_DOUBLING))
+        decision.deferrals += 1
         self._waiting.appendleft(decision)
 
     def take_batch(self, now_s: float, beside: Sequence[Decision] = ()) -> list[Decision]:
-        """Take the decisions that travel together next, beside those that do already, and leave the others in their
-        order.
-        """
+        """Remove and return the decisions that can share a batch with `beside`."""
         if not self._waiting:
             return []
         chosen: list[Decision] = []
@@ -93,7 +88,7 @@ class WaitingDecisions:
         return chosen
 
     def take_alone(self, now_s: float) -> Decision | None:
-        """Take the first decision that has to travel alone and whose pause is over."""
+        """Remove and return the first isolated decision that is ready."""
         for position, decision in enumerate(self._waiting):
             if decision.alone and decision.not_before_s <= now_s:
                 del self._waiting[position]
@@ -101,12 +96,11 @@ class WaitingDecisions:
         return None
 
     def pause_s(self, now_s: float) -> float | None:
-        """For how long nothing can be taken; None: nothing waits."""
+        """Return the time until a decision is ready, or None if the queue is empty."""
         first = min((decision.not_before_s for decision in self._waiting), default=None)
         return None if first is None else max(0.0, first - now_s)
 
     def remove(self, chosen: Callable[[Decision], bool]) -> list[Decision]:
-        """Take all that are chosen, ready or not."""
         removed = [decision for decision in self._waiting if chosen(decision)]
         if removed:
             self._waiting = deque(decision for decision in self._waiting if not chosen(decision))

@@ -1,25 +1,20 @@
-"""The writer: one thread that owns the write connection, and the queue before it.
+"""The writer thread, which owns the write connection, and its queue.
 
-Whatever waits when the last transaction is done, or comes while the next one begins, goes into that (group commit);
-nothing waits for company. A batch holds at most one decision per saga, apart from starts that compete for an id.
-Claims, heartbeats and other single tasks have transactions of their own.
+All decisions that are queued when a transaction begins share it (group commit); none waits for a batch to fill. Claims,
+heartbeats and other tasks get a transaction each. Results reach the event loop with one wake-up per batch.
 
-What can go wrong, and what happens then:
+Failure handling:
 
-* An error at COMMIT leaves open whether the batch is stored. The connection is dropped and the batch sent again, under
-  the same name, on a new one: its guards recognise what is stored already.
-* Any other database error: the same, with growing pauses. Whoever has waited for `patience_s` gets
-  `LedgerUnavailableError`; the writer goes on trying for those that come later.
-* Data that the database refuses: the batch is split until the guilty decision is alone, and that one gets
-  `WriteRefusedError`.
-* Rows that somebody else keeps locked: the decisions about those sagas are tried again, each after a pause of its own
-  that grows, and all others go on. Where only a time limit shows that something is locked, the batch is split until the
-  decision that waits is alone; it is sent alone from then on, and waits for the lock only for a moment.
-* The database says nothing at all: the connection is cut, which is an error like others.
-* The lock of the whole ledger is lost: nothing is sent any more, see `advisory_lock`.
-* This node was fenced: everybody in the batch gets `NodeFencedError`.
-
-Answers go to the event loop with one `call_soon_threadsafe` per batch.
+* After an error at COMMIT the batch may or may not be stored. The writer reconnects and resends it under the same name,
+  by which the guard recognises stored rows.
+* Other database errors are retried in the same way, with backoff. A caller that has waited for `retry_timeout_s` gets
+  `LedgerUnavailableError`, and the writer keeps trying for later callers.
+* If the database rejects data, the batch is bisected. The offending decision gets `WriteRefusedError`.
+* A decision whose saga row is locked is retried with its own backoff while the others proceed. After a lock timeout the
+  batch is bisected, and the blocked decision is then sent alone with a short lock timeout.
+* If the database stops responding, a watchdog closes the connection.
+* If the ledger's lock is lost, nothing more is sent (see `advisory_lock`).
+* If this node is fenced, the whole batch gets `NodeFencedError`.
 """
 
 from __future__ import annotations
@@ -43,10 +38,10 @@ from amends_coordinator.ledger.sql.write.batch import (
     Statements,
     Transaction,
     Verdict,
-    encode,
+    encode_decision,
 )
 from amends_coordinator.ledger.sql.write.last_writes import LastWrites
-from amends_coordinator.ledger.sql.write.waiting import WaitingDecisions
+from amends_coordinator.ledger.sql.write.waiting import DecisionQueue
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NewSaga, Write, WriteRefusedError
 
 if TYPE_CHECKING:
@@ -61,25 +56,23 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 BatchWritten: TypeAlias = "Callable[[int, float], None]"
-"""Hears of each batch: how many decisions it held, and how many seconds its transaction took."""
+"""Called with the number of decisions in a batch and its duration in seconds."""
 
 SENT_LIMIT = 20_000
-"""Sagas whose last write is remembered."""
+"""The number of sagas whose last write is remembered."""
 
-LOOK_INTERVAL_S = 0.5
-"""How often the writer's thread is looked after."""
+CHECK_INTERVAL_S = 0.5
+"""How often the watchdog checks for an unresponsive database."""
 
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 1.0
 
-_log: Any = structlog.get_logger("amends_coordinator.ledger.sql.write.writer")
+_log: Any = structlog.get_logger(__name__)
 
 
 @dataclass(slots=True, kw_only=True)
 class Statistics:
-    """Counts since the ledger was opened: transactions committed, batches of decisions among them, decisions in these,
-    and how often a transaction was to be sent again after an error.
-    """
+    """Counters since the ledger was opened. `sent_again` counts transactions retried after an error."""
 
     commits: int = 0
     batches: int = 0
@@ -90,27 +83,25 @@ class Statistics:
 
 @dataclass(eq=False, slots=True)
 class _Task:
-    """A transaction of its own. `run` answers the result; it may run more than once."""
-
-    future: asyncio.Future[Any]  # Any: each task has its own result, typed again where it is submitted
+    future: asyncio.Future[Any]  # Any: the method that submits a task restores its result type.
     queued_time_s: float
     run: Callable[[Connection], object]
     needs_fence: bool
 
 
 class _Stop:
-    """Ends the thread."""
+    """Tells the thread to exit."""
 
 
 class Writer:
-    """See the module. Made and used on one event loop; everything behind the queue runs in the thread."""
+    """Accepts writes on one event loop and runs them in the writer thread."""
 
     def __init__(
         self,
         dialect: SqlDialect,
         node: NodeId,
         *,
-        patience_s: float,
+        retry_timeout_s: float,
         require_lock: Callable[[], None],
         batch_written: BatchWritten | None = None,
     ) -> None:
@@ -119,15 +110,15 @@ class Writer:
         self._dialect = dialect
         self._require_lock = require_lock
         self._node = node
-        self._patience_s = patience_s
+        self._retry_timeout_s = retry_timeout_s
         self._connection = WriteConnection(dialect)
         self._statements = Statements(dialect, self._connection.compiler)
         self._loop = asyncio.get_running_loop()
-        self._leaving: list[Decision | _Task | _Stop] = []
+        self._pending: list[Decision | _Task | _Stop] = []
         self._queue: queue.SimpleQueue[list[Decision | _Task | _Stop]] = queue.SimpleQueue()
-        self._decisions = WaitingDecisions()
+        self._decisions = DecisionQueue()
         self._tasks: deque[_Task] = deque()
-        self._in_hand: Sequence[Decision | _Task] = ()
+        self._in_progress: Sequence[Decision | _Task] = ()
         self._running = True
         self._stopping = threading.Event()
         self._batch_number = 0
@@ -135,63 +126,60 @@ class Writer:
         self._pause_s = _FIRST_PAUSE_S
         self._statistics = Statistics()
         self._sent_time_s: float | None = None
-        self._looking = self._loop.call_later(LOOK_INTERVAL_S, self._look)
+        self._watchdog = self._loop.call_later(CHECK_INTERVAL_S, self._check_response)
         self._thread = threading.Thread(target=self._run, name="ledger-writer", daemon=True)
         self._thread.start()
 
     @property
     def statistics(self) -> Statistics:
-        """What was done so far; a copy, since the thread goes on counting."""
         return replace(self._statistics)
 
     def decide(self, content: NewSaga | Write) -> asyncio.Future[Verdict]:
-        """Queue a decision; the future has its verdict, or a `LedgerError`."""
+        """Queue a decision. The future resolves to its verdict or raises `LedgerError`."""
         future: asyncio.Future[Verdict] = self._loop.create_future()
         self._put(Decision(future, time.monotonic(), content, content.saga.id))
         return future
 
     def run(self, task: Callable[[Connection], T]) -> asyncio.Future[T]:
-        """Queue a transaction of its own, which a fenced node does not make. `task` may run more than once."""
+        """Queue a task with its own transaction. It may run more than once, and fails if the node is fenced."""
         future: asyncio.Future[T] = self._loop.create_future()
         self._put(_Task(future, time.monotonic(), task, needs_fence=True))
         return future
 
     def run_unfenced(self, task: Callable[[Connection], T]) -> asyncio.Future[T]:
-        """The same without looking at the node's own row: for the transaction that takes the ledger."""
+        """Queue a task without the fencing check, for taking over the ledger."""
         future: asyncio.Future[T] = self._loop.create_future()
         self._put(_Task(future, time.monotonic(), task, needs_fence=False))
         return future
 
     async def stop(self) -> None:
-        """Finish what waits (or fail it, while the database is away) and end the thread."""
+        """Finish the queued writes, or fail them if the database is down, and stop the thread."""
         self._stopping.set()
-        self._leaving.append(_Stop())
-        self._hand_over()
+        self._pending.append(_Stop())
+        self._flush()
         await asyncio.to_thread(self._thread.join)
-        self._looking.cancel()
+        self._watchdog.cancel()
 
-    def _look(self) -> None:
-        """Give up a database that says nothing any more: the thread, which waits for it, can't."""
+    def _check_response(self) -> None:
+        """Break an unresponsive connection. The writer thread cannot, because it is blocked on it."""
         sent_time_s = self._sent_time_s
-        if sent_time_s is not None and time.monotonic() - sent_time_s > self._dialect.answer_bound_s:
-            self._connection.cut()
-        self._looking = self._loop.call_later(LOOK_INTERVAL_S, self._look)
+        if sent_time_s is not None and time.monotonic() - sent_time_s > self._dialect.response_timeout_s:
+            self._connection.interrupt()
+        self._watchdog = self._loop.call_later(CHECK_INTERVAL_S, self._check_response)
 
     def _put(self, item: Decision | _Task) -> None:
         if self._stopping.is_set():
             item.future.set_exception(LedgerUnavailableError("the ledger is closed: open it again before using it"))
         else:
-            if not self._leaving:
-                self._loop.call_soon(self._hand_over)
-            self._leaving.append(item)
+            if not self._pending:
+                self._loop.call_soon(self._flush)
+            self._pending.append(item)
 
-    def _hand_over(self) -> None:
-        """Give the thread what one turn of the event loop has decided: those that are ready together travel
-        together.
-        """
-        leaving, self._leaving = self._leaving, []
-        if leaving:
-            self._queue.put(leaving)
+    def _flush(self) -> None:
+        """Pass all writes of one event loop iteration to the thread together, so that they share a batch."""
+        pending, self._pending = self._pending, []
+        if pending:
+            self._queue.put(pending)
 
     # ---- everything below runs in the thread ----
 
@@ -200,14 +188,14 @@ class Writer:
             self._collect(0.0 if self._tasks else self._decisions.pause_s(time.monotonic()))
             try:
                 self._work()
-            except Exception as error:  # noqa: BLE001 - a fault of ours must not end the thread and hang every caller
+            except Exception as error:  # noqa: BLE001 - a bug must not end the thread and hang every caller
                 _log.exception("ledger writer failed")
                 self._connection.drop()
-                self._fail(self._in_hand, LedgerUnavailableError(f"the ledger's writer failed: {error!r}"))
+                self._fail(self._in_progress, LedgerUnavailableError(f"the ledger's writer failed: {error!r}"))
         self._connection.close()
 
     def _collect(self, wait_s: float | None) -> None:
-        """Take over what is queued; wait for something if there is nothing to do before (None: nothing at all)."""
+        """Drain the queue, waiting up to `wait_s` for the first item (None: indefinitely)."""
         wait = wait_s is None or wait_s > 0
         while True:
             try:
@@ -224,20 +212,20 @@ class Writer:
                     self._running = False
 
     def _work(self) -> None:
-        """One round: one task if one waits, then one batch of the decisions, then one that has to travel alone."""
+        """Run one task, then one batch, then one isolated decision."""
         if self._tasks:
             task = self._tasks.popleft()
-            self._in_hand = (task,)
-            self._carry_out(task)
+            self._in_progress = (task,)
+            self._run_task(task)
         chosen = self._decisions.take_batch(time.monotonic())
         if chosen:
-            self._in_hand = chosen
+            self._in_progress = chosen
             self._send(self._new_batch(chosen, is_open=True))
         alone = self._decisions.take_alone(time.monotonic())
         if alone is not None:
-            self._in_hand = (alone,)
+            self._in_progress = (alone,)
             self._send(self._new_batch([alone]), wait_briefly=True)
-        self._in_hand = ()
+        self._in_progress = ()
 
     def _new_batch(self, decisions: list[Decision], *, is_open: bool = False) -> Batch:
         self._batch_number += 1
@@ -246,7 +234,7 @@ class Writer:
         return batch
 
     def _join(self, batch: Batch, decisions: list[Decision]) -> None:
-        """Add decisions to a batch; those with values that no database takes are refused at once."""
+        """Add decisions to a batch, and reject those that cannot be encoded."""
         for decision in decisions:
             try:
                 decision.rows = self._rows_of(decision.content, batch.name)
@@ -256,28 +244,28 @@ class Writer:
                 batch.decisions.append(decision)
 
     def _close(self, batch: Batch) -> None:
-        """Let those join that were decided while the transaction began: they needn't wait for the next one."""
+        """Add the decisions that arrived while the transaction was beginning."""
         batch.is_open = False
         self._collect(0.0)
         joining = self._decisions.take_batch(time.monotonic(), beside=batch.decisions)
         if joining:
-            self._in_hand = [*batch.decisions, *joining]
+            self._in_progress = [*batch.decisions, *joining]
             self._join(batch, joining)
 
     def _rows_of(self, content: NewSaga | Write, batch_name: str) -> DecisionRows:
         before = None
-        if isinstance(content, Write) and self._dialect.is_cheap_by_column:
+        if isinstance(content, Write) and self._dialect.prefers_partial_updates:
             before = self._last.before(content)
-        return encode(content, batch_name, self._dialect.instant, before=before)
+        return encode_decision(content, batch_name, self._dialect.instant, before=before)
 
     def _send(self, batch: Batch, *, wait_briefly: bool = False) -> None:
-        """Send a batch until it is answered, split, held up, or given up."""
+        """Send a batch until it commits, is split, is deferred or times out."""
         while batch.decisions:
             try:
                 verdicts = self._transact(lambda connection: self._apply(connection, batch), wait_briefly=wait_briefly)
             except LedgerUnavailableError as error:
-                self._pause(error)
-                batch.decisions = self._still_patient(batch.decisions, error)
+                self._back_off(error)
+                batch.decisions = self._drop_expired(batch.decisions, error)
             except LedgerError as error:
                 self._fail(batch.decisions, error)
                 return
@@ -288,7 +276,7 @@ class Writer:
                 self._split(batch, error, self._refuse, wait_briefly=wait_briefly)
                 return
             else:
-                self._answer(batch, verdicts)
+                self._complete(batch, verdicts)
                 return
 
     def _apply(self, connection: Connection, batch: Batch) -> list[Verdict]:
@@ -305,7 +293,7 @@ class Writer:
     def _split(
         self, batch: Batch, error: Exception, end: Callable[[Decision, Exception], None], *, wait_briefly: bool
     ) -> None:
-        """Send the halves of a batch that failed as a whole; `end` deals with a decision that fails alone."""
+        """Retry both halves of a failed batch. `end` handles a single decision that fails."""
         if len(batch.decisions) == 1:
             end(batch.decisions[0], error)
             return
@@ -317,46 +305,44 @@ class Writer:
         self._fail([decision], _refusal(decision, error))
 
     def _send_alone(self, decision: Decision, error: Exception) -> None:
-        """Have a decision that waited for a lock in vain wait by itself from now on."""
         self._decisions.isolate(decision)
-        self._hold_up(decision, f"{error}")
+        self._defer(decision, f"{error}")
 
-    def _hold_up(self, decision: Decision, why: str) -> None:
-        """Try a decision again later, unless it has waited too long."""
+    def _defer(self, decision: Decision, why: str) -> None:
+        """Retry a decision later, unless it has timed out."""
         error = LedgerUnavailableError(
-            f"saga {decision.saga_id} can't be written: another session of the database keeps its rows ({why}); end "
-            "that session's transaction; this call may be repeated"
+            f"saga {decision.saga_id} can't be written: another database session has locked its rows ({why}); end "
+            "that session's transaction; then retry"
         )
-        if self._still_patient([decision], error):
-            self._decisions.hold_up(decision, time.monotonic())
+        if self._drop_expired([decision], error):
+            self._decisions.defer(decision, time.monotonic())
 
-    def _answer(self, batch: Batch, verdicts: list[Verdict]) -> None:
+    def _complete(self, batch: Batch, verdicts: list[Verdict]) -> None:
         if self._batch_written is not None:
             self._batch_written(len(verdicts), self._took_s)
         self._statistics.batches += 1
         self._statistics.decisions += len(verdicts)
         self._statistics.largest_batch = max(self._statistics.largest_batch, len(verdicts))
-        answers: list[tuple[asyncio.Future[Any], object]] = []
+        results: list[tuple[asyncio.Future[Any], object]] = []
         for decision, verdict in zip(batch.decisions, verdicts, strict=True):
             if isinstance(verdict, LockedElsewhere):
-                self._hold_up(decision, "the saga's row is locked")
+                self._defer(decision, "the saga's row is locked")
             else:
                 self._decisions.answered(decision)
                 if isinstance(verdict, Applied) and verdict.by_this:
                     self._last.stored(decision.content)
-                answers.append((decision.future, verdict))
-        self._deliver(answers)
+                results.append((decision.future, verdict))
+        self._deliver(results)
 
-    def _carry_out(self, task: _Task) -> None:
-        """Run a task until it is answered, refused or given up."""
+    def _run_task(self, task: _Task) -> None:
         while True:
             try:
                 result = self._transact(
                     lambda connection: self._guarded(connection, task), wait_briefly=task.needs_fence
                 )
             except LedgerUnavailableError as error:
-                self._pause(error)
-                if not self._still_patient([task], error):
+                self._back_off(error)
+                if not self._drop_expired([task], error):
                     return
             except LedgerError as error:
                 self._fail([task], error)
@@ -365,14 +351,14 @@ class Writer:
                 self._fail(
                     [task],
                     LedgerUnavailableError(
-                        f"another session of the database keeps rows that this needs ({error}); end that session's "
-                        "transaction; this call may be repeated"
+                        f"another database session has locked the rows ({error}); end that session's "
+                        "transaction; then retry"
                     ),
                 )
                 return
             except Exception as error:  # noqa: BLE001 - whatever it is, it came from this task's data
                 self._fail(
-                    [task], WriteRefusedError(f"the ledger refuses this data ({_words(error)}): don't repeat it")
+                    [task], WriteRefusedError(f"the ledger rejected the data ({_describe(error)}): do not retry")
                 )
                 return
             else:
@@ -396,42 +382,41 @@ class Writer:
         self._statistics.commits += 1
         return result
 
-    def _pause(self, error: LedgerUnavailableError) -> None:
-        """Wait a little before the next try, and give up everybody who has waited too long meanwhile."""
+    def _back_off(self, error: LedgerUnavailableError) -> None:
+        """Sleep before the next attempt, and fail queued writes that have timed out."""
         _log.warning("ledger unavailable", error=str(error), pause_s=self._pause_s)
         self._statistics.sent_again += 1
         self._stopping.wait(self._pause_s)
         self._pause_s = min(self._pause_s * 2, _LONGEST_PAUSE_S)
         self._collect(0.0)
-        self._fail(self._decisions.remove(self._is_impatient), error)
-        self._tasks = deque(self._still_patient(self._tasks, error))
+        self._fail(self._decisions.remove(self._is_expired), error)
+        self._tasks = deque(self._drop_expired(self._tasks, error))
 
-    def _still_patient(self, items: Iterable[Waiting], error: LedgerError) -> list[Waiting]:
-        """Those that can wait longer; the others are told."""
+    def _drop_expired(self, items: Iterable[Waiting], error: LedgerError) -> list[Waiting]:
+        """Fail the items that have timed out and return the others."""
         found = list(items)
-        impatient = {item for item in found if self._is_impatient(item)}
-        self._fail(impatient, error)
-        return [item for item in found if item not in impatient]
+        expired = {item for item in found if self._is_expired(item)}
+        self._fail(expired, error)
+        return [item for item in found if item not in expired]
 
-    def _is_impatient(self, item: Decision | _Task) -> bool:
-        """Nobody waits once the ledger is to be closed."""
-        return self._stopping.is_set() or item.queued_time_s <= time.monotonic() - self._patience_s
+    def _is_expired(self, item: Decision | _Task) -> bool:
+        return self._stopping.is_set() or item.queued_time_s <= time.monotonic() - self._retry_timeout_s
 
     def _fail(self, items: Iterable[Decision | _Task], error: LedgerError) -> None:
         self._deliver([(item.future, error) for item in items])
 
-    def _deliver(self, answers: list[tuple[asyncio.Future[Any], object]]) -> None:
-        if answers and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(_set_all, answers)
+    def _deliver(self, results: list[tuple[asyncio.Future[Any], object]]) -> None:
+        if results and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(_set_all, results)
 
 
 Waiting = TypeVar("Waiting", Decision, _Task)
 
 
-def _set_all(answers: list[tuple[asyncio.Future[Any], object]]) -> None:
-    for future, answer in answers:
+def _set_all(results: list[tuple[asyncio.Future[Any], object]]) -> None:
+    for future, answer in results:
         if future.done():
-            continue  # whoever waited for it was cancelled
+            continue  # The caller was cancelled.
         if isinstance(answer, BaseException):
             future.set_exception(answer)
         else:
@@ -440,10 +425,10 @@ def _set_all(answers: list[tuple[asyncio.Future[Any], object]]) -> None:
 
 def _refusal(decision: Decision, error: Exception) -> WriteRefusedError:
     return WriteRefusedError(
-        f"saga {decision.saga_id}: the ledger refuses this write's data ({_words(error)}); repeating it is useless"
+        f"saga {decision.saga_id}: the ledger rejected the data ({_describe(error)}); do not retry"
     )
 
 
-def _words(error: Exception) -> str:
-    """What the database said, without the statement and its values."""
+def _describe(error: Exception) -> str:
+    """Describe an error without the statement or its values."""
     return str(error) if isinstance(error, DataRefusedError) else repr(error)

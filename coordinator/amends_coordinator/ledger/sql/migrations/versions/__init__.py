@@ -1,1 +1,1 @@
-"""The revisions, oldest first by name."""
+"""One module per schema revision."""

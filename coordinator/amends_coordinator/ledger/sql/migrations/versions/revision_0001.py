@@ -1,4 +1,4 @@
-"""The first schema: sagas, intents, dead letters and what they refer to."""
+"""Create the tables."""
 
 from __future__ import annotations
 

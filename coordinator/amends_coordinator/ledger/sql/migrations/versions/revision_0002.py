@@ -1,4 +1,4 @@
-"""What a person found about a call, and an index of everything that is due, compensated sagas included."""
+"""Add operator resolutions, and include compensated sagas in the index of due sagas."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ down_revision = "0001"
 
 
 def upgrade() -> None:
-    """Add the columns, and make the index of due sagas anew: its old one left out every saga that had ended."""
     op.add_column(
         "intent",
         sa.Column(

@@ -1,6 +1,4 @@
-"""What lists of sagas are asked by, what retention needs, which participant has a call, and how participants that don't
-announce themselves are reached.
-"""
+"""Add columns and indexes for list filters, retention, quotas and static participants."""
 
 from __future__ import annotations
 
@@ -20,7 +18,6 @@ EPOCH = "1970-01-01 00:00:00.000000"
 
 
 def upgrade() -> None:
-    """Add the columns and the table, fill what rows that exist need, and make the indexes."""
     _add_columns()
     _add_participants_of_sagas()
     op.execute("UPDATE saga SET progress_time = updated_time")

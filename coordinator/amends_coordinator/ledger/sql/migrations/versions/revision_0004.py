@@ -1,4 +1,4 @@
-"""The index of retention says what it holds without a list: SQLite made one for each row that was written."""
+"""Rebuild the retention index without NOT IN, for which SQLite builds a temporary table on every row write."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ UNPURGED = (
 
 
 def upgrade() -> None:
-    """Make the index anew, of the same rows."""
     op.drop_index("ix_saga_retention", "saga")
     op.create_index(
         "ix_saga_retention",
