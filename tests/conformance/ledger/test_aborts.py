@@ -12,9 +12,9 @@ from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger, SupersededError, UnreadableSagaError
+from tests.support.ledger.commands import cause, entry, put, write
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import advanced, after, new, saga, stored
-from tests.support.ledger.verbs import cause, entry, put, write
 
 SAGA = SagaId("order-1")
 RUNNING = saga("order-1")

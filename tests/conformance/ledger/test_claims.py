@@ -7,9 +7,9 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger, Room
+from tests.support.ledger.commands import cause, entry
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
-from tests.support.ledger.verbs import cause, entry
 
 
 async def test_claim_prioritises_rollbacks(ledger: Ledger) -> None:

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.ids import DeadLetterId, SagaId
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger import Ledger, LetterFilter
+from tests.support.ledger.commands import entry, letter, parked, put, retried, write
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import after, new, saga
-from tests.support.ledger.verbs import entry, letter, parked, put, retried, write
 
 METHOD = "shop.v1.ShopService/Do"
 NOBODY: frozenset[SagaId] = frozenset()

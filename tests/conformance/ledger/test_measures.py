@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger
+from tests.support.ledger.commands import cause, letter, parked, put
 from tests.support.ledger.sagas import after, new, saga, write
-from tests.support.ledger.verbs import cause, letter, parked, put
 
 ALL_OPEN = (SagaState.RUNNING, SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED)
 

@@ -12,8 +12,8 @@ from amends_coordinator.ledger.factory import open_ledger, upgrade
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerUnavailableError, NodeFencedError
 from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.sagas import NODE, after, plan_of
+from tests.support.ledger.servers import ask, open_server
 from tests.support.pgbouncer import pgbouncer
-from tests.unit.ledger.servers import ask, open_server
 
 pytestmark = pytest.mark.infrastructure
 

@@ -14,8 +14,8 @@ from amends_coordinator.ledger.sql.schema import REVISION
 from amends_coordinator.ports.ledger import LedgerError, LedgerLockedError, LedgerSchemaError, LedgerUnavailableError
 from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.sagas import NODE, plan_of
+from tests.support.ledger.servers import operator
 from tests.support.postgres import free_port
-from tests.unit.ledger.servers import operator
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.ledger.claims import ClaimSelector
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
 from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, goes_first, merged, purged
-from amends_coordinator.ledger.picking import ClaimSelector
 from amends_coordinator.ports.ledger import (
     ROOMY,
     DefinitionPage,

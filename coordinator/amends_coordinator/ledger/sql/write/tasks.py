@@ -28,7 +28,7 @@ from sqlalchemy import (
 
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ledger.picking import ClaimSelector
+from amends_coordinator.ledger.claims import ClaimSelector
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encode import clean

@@ -40,8 +40,8 @@ from amends_coordinator.ledger.sql.write.batch import (
     Verdict,
     encode_decision,
 )
+from amends_coordinator.ledger.sql.write.decision_queue import DecisionQueue
 from amends_coordinator.ledger.sql.write.last_writes import LastWrites
-from amends_coordinator.ledger.sql.write.waiting import DecisionQueue
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NewSaga, Write, WriteRefusedError
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import tasks
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.ledger.sagas import NODE, advanced, after, new, plan_of, saga, write
-from tests.unit.ledger.servers import FaultyDialect, open_server
+from tests.support.ledger.servers import FaultyDialect, open_server
 
 
 async def test_many_sagas_cost_as_many_statements_as_one(postgres_ledger: str) -> None:

@@ -13,8 +13,8 @@ from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError, LedgerUnavailableError
 from tests.support.ledger.sagas import NODE, plan_of
+from tests.support.ledger.servers import ask
 from tests.support.postgres import PostgresServer
-from tests.unit.ledger.servers import ask
 
 SHAPES: tuple[LiteralString, ...] = (
     """

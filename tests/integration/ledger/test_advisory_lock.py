@@ -16,16 +16,16 @@ from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerUnavailableError, NodeFencedError
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, stored, write
+from tests.support.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, open_server
 from tests.support.postgres import PostgresServer
 from tests.support.waiting import eventually
-from tests.unit.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, open_server
 
 NEXT = NodeId("node-2")
 
 HOLDER = """
 import asyncio, sys
 from tests.support.ledger.sagas import new, saga
-from tests.unit.ledger.servers import open_server
+from tests.support.ledger.servers import open_server
 
 async def hold() -> None:
     ledger, _ = await open_server(sys.argv[1])

@@ -25,9 +25,9 @@ from amends_coordinator.ports.ledger import (
     WriteRefusedError,
 )
 from tests.support.ledger.sagas import advanced, after, new, plan_of, saga, stored, write
+from tests.support.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, lose_response, open_server, times
 from tests.support.postgres import PostgresServer
 from tests.support.waiting import eventually
-from tests.unit.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, lose_response, open_server, times
 
 
 def end_session(connection: Connection) -> None:

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, WriteRefusedError
+from tests.support.ledger.commands import entry, parked, put, retried, write
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, stored
-from tests.support.ledger.verbs import entry, parked, put, retried, write
 
 SAGA = SagaId("order-1")
 NOBODY: frozenset[SagaId] = frozenset()

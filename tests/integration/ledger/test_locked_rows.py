@@ -14,8 +14,8 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, ParticipantRow
 from tests.support.ledger.sagas import START, advanced, after, new, plan_of, saga, write
+from tests.support.ledger.servers import SHORT_LEASE_S, FaultyDialect, open_server, operator
 from tests.support.waiting import eventually
-from tests.unit.ledger.servers import SHORT_LEASE_S, FaultyDialect, open_server, operator
 
 LOCKS: dict[str, LiteralString] = {
     "the saga's row": "SELECT * FROM saga WHERE id = 'order-0' FOR UPDATE",

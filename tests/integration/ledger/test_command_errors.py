@@ -14,11 +14,11 @@ from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
+from tests.support.ledger.commands import cause, entry, parked, put, retried, write
 from tests.support.ledger.databases import Fault, dialect, faulty, make_file, open_file
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga
 from tests.support.ledger.sagas import write as decision
-from tests.support.ledger.verbs import cause, entry, parked, put, retried, write
-from tests.unit.ledger.servers import lose_response, open_server, operator, times
+from tests.support.ledger.servers import lose_response, open_server, operator, times
 
 SAGA = SagaId("order-1")
 LOCK: LiteralString = "SELECT * FROM saga WHERE id = 'order-1' FOR UPDATE"
