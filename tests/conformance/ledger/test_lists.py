@@ -58,7 +58,11 @@ async def test_state_filter_agrees_with_counts(ledger: Ledger) -> None:
 async def test_listed_saga_omits_only_intents(ledger: Ledger) -> None:
     value, everything = saga("order-1"), full("order-1")
     begun = replace(
-        value, labels=everything.labels, traceparent=everything.traceparent, tracestate=everything.tracestate
+        value,
+        labels=everything.labels,
+        traceparent=everything.traceparent,
+        tracestate=everything.tracestate,
+        baggage=everything.baggage,
     )
     await ledger.start(new(begun))
     await ledger.append(replace(write(everything, 1), dead_letters=everything.dead_letters))

@@ -42,7 +42,11 @@ async def test_every_field_survives(ledger: Ledger) -> None:
     value = saga("order-1")
     everything = full("order-1")
     begun = replace(
-        value, labels=everything.labels, traceparent=everything.traceparent, tracestate=everything.tracestate
+        value,
+        labels=everything.labels,
+        traceparent=everything.traceparent,
+        tracestate=everything.tracestate,
+        baggage=everything.baggage,
     )
     await ledger.start(new(begun))
     decision = replace(write(everything, 1), intents=everything.intents, dead_letters=everything.dead_letters)

@@ -71,10 +71,10 @@ async def test_command_commit_response_is_lost(database: str, request: pytest.Fi
 
 async def test_dead_letter_is_reported_once(tmp_path: Path) -> None:
     """L2: a lost commit response does not change the count."""
-    fault, told = Fault(), list[tuple[DeadLetterReason, int]]()
+    fault, reported = Fault(), list[tuple[DeadLetterReason, int]]()
     path = make_file(tmp_path)
     ledger = SqlLedger(
-        dialect(path, factory=faulty(fault)), letters_opened=lambda reason, count: told.append((reason, count))
+        dialect(path, factory=faulty(fault)), letters_opened=lambda reason, count: reported.append((reason, count))
     )
     await ledger.open(NODE, plans=plan_of)
     await ledger.put_definition(DEFINITION)
@@ -85,9 +85,9 @@ async def test_dead_letter_is_reported_once(tmp_path: Path) -> None:
     assert opened == "order-1/-/-/1"
     assert await ledger.put_dead_letter(SAGA, reason=failed, last_error="boom", now=after(4)) is None
     fault.after = 1
-    await ledger.tell_unreadable({SAGA: UnreadableSagaError("odd")}, after(5))
-    await ledger.tell_unreadable({SAGA: UnreadableSagaError("odd")}, after(6))
-    assert told == [(failed, 1), (unreadable, 1)]
+    await ledger.report_unreadable({SAGA: UnreadableSagaError("odd")}, after(5))
+    await ledger.report_unreadable({SAGA: UnreadableSagaError("odd")}, after(6))
+    assert reported == [(failed, 1), (unreadable, 1)]
     await ledger.close()
 
 

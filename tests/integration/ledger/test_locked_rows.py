@@ -81,7 +81,7 @@ async def test_lock_wait_times_out(postgres_ledger: str) -> None:
     decision = write(advanced(value, "authorize", time=after(1)), 1)
     for lock in LOCKS.values():
         with operator(postgres_ledger, lock):
-            with pytest.raises(LedgerUnavailableError, match="order-0 can't be written: another session"):
+            with pytest.raises(LedgerUnavailableError, match="order-0 can't be written: another database session"):
                 await ledger.append(decision)
             assert (await ledger.start(new(saga("order-1")))).stored.saga.id == "order-1"
     assert await ledger.append(decision) == 2
@@ -155,7 +155,7 @@ async def test_retention_leaves_a_locked_saga_for_later(postgres_ledger: str) ->
         assert await ledger.purge(ended_before=after(2), limit=2) == 2
         assert await ledger.purge(ended_before=after(2), limit=2) == 0
     with operator(postgres_ledger, LOCKS["an intent's row"]):
-        with pytest.raises(LedgerUnavailableError, match="another session"):
+        with pytest.raises(LedgerUnavailableError, match="another database session"):
             await ledger.purge(ended_before=after(2), limit=2)
         assert (await ledger.start(new(saga("order-3")))).started
     assert await ledger.purge(ended_before=after(2), limit=2) == 1

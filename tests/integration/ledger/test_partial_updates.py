@@ -221,7 +221,7 @@ def test_index_conditions_need_no_temporary_table(tmp_path: Path) -> None:
         statements = Statements(sqlite, engine.dialect)
         value = saga("order-1")
         statements.insert_saga.run(connection, [encode.saga_insert(new(value), "", as_text)])
-        statements.move_saga.run(connection, [encode.saga_progress(write(value, 1), "", as_text)])
+        statements.update_progress.run(connection, [encode.saga_progress(write(value, 1), "", as_text)])
         statements.update_saga.run(connection, [encode.saga_update(write(value, 1), "", as_text)])
         driver.set_trace_callback(None)
         steps = [row[1] for text in written for row in driver.execute(f"EXPLAIN {text}")]

@@ -282,6 +282,7 @@ def test_synchronous_commit_is_enforced(postgres_ledger: str) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="stops processes that Linux lists")
+@pytest.mark.slow
 async def test_unresponsive_server(postgres: PostgresServer, postgres_ledger: str) -> None:
     """S11, L2: reads, writes and close fail in bounded time."""
     ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.3, lease_s=SHORT_LEASE_S)

@@ -116,9 +116,9 @@ async def test_non_utf8_database_is_refused(postgres: PostgresServer) -> None:
     ],
 )
 async def test_no_error_shows_the_password(url: str) -> None:
-    for told in (await refusal(url, LedgerUnavailableError), _migration_refused(url)):
-        assert "127.0.0.1" in told
-        assert "s3cret" not in told
+    for reported in (await refusal(url, LedgerUnavailableError), _migration_refused(url)):
+        assert "127.0.0.1" in reported
+        assert "s3cret" not in reported
 
 
 def _migration_refused(url: str) -> str:

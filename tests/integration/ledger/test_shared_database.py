@@ -142,6 +142,7 @@ async def test_schema_setting_isolates_a_ledger(postgres_database, schema):
     assert "saga" in tables(postgres_database, schema)
 
 
+@pytest.mark.slow
 async def test_roles_with_different_current_schemas_share_one_lock(postgres_database, role_url):
     """S7: the lock belongs to the schema that holds the tables."""
     upgrade(postgres_database)

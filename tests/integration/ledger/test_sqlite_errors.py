@@ -114,7 +114,7 @@ async def test_caller_retry_after_lost_response(tmp_path: Path) -> None:
     await ledger.close()
 
 
-async def test_locked_database_times_out_then_recovers(tmp_path: Path) -> None:
+async def test_busy_database_times_out_then_recovers(tmp_path: Path) -> None:
     path = make_file(tmp_path)
     ledger = await open_file(path, retry_timeout_s=0.3)
     with closing(sqlite3.connect(path)) as outside:

@@ -167,7 +167,7 @@ class SqlLedger:
         if found:
             _log.error("sagas have a later format", count=len(found), example=next(iter(found)))
             errors = {saga_id: reads.of_later_format(saga_id, number) for saga_id, number in found.items()}
-            await self._report_unreadable(errors, Instant(time.time_ns() // 1_000))
+            await self.report_unreadable(errors, Instant(time.time_ns() // 1_000))
 
     async def _take_over(self, access: _Access) -> None:
         """Fence older nodes once their leases have expired, and release their sagas."""
@@ -242,7 +242,7 @@ class SqlLedger:
         if unreadable:
             later = Instant(now + UNREADABLE_PAUSE_US)
             await access.writer.run(lambda connection: tasks.set_due_time(connection, list(unreadable), later))
-            await self._report_unreadable(unreadable, now)
+            await self.report_unreadable(unreadable, now)
         loaded = (found.get(saga_id) for saga_id in ids)
         return [stored for stored in loaded if isinstance(stored, StoredSaga)]
 
@@ -323,7 +323,7 @@ class SqlLedger:
         self._notify_opened(reason, opening.opened)
         return next(iter(opening.opened), None)
 
-    async def _report_unreadable(self, errors: Mapping[SagaId, UnreadableSagaError], now: Instant) -> None:
+    async def report_unreadable(self, errors: Mapping[SagaId, UnreadableSagaError], now: Instant) -> None:
         """Open a dead letter for each saga. The next claim handles sagas whose rows are locked."""
         errors_by_saga = [(saga_id, clean_text(str(error))) for saga_id, error in errors.items()]
         for start in range(0, len(errors_by_saga), DEAD_LETTER_BATCH):
