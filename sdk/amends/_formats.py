@@ -1,4 +1,4 @@
-"""Turns single values into words for people: instants, durations, enum values, texts that others wrote."""
+"""Formats times, durations, enum values and untrusted text for display."""
 
 from __future__ import annotations
 
@@ -12,18 +12,27 @@ LONGEST_NAME = 64
 
 
 def enum_word(kind: EnumDescriptor, number: int) -> str:
-    """An enum value's name without its prefix; the number if this release doesn't know the value."""
+    """Return an enum value's name without its prefix, or the number if this release does not know it."""
     value = kind.values_by_number.get(number)
     return value.name.removeprefix(f"{kind.name.upper()}_") if value else str(number)
 
 
+def parse_enum(kind: EnumDescriptor, text: str) -> int:
+    """Parse an enum name in any case, with or without its prefix. Raise `ValueError` for an unknown name."""
+    numbers = {enum_word(kind, value.number).lower(): value.number for value in kind.values if value.number}
+    name = "_".join(text.lower().replace("-", " ").split()).removeprefix(f"{kind.name.lower()}_")
+    if name not in numbers:
+        raise ValueError(f"{text!r} is not one of {', '.join(numbers)}")
+    return numbers[name]
+
+
 def micros(time: Timestamp) -> int:
-    """An instant in microseconds since 1970."""
+    """Convert a timestamp to microseconds since the Unix epoch."""
     return time.seconds * 1_000_000 + time.nanos // 1_000
 
 
 def instant(time: Timestamp) -> str:
-    """An instant to the second, in UTC."""
+    """Format a timestamp in UTC, to the second."""
     try:
         return datetime.fromtimestamp(time.seconds, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
     except (ValueError, OverflowError, OSError):
@@ -31,7 +40,7 @@ def instant(time: Timestamp) -> str:
 
 
 def duration(span_us: int) -> str:
-    """A duration in the unit that suits its size."""
+    """Format a duration in a unit that suits its size."""
     span_ms = round(span_us / 1_000)
     if abs(span_ms) < 1_000:
         return f"{span_ms} ms"
@@ -45,9 +54,14 @@ def duration(span_us: int) -> str:
 
 
 def cut(text: str, longest: int = LONGEST_TEXT) -> str:
-    """The text on one line without control characters, cut to `longest` characters."""
-    line = "".join(char if char.isprintable() else _escaped(char) for char in text[: longest + 1])
+    """Escape text and truncate it to `longest` characters."""
+    line = escape(text[: longest + 1])
     return line if len(line) <= longest else line[: longest - 3] + "..."
+
+
+def escape(text: str) -> str:
+    """Put text on one line and escape its control characters, so that it cannot affect a terminal."""
+    return "".join(char if char.isprintable() else _escaped(char) for char in text)
 
 
 def _escaped(char: str) -> str:

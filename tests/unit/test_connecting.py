@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import grpc.aio
 import pytest
 
-from amends._client import transport as coordinator_calls
+from amends import _channel
 from amends_coordinator.calls.channels import channel_options
 from tests.support.scenarios.frames import Wire, message, wire_server
 
@@ -26,7 +26,7 @@ LATE = Wire(late_s=0.6, body=message(b"here"), trailers=((b"grpc-status", b"0"),
 
 EVERY_CHANNEL = pytest.mark.parametrize(
     "options",
-    [channel_options("127.0.0.1:7101", 1 << 20), coordinator_calls.CHANNEL_OPTIONS],
+    [channel_options("127.0.0.1:7101", 1 << 20), _channel.CHANNEL_OPTIONS],
     ids=["coordinator", "client"],
 )
 

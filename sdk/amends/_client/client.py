@@ -1,58 +1,70 @@
-"""The client of those who start sagas and wait for their end.
+"""The client that starts, follows and lists sagas.
 
-Every call has a deadline and is safe to repeat: a saga's id is chosen before it is started, so that a start whose
-answer was lost is sent again with the same id and finds its saga. While no coordinator answers, calls are repeated
-within a bound; waiting for the end of a saga goes on over restarts of the coordinator for as long as the caller wants.
+Every call is safe to retry. The client chooses a saga's id before the first attempt, so a repeated start finds the
+saga that an earlier attempt created.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from types import TracebackType
+from typing import Any, TypeVar
+from uuid import UUID
 
 import grpc
-from google.protobuf.message import Message
+from google.protobuf.message import EncodeError, Message
+from opentelemetry import baggage
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from amends._client.handle import ENDS, LONGEST_WAIT, LONGEST_WAIT_S, SHORTEST_WAIT, SagaHandle, abort_saga, watch_saga
-from amends._client.transport import Bounds, CoordinatorCalls, check_target
-from amends._definition.descriptors import descriptor_of
+from amends._channel import check_target
+from amends._client.arguments import build_request, invalid_argument, saga_id_text, saga_states
+from amends._client.handle import OUTCOMES, SagaHandle, abort_saga, deadline_after, wait_for_outcome, watch_saga
+from amends._client.results import Committed, Compensated, CompensationFailed
+from amends._client.transport import Timeouts, Transport
 from amends._definition.options import check_duration, check_instant
-from amends.errors import (
-    ClientClosedError,
-    DefinitionNotFoundError,
-    FieldFault,
-    InvalidRequestError,
-    WrongMessageError,
-)
+from amends._definition.saga import Saga
+from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError, WrongMessageError
 from amends.keys import new_saga_id
-from amends.v1 import saga_pb2, saga_service_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterable, Mapping, Sequence
-    from types import TracebackType
-
-    from amends._client.results import Committed, Compensated, CompensationFailed
-    from amends._definition.saga import Saga
+from amends.v1 import saga_pb2
+from amends.v1.saga_service_pb2 import ListSagasRequest, RegisterSagaDefinitionRequest, StartSagaRequest
 
 In = TypeVar("In", bound=Message)
 Out = TypeVar("Out", bound=Message | None)
 
+START_WAIT_S = 10
+"""How long `run` waits inside `StartSaga`. It is short because the start is unconfirmed until that call returns."""
+MAX_CALL_TIMEOUT = timedelta(days=365)
+"""A longer `call_timeout` is capped, because gRPC treats a very distant deadline as expired."""
+MAX_BAGGAGE_BYTES = 4_096
+"""gRPC and nginx may reject a call with more than 8 KiB of headers, and baggage must never fail a start."""
 _TRACE_CONTEXT = TraceContextTextMapPropagator()
 
 
 class SagaClient:
-    """Starts sagas at one coordinator and follows them.
+    """Starts sagas on a coordinator and follows them.
 
         async with SagaClient("localhost:7070") as client:
             handle = await client.start(order, PlaceOrder(sku="x"), saga_id="order-1042")
             match await handle.wait():
                 case Committed(output=placed): ...
-                case Compensated(reason=why): ...
-                case CompensationFailed(dead_letters=left): ...
+                case Compensated(reason=reason): ...
+                case CompensationFailed(dead_letters=letters): ...
 
-    Make one for the life of a process and share it between tasks of one event loop.
+    Create one client per process and share it between the tasks of one event loop. It connects on first use.
+
+    Args:
+        target: The coordinator's address: "host:port", "[::1]:port", or a gRPC target such as "unix:/path".
+        credentials: For example `grpc.ssl_channel_credentials()`. None means plaintext.
+        options: gRPC channel options that override the defaults.
+        call_timeout: The deadline of one attempt of a call.
+        unavailable_timeout: How long to retry while the coordinator is unavailable. The default is 10 s for a call
+            and unlimited for an established `watch`. A wait for an outcome uses its own `timeout` instead.
+
+    Raises:
+        InvalidAddressError: The target is malformed.
     """
 
     def __init__(
@@ -60,39 +72,31 @@ class SagaClient:
         target: str,
         *,
         credentials: grpc.ChannelCredentials | None = None,
-        options: Sequence[tuple[str, Any]] = (),  # gRPC's own type for them
+        options: Sequence[tuple[str, Any]] = (),
         call_timeout: timedelta = timedelta(seconds=10),
-        unavailable_timeout: timedelta = timedelta(seconds=10),
+        unavailable_timeout: timedelta | None = None,
     ) -> None:
-        """Makes a client; nothing is sent before it is entered and used.
-
-        Arguments:
-            target: the coordinator's address: "host:port", "[::1]:port" or a gRPC target such as "unix:/path" and
-                "dns:///host:port".
-            credentials: TLS and the like, from `grpc.ssl_channel_credentials`; None: plain text.
-            options: gRPC channel options, over ours.
-            call_timeout: the deadline of one attempt of a call.
-            unavailable_timeout: how long a call is repeated while the coordinator is unavailable. `SagaHandle.wait` has
-                a bound of its own.
-
-        Raises:
-            InvalidAddressError: the target can't be an address.
-        """
         check_target(target)
+        _check_type("call_timeout", call_timeout, timedelta)
         check_duration("call_timeout", call_timeout)
         check_duration("unavailable_timeout", unavailable_timeout)
+        if credentials is not None:
+            _check_type("credentials", credentials, grpc.ChannelCredentials)
         self.target = target
-        self._credentials, self._options = credentials, tuple(options)
-        self._bounds = Bounds(call_timeout.total_seconds(), unavailable_timeout.total_seconds())
-        self._calls: CoordinatorCalls | None = None
+        self._credentials, self._options = credentials, dict(options).items()
+        self._timeouts = Timeouts(
+            call_s=min(call_timeout, MAX_CALL_TIMEOUT).total_seconds(),
+            unavailable_s=unavailable_timeout.total_seconds() if unavailable_timeout else 10.0,
+            watch_unavailable_s=unavailable_timeout.total_seconds() if unavailable_timeout else math.inf,
+        )
+        self._new_saga_id = new_saga_id
+        self._transport: Transport | None = None
         self._versions: dict[str, str] = {}
         self._registering = asyncio.Lock()
 
     async def __aenter__(self) -> SagaClient:
-        # Only here, because a channel belongs to the event loop that runs when it is made.
-        self._calls = CoordinatorCalls(
-            self.target, credentials=self._credentials, options=self._options, bounds=self._bounds
-        )
+        # A channel is bound to the event loop that creates it, so `__init__` cannot open it.
+        self._transport = Transport(self.target, self._timeouts, credentials=self._credentials, options=self._options)
         return self
 
     async def __aexit__(
@@ -101,135 +105,122 @@ class SagaClient:
         await self.close()
 
     async def close(self) -> None:
-        """Closes the connection. Sagas go on without it. Safe to repeat."""
-        calls, self._calls = self._calls, None
-        if calls is not None:
-            await calls.close()
+        """Close the connection. Started sagas keep running. Closing twice is harmless."""
+        transport, self._transport = self._transport, None
+        if transport is not None:
+            await transport.close()
 
     async def start(
         self,
         saga: Saga[In, Out],
-        input: In,  # noqa: A002 - the word that definitions use
+        input: In,  # noqa: A002 - matches `Saga.input`
         *,
-        saga_id: str | None = None,
+        saga_id: str | UUID | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> SagaHandle[Out]:
-        """Starts a saga, or finds it if it was started before; answers once it is durable.
+        """Start a saga and return its handle once the saga is durable.
 
-        Safe to repeat with the same `saga_id` and input: the saga runs once. The definition is registered with the
-        first start, and the saga keeps the version that it was started with.
+        Repeating a start with the same id and input returns the existing saga. The first start registers the
+        definition, and each saga keeps the version that it started with. The current OpenTelemetry trace context and
+        up to 4 KiB of baggage are sent along.
 
-        Arguments:
-            saga: what to run.
-            input: its input; at most 1 MiB.
-            saga_id: `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`, best something that the caller can say again after a crash,
-                such as "order-1042". None: a new UUIDv7. An empty one is refused: it would be a new saga each time.
-            labels: to find it by; at most 16, keys `[a-z][a-z0-9_.-]{0,62}`, values up to 256 characters.
-
-        Returns:
-            A handle to wait with.
+        Args:
+            saga: The definition to run.
+            input: The input message, at most 1 MiB.
+            saga_id: A UUID or a string that matches `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`. Prefer an id that you can
+                derive again after a crash, such as "order-1042". None generates a UUIDv7.
+            labels: Up to 16 labels to filter by. Keys match `[a-z][a-z0-9_.-]{0,62}`; values have up to 256 characters.
 
         Raises:
-            DefinitionError: the saga isn't complete.
-            WrongMessageError: the input is of another type than the saga's.
-            InvalidDefinitionError: the coordinator found faults in the definition; it names all of them.
-            InvalidRequestError: it found faults in the id, the labels or the input.
-            SagaIdInUseError: the id belongs to a saga with another definition or another input.
-            CoordinatorUnavailableError: no coordinator answered. The saga may have begun all the same: start it again
-                with the id that the message names.
+            DefinitionError: The definition is incomplete.
+            WrongMessageError: The input does not have the saga's input type.
+            InvalidDefinitionError: The coordinator rejected the definition.
+            InvalidRequestError: The id, labels or input are invalid.
+            SagaIdInUseError: A saga with a different definition or input has this id.
+            CoordinatorUnavailableError: The saga may or may not have started. Retry with the id in the message.
         """
         request = self._start_request(saga, input, saga_id, labels)
-        await self._begin(saga, request)
+        await self._start(saga, request, math.inf)
         return SagaHandle(self._connection, saga, request.saga_id)
 
     async def run(
         self,
         saga: Saga[In, Out],
-        input: In,  # noqa: A002 - the word that definitions use
+        input: In,  # noqa: A002 - matches `Saga.input`
         *,
-        saga_id: str | None = None,
+        saga_id: str | UUID | None = None,
         labels: Mapping[str, str] | None = None,
         timeout: timedelta | None = None,
     ) -> Committed[Out] | Compensated | CompensationFailed:
-        """Starts a saga and waits for its end, in one round trip where that is enough; safe to repeat like `start`.
+        """Start a saga and wait for its outcome.
 
-        Arguments:
-            saga, input, saga_id, labels: as of `start`.
-            timeout: how long to wait for the end; None: for as long as it takes, also over restarts of the coordinator.
-
-        Returns:
-            As `SagaHandle.wait`.
+        This combines `start` and `SagaHandle.wait`, with their arguments and errors. A short saga takes one round trip.
+        Once the start may have reached the coordinator, `run` survives any outage that ends within `timeout`.
 
         Raises:
-            What `start` and `SagaHandle.wait` raise. After a `WaitTimeoutError` the saga goes on.
+            WaitTimeoutError: The saga started, but had no outcome within `timeout`. It keeps running.
+            CoordinatorUnavailableError: No coordinator was reached within `unavailable_timeout`, or none confirmed
+                the start within `timeout`. Retry with the id in the message.
         """
-        check_duration("timeout", timeout)
-        began_at = asyncio.get_running_loop().time()
+        deadline_s, transport = deadline_after(timeout), self._connection()
         request = self._start_request(saga, input, saga_id, labels)
-        if timeout is None or timeout > LONGEST_WAIT:
-            request.wait_timeout.seconds = int(LONGEST_WAIT_S)
+        if timeout is None or timeout.total_seconds() > START_WAIT_S:
+            request.wait_timeout.seconds = START_WAIT_S
         else:
             request.wait_timeout.FromTimedelta(timeout)
-        handle = SagaHandle(self._connection, saga, request.saga_id)
-        with self._connection().notices.about(request.saga_id):
-            stands = await self._begin(saga, request)
-        if stands.state in ENDS:
-            return handle.end(stands)
-        left = None if timeout is None else timeout - timedelta(seconds=asyncio.get_running_loop().time() - began_at)
-        return await handle.wait(None if left is None else max(left, SHORTEST_WAIT))
+        with transport.notices.waiting_for(request.saga_id):
+            current = await self._start(saga, request, deadline_s)
+            if current.state not in OUTCOMES:
+                current = await wait_for_outcome(transport, request.saga_id, deadline_s, timeout)
+        return SagaHandle(self._connection, saga, request.saga_id).end(current)
 
-    def handle(self, saga: Saga[In, Out], saga_id: str) -> SagaHandle[Out]:
-        """A handle to a saga that was started before, here or elsewhere. Nothing is sent: `wait` finds it or not."""
-        return SagaHandle(self._connection, saga, saga_id)
+    def handle(self, saga: Saga[In, Out], saga_id: str | UUID) -> SagaHandle[Out]:
+        """Return a handle to a saga that any client started. This does not check that the saga exists."""
+        _check_type("saga", saga, Saga)
+        return SagaHandle(self._connection, saga, saga_id_text(saga_id))
 
-    async def get(self, saga_id: str) -> saga_pb2.Saga:
-        """A saga as it stands, with every row of its ledger and its dead letters.
+    async def get(self, saga_id: str | UUID) -> saga_pb2.Saga:
+        """Fetch a saga with its intents and dead letters.
 
         Raises:
-            SagaNotFoundError: no saga has this id.
+            SagaNotFoundError: No saga has this id.
         """
-        request = saga_service_pb2.GetSagaRequest(saga_id=saga_id)
-        answer = await self._connection().call(lambda stub: stub.GetSaga, request, doing=f"looking at saga {saga_id!r}")
-        return answer.saga
+        return await self._connection().get(saga_id_text(saga_id))
 
-    def watch(self, saga_id: str) -> AsyncGenerator[saga_pb2.Saga]:
-        """A saga as it is, then each time it changes, with every row of its ledger, until nothing is left to do.
+    def watch(self, saga_id: str | UUID) -> AsyncGenerator[saga_pb2.Saga]:
+        """Yield a saga, with its intents, now and after each change.
 
             async for saga in client.watch("order-1042"):
                 print(saga.state, saga.succeeded_step_count, "of", saga.step_count)
 
-        Changes that follow each other closely may come as one. It goes on over restarts of the coordinator, without
-        telling anything twice, and ends after the saga has ended; `COMPENSATION_FAILED` is no end, since a person can
-        move it. Leave it whenever you want to.
+        Rapid changes may be merged. The watch survives coordinator restarts and proxy timeouts without duplicates. It
+        ends when the saga has no work left, so it continues in `COMPENSATION_FAILED`, which an operator can repair.
 
         Raises:
-            SagaNotFoundError: no saga has this id.
-            CoordinatorUnavailableError: no coordinator answered for `unavailable_timeout`.
-            CoordinatorError: as many watch there as may (`TOO_MANY_WATCHERS`).
+            SagaNotFoundError: No saga has this id.
+            CoordinatorUnavailableError: An outage lasted longer than `unavailable_timeout`.
+            CoordinatorError: The coordinator is at its limit of watchers (reason `TOO_MANY_WATCHERS`).
         """
-        return watch_saga(self._connection(), saga_id)
+        return watch_saga(self._connection(), saga_id_text(saga_id))
 
-    async def abort(self, saga_id: str, reason: str = "") -> saga_pb2.Saga:
-        """Asks a saga to roll back; answers the saga as its row stands afterwards, with its dead letters.
+    async def abort(self, saga_id: str | UUID, reason: str = "") -> saga_pb2.Saga:
+        """Request a rollback and return the updated saga. The request is durable and safe to repeat.
 
-        It rolls back from then on, whatever becomes of this client; `SagaHandle.wait` tells its end. Safe to repeat: a
-        saga that rolls back, or has done so, answers the same again.
-
-        Arguments:
-            saga_id: the saga.
-            reason: why, at most 512 bytes; kept in the saga's failure.
+        Args:
+            saga_id: The saga to roll back.
+            reason: Stored in the saga's failure. At most 512 bytes.
 
         Raises:
-            PastPointOfNoReturnError: it only goes forward, or has committed; nothing was changed.
-            SagaNotFoundError: no saga has this id.
-            CoordinatorUnavailableError: it may have been accepted all the same: ask again.
+            PastPointOfNoReturnError: The saga can no longer roll back. Nothing changed.
+            SagaNotFoundError: No saga has this id.
+            CoordinatorUnavailableError: The abort may or may not have been accepted. Retry it.
         """
-        return await abort_saga(self._connection(), saga_id, reason)
+        return await abort_saga(self._connection(), saga_id_text(saga_id), reason)
 
-    async def list(  # noqa: PLR0913 - each filter has a default and is given by name
+    async def list(  # noqa: PLR0913 - keyword-only filters
         self,
         *,
-        states: Iterable[saga_pb2.Saga.State.ValueType] = (),
+        states: Iterable[saga_pb2.Saga.State.ValueType | str] = (),
         definition: str = "",
         definition_version: str = "",
         labels: Mapping[str, str] | None = None,
@@ -244,29 +235,35 @@ class SagaClient:
         stalled_for: timedelta | None = None,
         page_size: int = 0,
     ) -> AsyncIterator[saga_pb2.Saga]:
-        """Sagas that every given filter lets through, newest first, without the rows of their ledger; page by page as
-        they are asked for.
+        """Yield the sagas that match all filters, newest first and without intents. Pages are fetched on demand.
 
-        Arguments:
-            states: only those in one of these states, for example `[saga_pb2.Saga.STATE_RUNNING]`; empty: all.
-            definition, definition_version: only those of this definition, of this version of it.
-            labels: only those with each of these labels.
-            attention_required: only those with an open dead letter.
-            unproven: only those whose end rests on an assumption that no participant has proven.
-            compensations_owed: only those that still owe compensations.
-            participant: only those that have a step which this participant serves.
-            since, until: only those started then or later, then or earlier; with their time zone.
-            updated_since, updated_until: only those written last then or later, then or earlier.
-            stalled_for: only those that have something left to do and haven't got on for so long.
-            page_size: how many to fetch at once, up to 1,000; 0: the coordinator's default, 100.
+        Args:
+            states: Any of these states, as names ("running") or values (`saga_pb2.Saga.STATE_RUNNING`).
+            definition: The definition's name.
+            definition_version: The definition's version.
+            labels: Has all of these labels.
+            attention_required: Has an open dead letter.
+            unproven: The outcome rests on an assumption that no participant confirmed.
+            compensations_owed: Has compensations left to run.
+            participant: Has a step that this participant serves.
+            since: Started at or after this time.
+            until: Started at or before this time.
+            updated_since: Last updated at or after this time.
+            updated_until: Last updated at or before this time.
+            stalled_for: Has work left and has made no progress for this long.
+            page_size: Sagas per request, up to 1,000. 0 means 100.
 
         Raises:
-            InvalidRequestError: filters contradict each other or can't be read; it names them.
-            DefinitionError: a time doesn't say its zone, or the duration isn't one.
+            InvalidRequestError: A filter is invalid or contradicts another.
+            DefinitionError: A time has no time zone, or `stalled_for` is not a positive timedelta.
         """
         check_duration("stalled_for", stalled_for)
-        request = saga_service_pb2.ListSagasRequest(
-            states=states,
+        times = {"since": since, "until": until, "updated_since": updated_since, "updated_until": updated_until}
+        for name, time in times.items():
+            check_instant(name, time)
+        request = build_request(
+            ListSagasRequest,
+            states=saga_states(states),
             page_size=page_size,
             definition_name=definition,
             definition_version=definition_version,
@@ -275,88 +272,78 @@ class SagaClient:
             unproven=unproven,
             compensations_owed=compensations_owed,
             participant=participant,
+            earliest_create_time=since,
+            latest_create_time=until,
+            earliest_update_time=updated_since,
+            latest_update_time=updated_until,
+            stalled_for=stalled_for,
         )
-        for field, name, instant in (
-            (request.earliest_create_time, "since", since),
-            (request.latest_create_time, "until", until),
-            (request.earliest_update_time, "updated_since", updated_since),
-            (request.latest_update_time, "updated_until", updated_until),
-        ):
-            check_instant(name, instant)
-            if instant is not None:
-                field.FromDatetime(instant)
-        if stalled_for is not None:
-            request.stalled_for.FromTimedelta(stalled_for)
-        while True:
-            answer = await self._connection().call(lambda stub: stub.ListSagas, request, doing="listing sagas")
-            for saga in answer.sagas:
+        transport = self._connection()
+        async for page in transport.pages(transport.sagas.ListSagas, request, doing="listing sagas"):
+            for saga in page.sagas:
                 yield saga
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
 
-    def _connection(self) -> CoordinatorCalls:
-        if self._calls is None:
+    def _connection(self) -> Transport:
+        if self._transport is None:
             raise ClientClosedError(
-                f"this SagaClient isn't open: use it inside `async with SagaClient({self.target!r}) as client:`"
+                f"this SagaClient is not open: use it inside `async with SagaClient({self.target!r}) as client:`"
             )
-        return self._calls
-
-    async def _version(self, saga: Saga[In, Out]) -> str:
-        """The version that the coordinator has of the saga's definition, which is registered if need be."""
-        fingerprint = saga.fingerprint()
-        async with self._registering:
-            if fingerprint not in self._versions:
-                request = saga_service_pb2.RegisterSagaDefinitionRequest(definition=saga.definition())
-                answer = await self._connection().call(
-                    lambda stub: stub.RegisterSagaDefinition, request, doing=f"registering saga {saga.name!r}"
-                )
-                self._versions[fingerprint] = answer.definition.version
-            return self._versions[fingerprint]
+        return self._transport
 
     def _start_request(
-        self, saga: Saga[In, Out], message: In, saga_id: str | None, labels: Mapping[str, str] | None
-    ) -> saga_service_pb2.StartSagaRequest:
-        _check_type(f"saga {saga.name!r} is started with", message, saga.input_type)
-        saga_id = new_saga_id() if saga_id is None else _named(saga_id)
-        request = saga_service_pb2.StartSagaRequest(saga_id=saga_id, definition_name=saga.name, labels=labels)
-        request.input.Pack(message, deterministic=True)
+        self, saga: Saga[In, Out], message: object, saga_id: str | UUID | None, labels: Mapping[str, str] | None
+    ) -> StartSagaRequest:
+        _check_type("saga", saga, Saga)
+        # Compare names, not classes: the same type from another descriptor pool is valid.
+        expected = saga.input_type.DESCRIPTOR.full_name
+        if not isinstance(message, Message) or message.DESCRIPTOR.full_name != expected:
+            actual = message.DESCRIPTOR.full_name if isinstance(message, Message) else type(message).__name__
+            raise WrongMessageError(f"the input of saga {saga.name!r} must be a {expected} instance, got {actual}")
+        saga_id = self._new_saga_id() if saga_id is None else saga_id_text(saga_id)
+        request = build_request(StartSagaRequest, saga_id=saga_id, definition_name=saga.name, labels=labels)
+        try:
+            request.input.Pack(message, deterministic=True)
+        except EncodeError as error:  # a required proto2 field is unset
+            raise invalid_argument("input", f"is incomplete: {error}") from error
         return request
 
-    async def _begin(self, saga: Saga[In, Out], request: saga_service_pb2.StartSagaRequest) -> saga_pb2.Saga:
-        """Start the saga with the version that the coordinator has of its definition, registering it if need be."""
-        # Without the lock, too: a registration that takes its time holds up no start of another saga.
-        request.definition_version = self._versions.get(saga.fingerprint()) or await self._version(saga)
+    async def _start(self, saga: Saga[In, Out], request: StartSagaRequest, deadline_s: float) -> saga_pb2.Saga:
+        transport, trace, waits = self._connection(), _trace_headers(), request.HasField("wait_timeout")
+        # Read the cache without the lock, so that a slow registration does not delay other definitions.
+        request.definition_version = self._versions.get(saga.fingerprint()) or await self._register(saga, deadline_s)
         try:
-            return (await self._start(request)).saga
-        except DefinitionNotFoundError:
-            # The coordinator has another ledger than when we registered: register once more.
+            return (await transport.start(request, trace, waits=waits, deadline_s=deadline_s)).saga
+        except DefinitionNotFoundError:  # the coordinator has switched to another ledger
             self._versions.pop(saga.fingerprint(), None)
-            request.definition_version = await self._version(saga)
-            return (await self._start(request)).saga
+            request.definition_version = await self._register(saga, deadline_s)
+            return (await transport.start(request, trace, waits=waits, deadline_s=deadline_s)).saga
 
-    def _start(self, request: saga_service_pb2.StartSagaRequest) -> Awaitable[saga_service_pb2.StartSagaResponse]:
-        carrier: dict[str, str] = {}
-        _TRACE_CONTEXT.inject(carrier)
-        return self._connection().start(request, trace=carrier)
-
-
-def _named(saga_id: str) -> str:
-    """The id as it is. The coordinator would give an empty one a new saga, and another when the start is repeated."""
-    if not saga_id:
-        raise InvalidRequestError(
-            "saga_id is empty; nothing was started",
-            reason="INVALID_REQUEST",
-            status_code=grpc.StatusCode.INVALID_ARGUMENT,
-            fields=[FieldFault("saga_id", "is empty")],
-            what_to_do="Give an id, or leave saga_id out for a new one.",
-        )
-    return saga_id
+    async def _register(self, saga: Saga[In, Out], deadline_s: float) -> str:
+        transport, fingerprint = self._connection(), saga.fingerprint()
+        # Time spent waiting for the lock counts. Otherwise concurrent starts would time out one after another.
+        deadline_s = min(deadline_s, asyncio.get_running_loop().time() + self._timeouts.unavailable_s)
+        async with self._registering:
+            if fingerprint not in self._versions:
+                rpc, doing = transport.sagas.RegisterSagaDefinition, f"registering saga {saga.name!r}"
+                request = RegisterSagaDefinitionRequest(definition=saga.definition())
+                response = await transport.call(rpc, request, doing=doing, deadline_s=deadline_s)
+                self._versions[fingerprint] = response.definition.version
+            return self._versions[fingerprint]
 
 
-def _check_type(what: str, given: Message, wanted: type[Message]) -> None:
-    # By name, not by class: a message of another pool with the same type is as good.
-    descriptor = getattr(given, "DESCRIPTOR", None)
-    name, right = getattr(descriptor, "full_name", type(given).__name__), descriptor_of(wanted).full_name
-    if name != right:
-        raise WrongMessageError(f"{what} a {name}, but it takes a {right}")
+def _check_type(name: str, value: object, expected: type) -> None:
+    if not isinstance(value, expected):
+        raise DefinitionError(f"{name} must be a {expected.__name__}, got {type(value).__name__}")
+
+
+def _trace_headers() -> dict[str, str]:
+    headers: dict[str, str] = {}
+    _TRACE_CONTEXT.inject(headers)
+    if baggage.get_all():
+        from opentelemetry import propagate  # loads plugins, and honours OTEL_PROPAGATORS
+
+        propagated: dict[str, str] = {}
+        propagate.inject(propagated)
+        if whole_entries := f"{propagated.get('baggage', '')},"[: MAX_BAGGAGE_BYTES + 1].rpartition(",")[0]:
+            headers["baggage"] = whole_entries
+    return headers

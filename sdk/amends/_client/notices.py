@@ -1,7 +1,7 @@
-"""Tells in the log why nothing comes while somebody waits: no coordinator answers, or a saga can't get on.
+"""Warns when a wait is blocked by a coordinator outage or by a failing step.
 
-A program that only waits looks the same whether its saga takes long or a service isn't running. What is told is told
-once for as long as it stays the same, and for one saga of a client at a time, so that an outage floods no log.
+Without these warnings, a stopped service looks like a slow saga. To keep an outage from flooding the log, each client
+inspects one saga at a time and does not repeat an unchanged warning.
 """
 
 from __future__ import annotations
@@ -11,97 +11,92 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 
+from amends._formats import cut
 from amends.errors import AmendsError, CoordinatorUnavailableError
-from amends.v1 import saga_pb2
+from amends.v1.saga_pb2 import Intent, Saga
 
-log = logging.getLogger("amends.client")
-
-FIRST_LOOK_S = 3.0
-"""For how long a wait is left alone."""
-NEXT_LOOK_S = 30.0
-"""How often a client looks at last, whatever it waits for. Until then the pauses double while it finds nothing to tell:
-at the first look a service that hangs has not yet failed to answer.
-"""
-
-Look = Callable[[str], Awaitable[saga_pb2.Saga]]
+FIRST_CHECK_S, MAX_CHECK_INTERVAL_S = 3.0, 30.0
+"""The interval doubles until there is something to report: at the first check, a hung call has not timed out yet."""
 
 
 class Notices:
-    """The notices of one client, on one event loop.
+    """The warnings of one client. The CLI replaces the attributes to print instead of log.
 
-    Args:
-        look: answers a saga with its rows.
+    Attributes:
+        warn: Receives each warning.
+        on_outage: Receives the error when an outage starts, and None when it ends.
     """
 
-    def __init__(self, look: Look) -> None:
-        self._look = look
-        self._silent = False
+    def __init__(self, get_saga: Callable[[str], Awaitable[Saga]]) -> None:
+        self.warn: Callable[[str], None] = logging.getLogger("amends.client").warning
+        self.on_outage: Callable[[CoordinatorUnavailableError | None], None] = self._warn_of_outage
+        self._get_saga = get_saga
+        self._in_outage = False
         self._waits: dict[_Wait, None] = {}
-        self._quiet_until_s = 0.0
-        self._pause_s = FIRST_LOOK_S
-        self._told = ""
+        self._next_check_s, self._interval_s = 0.0, FIRST_CHECK_S
+        self._last_warning = ""
         self._timer: asyncio.TimerHandle | None = None
-        self._looking: asyncio.Task[None] | None = None
+        self._check_task: asyncio.Task[None] | None = None
 
-    def heard(self) -> None:
-        """The coordinator answered."""
-        self._silent = False
+    def available(self) -> None:
+        """Record that the coordinator responded."""
+        if self._in_outage:
+            self._in_outage = False
+            self.on_outage(None)
 
-    def unheard(self, error: CoordinatorUnavailableError) -> None:
-        """It did not, and is asked again."""
-        if not self._silent:
-            self._silent = True
-            log.warning("%s; trying again", error.message)
+    def unavailable(self, error: CoordinatorUnavailableError) -> None:
+        """Record a failed call that will be retried."""
+        if not self._in_outage:
+            self._in_outage = True
+            self.on_outage(error)
 
-    def about(self, saga_id: str) -> AbstractContextManager[object]:
-        """Tell why the saga can't get on if the block takes long."""
+    def waiting_for(self, saga_id: str) -> AbstractContextManager[object]:
+        """Check periodically, while the `with` block runs, whether the saga is blocked."""
         loop = asyncio.get_running_loop()
-        if self._timer is None:  # one for all waits: most of them end long before
-            self._timer = loop.call_later(FIRST_LOOK_S, self._tick)
+        if self._timer is None:  # all waits share one timer, because most end before it fires
+            self._timer = loop.call_later(FIRST_CHECK_S, self._tick)
         return _Wait(self._waits, saga_id, loop.time())
 
     def close(self) -> None:
-        """Look no more."""
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._looking is not None:
-            self._looking.cancel()
+        for pending in (self._timer, self._check_task):
+            if pending is not None:
+                pending.cancel()
+
+    def _warn_of_outage(self, error: CoordinatorUnavailableError | None) -> None:
+        if error is not None:
+            self.warn(f"{cut(error.message, 1_000)}; trying again")
 
     def _tick(self) -> None:
-        self._timer = None
         if not self._waits:
-            self._pause_s = FIRST_LOOK_S
+            self._timer, self._interval_s = None, FIRST_CHECK_S
             return
-        self._timer = asyncio.get_running_loop().call_later(FIRST_LOOK_S, self._tick)
-        wait = next(iter(self._waits))
-        now_s = asyncio.get_running_loop().time()
-        if self._silent or now_s < max(self._quiet_until_s, wait.began_s + FIRST_LOOK_S):
+        loop, wait = asyncio.get_running_loop(), next(iter(self._waits))
+        self._timer = loop.call_later(FIRST_CHECK_S, self._tick)
+        if self._in_outage or loop.time() < max(self._next_check_s, wait.started_s + FIRST_CHECK_S):
             return
-        self._waits[wait] = self._waits.pop(wait)  # the next look is at another one
-        self._quiet_until_s = now_s + self._pause_s
-        self._pause_s = min(2 * self._pause_s, NEXT_LOOK_S)
-        self._looking = asyncio.create_task(self._tell(wait.saga_id), name=f"look at saga {wait.saga_id}")
+        self._waits[wait] = self._waits.pop(wait)  # round robin
+        self._next_check_s = loop.time() + self._interval_s
+        self._interval_s = min(2 * self._interval_s, MAX_CHECK_INTERVAL_S)
+        self._check_task = asyncio.create_task(self._check(wait.saga_id), name=f"check saga {wait.saga_id}")
 
-    async def _tell(self, saga_id: str) -> None:
+    async def _check(self, saga_id: str) -> None:
         try:
-            why = trouble(await self._look(saga_id))
+            warning = blocked_message(await self._get_saga(saga_id))
         except AmendsError:
-            return  # whoever waits is told in a better way
-        if why:
-            self._quiet_until_s = asyncio.get_running_loop().time() + NEXT_LOOK_S
-        if why and why != self._told:
-            self._told = why
-            log.warning("%s", why)
+            return  # the wait itself reports the error
+        if warning:
+            self._next_check_s = asyncio.get_running_loop().time() + MAX_CHECK_INTERVAL_S
+            if warning != self._last_warning:
+                self._last_warning = warning
+                self.warn(warning)
 
 
 class _Wait:
-    """One wait, noted for as long as its block is entered."""
+    # Every `run` enters one of these, and a class is faster than `contextmanager`.
+    __slots__ = ("_waits", "saga_id", "started_s")
 
-    # No generator: every saga that is run waits, and nearly none for so long that something is told.
-    __slots__ = ("_waits", "began_s", "saga_id")
-
-    def __init__(self, waits: dict[_Wait, None], saga_id: str, began_s: float) -> None:
-        self._waits, self.saga_id, self.began_s = waits, saga_id, began_s
+    def __init__(self, waits: dict[_Wait, None], saga_id: str, started_s: float) -> None:
+        self._waits, self.saga_id, self.started_s = waits, saga_id, started_s
 
     def __enter__(self) -> None:
         self._waits[self] = None
@@ -110,11 +105,12 @@ class _Wait:
         del self._waits[self]
 
 
-def trouble(saga: saga_pb2.Saga) -> str:
-    """Why a saga can't get on, in a sentence; "" if nothing holds it up but time."""
+def blocked_message(saga: Saga) -> str:
+    """Describe the failing step that blocks the saga. Return "" if there is none."""
     for intent in saga.intents:
-        if intent.state == saga_pb2.Intent.STATE_PENDING and intent.last_error:
-            said = f"{intent.last_error} (attempt {intent.attempt_count})"
-            look = f"it is tried again; `amends saga get {saga.saga_id}` shows how it stands"
-            return f"saga {saga.saga_id!r} can't get past step {intent.step!r} yet: {said}; {look}"
+        if intent.state == Intent.STATE_PENDING and intent.last_error:
+            error = f"{cut(intent.last_error, 1_000)} (attempt {intent.attempt_count})"
+            return (
+                f"saga {saga.saga_id!r} is retrying step {intent.step!r}: {error}; see `amends saga get {saga.saga_id}`"
+            )
     return ""

@@ -1,4 +1,4 @@
-"""How a saga ended, as values made for `match`."""
+"""Saga outcomes, designed for `match` statements."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ Out_co = TypeVar("Out_co", bound=Message | None, covariant=True)
 
 @dataclass(frozen=True, slots=True)
 class SagaFailure:
-    """The first cause of a saga's rolling back."""
+    """The first cause of a rollback."""
 
     step: str
-    """The step that was the cause; empty: the saga as a whole, for example its timeout."""
+    """The step that failed. Empty if the saga as a whole failed, for example by timing out."""
     reason: str
-    """A short reason, for example "CARD_DECLINED" as the participant gave it, or "TIMED_OUT"."""
+    """A reason code, such as a participant's "CARD_DECLINED", or "TIMED_OUT"."""
     status_code: str
-    """The participant's gRPC status code by name; empty: no answer was the cause."""
+    """The name of the participant's gRPC status code. Empty if no response caused the failure."""
     message: str
-    """What went wrong, in words."""
+    """The error message."""
 
     def __str__(self) -> str:
         where = f"step {self.step!r}: " if self.step else ""
@@ -30,59 +30,57 @@ class SagaFailure:
 
 @dataclass(frozen=True, slots=True)
 class OpenDeadLetter:
-    """What only a person can decide, still undecided."""
+    """A problem that an operator must resolve."""
 
     dead_letter_id: str
-    """Its id, for the operator's commands."""
+    """The id to pass to `amends deadletter`."""
     step: str
-    """The step; empty: the whole saga."""
+    """The step's name, or empty for the whole saga."""
     direction: str
-    """"ACTION", "COMPENSATION" or "LOOKUP"; empty: the whole saga."""
+    """One of "ACTION", "COMPENSATION" and "LOOKUP", or empty for the whole saga."""
     reason: str
-    """Why a person is needed, for example "REFUSED" or "BUDGET_SPENT" (`amends.v1.DeadLetter.Reason`)."""
+    """An `amends.v1.DeadLetter.Reason`, such as "REFUSED" or "BUDGET_SPENT"."""
     last_error: str
-    """What the last attempt said."""
+    """The error of the last attempt."""
 
 
 @dataclass(frozen=True, slots=True)
 class Committed(Generic[Out_co]):
-    """Every step succeeded, or was resolved by a named person."""
+    """Every step succeeded or was resolved by an operator."""
 
     saga_id: str
     """The saga's id."""
     output: Out_co
     """The saga's output; None if its definition has none."""
     purged: bool = False
-    """Whether it ended so long ago that the coordinator has kept only how. Then `output` is None because there never
-    was one: an output that is gone is an `OutputPurgedError`.
-    """
+    """Whether retention has removed the details. A saga with an output raises `OutputPurgedError` instead."""
 
 
 @dataclass(frozen=True, slots=True)
 class Compensated:
-    """The saga was rolled back: whatever happened, or may have happened, is undone."""
+    """The saga was rolled back. Every step that may have taken effect was compensated."""
 
     saga_id: str
     """The saga's id."""
     reason: str
-    """Why, in one word: `failure.reason`."""
+    """The same as `failure.reason`."""
     failure: SagaFailure
-    """Why, in full."""
+    """The cause of the rollback."""
     unproven: bool
-    """Whether this end rests on an assumption that no participant has proven."""
+    """Whether this outcome rests on an assumption that no participant confirmed."""
     purged: bool = False
-    """Whether it ended so long ago that the coordinator has kept only how; then `failure.message` is empty."""
+    """Whether retention has removed the details. If so, `failure.message` is empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class CompensationFailed:
-    """The saga rolls back, and nothing can go on without a person."""
+    """The rollback cannot continue without an operator."""
 
     saga_id: str
     """The saga's id."""
     reason: str
-    """Why it rolls back, in one word: `failure.reason`."""
+    """The same as `failure.reason`."""
     failure: SagaFailure
-    """Why it rolls back, in full."""
+    """The cause of the rollback."""
     dead_letters: tuple[OpenDeadLetter, ...]
-    """What the person has to settle, oldest first."""
+    """The open dead letters, oldest first."""

@@ -1,397 +1,300 @@
-"""Carries out calls of the coordinator: each with a deadline, repeated while nobody answers, within a bound.
-
-Turns a failed call of the coordinator into one of our errors, with its reason and what to do now."""
+"""Calls the coordinator for the client and the CLI: deadlines, retries, and translation of gRPC errors."""
 
 from __future__ import annotations
 
 import asyncio
-import random
+import math
 import re
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from datetime import timedelta
-from itertools import chain, repeat
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeVar, cast
 
 import grpc
-from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # it ships no stubs
-from grpc_status import rpc_status  # type: ignore[import-untyped]  # the same
+from google.protobuf.message import DecodeError
+from google.rpc.error_details_pb2 import BadRequest, ErrorInfo, RetryInfo  # type: ignore[import-untyped]  # no py.typed
+from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]  # no py.typed
+from grpc import StatusCode
 
 from amends import errors
+from amends._channel import Backoff, ChannelOptions, open_channel
 from amends._client.notices import Notices
-from amends._client.starts import Starts, lets_frames_pass
-from amends.errors import AmendsError, ClientClosedError, CoordinatorUnavailableError, InvalidAddressError
-from amends.v1 import saga_pb2, saga_service_pb2
+from amends._client.starts import DETAILS, StartBatcher, allows_batching
+from amends.errors import CoordinatorError, CoordinatorUnavailableError
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
-    from datetime import timedelta
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+Detail = TypeVar("Detail", ErrorInfo, BadRequest, RetryInfo)
 
-    from google.protobuf.message import Message
-
-Request = TypeVar("Request", bound="Message")
-Answer = TypeVar("Answer", bound="Message")
-
-CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
-    # We repeat calls ourselves: gRPC's own retries, and those that a resolver may bring, would hide attempts from us.
-    ("grpc.enable_retries", 0),
-    ("grpc.service_config_disable_resolution", 1),
-    # gRPC's own default waits up to two minutes before it sees that a coordinator is back.
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    # Not what its name says: so long may an attempt to connect take, through proxies and to a server that is far away.
-    ("grpc.min_reconnect_backoff_ms", 5_000),
-    ("grpc.max_reconnect_backoff_ms", 2_000),
-    # A saga with all its requests and responses: far above what limits on payloads and steps make likely.
-    ("grpc.max_receive_message_length", 64 * 1024 * 1024),
-    # While calls are open: a stream has no deadline, so only this finds a coordinator whose machine is gone.
-    ("grpc.keepalive_time_ms", 20_000),
-    ("grpc.keepalive_timeout_ms", 10_000),
-)
-
-HOST_AND_PORT = re.compile(r"(?:\[[0-9A-Za-z:.%]+\]|[^\s:/\[\]]+):(?P<port>\d{1,5})")
-RESOLVED_BY_GRPC = ("dns:", "ipv4:", "ipv6:", "unix:", "unix-abstract:", "vsock:", "xds:")
-"""How targets begin that gRPC has a resolver of its own for; what follows is for that resolver to judge."""
-
-FIRST_PAUSE_S = 0.1
-LONGEST_PAUSE_S = 2.0
-
-CALL_ENDS = (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.CancelledError)
-"""What gRPC raises where a call has no answer."""
-PASSES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
-"""What repeating can help against."""
+PROBE_WAIT_S = 0.1
+"""The server-side wait of a retried long poll. It is short so that a response arrives before any proxy times out."""
 
 
-def check_target(target: str) -> None:
-    """Refuses what can't be a coordinator's address: gRPC itself would look for it at port 443, or for ever.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timeouts:
+    """The deadline of one attempt, and the longest outage that a call and an established watch survive."""
 
-    Raises:
-        InvalidAddressError: it is neither "host:port" nor a target that names its resolver.
+    call_s: float = 10.0
+    unavailable_s: float = 10.0
+    watch_unavailable_s: float = math.inf
+
+
+class Outage:
+    """The retry state of one operation, from its first failure to its next success."""
+
+    def __init__(self, notices: Notices) -> None:
+        self._notices, self._backoff, self._failures = notices, Backoff(), 0
+        self._loop = asyncio.get_running_loop()
+        self._started_s = self._loop.time()
+
+    async def back_off(
+        self, error: CoordinatorUnavailableError, *, limit_s: float = math.inf, deadline_s: float = math.inf
+    ) -> bool:
+        """Sleep before the next attempt. Return False if the outage has lasted `limit_s` or the deadline has passed."""
+        left_s = min(self._started_s + limit_s, deadline_s) - self._loop.time()
+        if left_s <= 0:
+            return False
+        self._failures += 1
+        if self._failures > 1:  # a single failure is routine: proxies close idle calls
+            self._notices.unavailable(error)
+        await asyncio.sleep(min(self._backoff.next_s(error.retry_delay), left_s))
+        return True
+
+
+class Transport:
+    """One connection to a coordinator.
+
+    Every method raises `CoordinatorError` or `ClientClosedError` instead of a gRPC error. The `doing` argument prefixes
+    the error message, as in "starting saga 'order-1042'".
     """
-    # A caller without a type checker may pass an environment variable that isn't set.
-    if isinstance(target, str):  # pyright: ignore[reportUnnecessaryIsInstance]
-        found = HOST_AND_PORT.fullmatch(target)
-        if target.startswith(RESOLVED_BY_GRPC) or (found is not None and 0 < int(found["port"]) < 65_536):
-            return
-    raise InvalidAddressError(
-        f"{target!r} is no address of a coordinator: write host:port, for example localhost:7070 or [::1]:7070"
-    )
-
-
-@dataclass(frozen=True, slots=True)
-class Bounds:
-    """How long calls may take."""
-
-    call_timeout_s: float
-    """Deadline of one attempt."""
-    unavailable_timeout_s: float
-    """How long a call is repeated while the coordinator is unavailable."""
-
-
-class Pauses:
-    """The growing pauses between attempts; half of each is chance, so that many clients don't come back at once."""
-
-    def __init__(self) -> None:
-        self._next_s = FIRST_PAUSE_S
-
-    def next_s(self, asked_for: timedelta | None = None) -> float:
-        """The next pause in seconds; what the coordinator asked for, where it did, up to the longest pause."""
-        pause_s = self._next_s * (0.5 + random.random() / 2)  # spreads load, guards no secret
-        self._next_s = min(self._next_s * 2, LONGEST_PAUSE_S)
-        return min(max(pause_s, asked_for.total_seconds() if asked_for else 0.0), LONGEST_PAUSE_S)
-
-
-class CoordinatorCalls:
-    """Calls one coordinator over one channel."""
 
     def __init__(
         self,
         target: str,
+        timeouts: Timeouts,
         *,
-        credentials: grpc.ChannelCredentials | None,
-        options: Sequence[tuple[str, Any]],  # gRPC's own type: a value is a number, a text or bytes
-        bounds: Bounds,
+        credentials: grpc.ChannelCredentials | None = None,
+        options: ChannelOptions = (),
         channel: grpc.aio.Channel | None = None,
     ) -> None:
-        """A channel that is handed in is used instead of one to the target, and closed like it."""
-        self.target, self.bounds = target, bounds
-        # gRPC takes the last of several options with one name, so a caller's win.
-        all_options = [*CHANNEL_OPTIONS, *options]
-        if channel is not None:
-            self._channel = channel
-        elif credentials is None:
-            self._channel = grpc.aio.insecure_channel(target, options=all_options)
-        else:
-            self._channel = grpc.aio.secure_channel(target, credentials, options=all_options)
-        self._stub = SagaServiceStub(self._channel)
-        self.starts = Starts(self._channel, may_list=channel is None and lets_frames_pass(options))
-        """Chooses the way of each start."""
+        """Open a channel to `target`, or take ownership of `channel`."""
+        overrides = dict(options)
+        self.target, self.timeouts = target, timeouts
+        self.channel = channel or open_channel(target, credentials, overrides.items())
+        self.sagas = SagaServiceStub(self.channel)
+        self.batcher = StartBatcher(self.channel, enabled=channel is None and allows_batching(overrides))
+        self.notices = Notices(partial(self.get, deadline_s=-math.inf))
+        # Without this header, the coordinator omits payloads to fit gRPC's default limit of 4 MiB.
+        limit = overrides.get("grpc.max_receive_message_length", -1)
+        self._metadata = (("amends-max-response-bytes", str(2**31 - 1 if limit < 0 else limit)),)
+        self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
         self._closed = False
-        self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()  # of whatever messages
-        self.notices = Notices(self._look)
-        """Tells why nothing comes."""
 
     async def close(self) -> None:
-        """Closes the channel; calls under way end with `ClientClosedError`."""
+        """Close the channel. Calls in flight raise `ClientClosedError`."""
         self._closed = True
         self.notices.close()
         for stream in self._streams:
-            stream.cancel()  # a channel that is closed leaves its open streams alone
-        await self.starts.close()
-        await self._channel.close()
+            stream.cancel()  # closing the channel does not end open streams
+        await self.batcher.close()
+        await self.channel.close()
+
+    async def call_once(
+        self,
+        rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response],
+        request: Request,
+        *,
+        doing: str = "",
+        timeout_s: float | None = None,
+    ) -> Response:
+        """Make one attempt of a unary call."""
+        timeout_s = timeout_s or self.timeouts.call_s
+        return await self._attempt(lambda: rpc(request, timeout=timeout_s, metadata=self._metadata), doing)
 
     async def call(
         self,
-        rpc: Callable[[SagaServiceStub], grpc.aio.UnaryUnaryMultiCallable[Request, Answer]],
+        rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response],
         request: Request,
         *,
-        doing: str,
-    ) -> Answer:
-        """One call that is safe to repeat, repeated while the coordinator is unavailable.
-
-        Arguments:
-            rpc: which method of the service.
-            request: its request.
-            doing: what it is for, for the errors: "starting saga 'order-1042'".
-
-        Raises:
-            CoordinatorUnavailableError: it was unavailable until the bound was over, or didn't answer in time.
-            CoordinatorError: it refused, with its reason.
-        """
-        timeout_s = self.bounds.call_timeout_s
-        return await self._repeated(repeat(lambda: rpc(self._stub)(request, timeout=timeout_s)), doing=doing)
-
-    def start(
-        self,
-        request: saga_service_pb2.StartSagaRequest,
-        *,
-        trace: Mapping[str, str],
-    ) -> Awaitable[saga_service_pb2.StartSagaResponse]:
-        """Starts a saga, in a list with others where that is the shorter way; repeated and raising like `call`.
-
-        Arguments:
-            request: what to start; its id is chosen.
-            trace: the trace context of whoever starts it, as metadata has it.
-        """
-        wait = request.wait_timeout
-        timeout_s = self.bounds.call_timeout_s + wait.seconds + wait.nanos / 1e9
-
-        def by_call() -> Awaitable[saga_service_pb2.StartSagaResponse]:
-            return self._stub.StartSaga(request, timeout=timeout_s, metadata=tuple(trace.items()))
-
-        def first() -> Awaitable[saga_service_pb2.StartSagaResponse]:
-            return self.starts.carry_out(request, timeout_s=timeout_s, trace=trace, by_call=by_call)
-
-        return self._repeated(chain((first,), repeat(by_call)), doing=f"starting saga {request.saga_id!r}")
-
-    async def _repeated(self, attempts: Iterator[Callable[[], Awaitable[Answer]]], *, doing: str) -> Answer:
-        """One attempt after the other, while the coordinator is unavailable and the bound isn't over."""
-        give_up_at = asyncio.get_running_loop().time() + self.bounds.unavailable_timeout_s
-        pauses: Pauses | None = None
+        doing: str = "",
+        deadline_s: float = math.inf,
+    ) -> Response:
+        """Make an idempotent call. Retry it during an outage, but not after `deadline_s` on the loop's clock."""
+        outage = None
         while True:
             try:
-                answer = await next(attempts)()
-            except CALL_ENDS as ended:
-                error = self._told(ended, doing)
-                try:
-                    if error is None:
-                        raise
-                    if not isinstance(error, CoordinatorUnavailableError) or error.status_code not in PASSES:
-                        raise error from ended
-                    pauses = Pauses() if pauses is None else pauses
-                    pause_s = pauses.next_s(error.retry_delay)
-                    if asyncio.get_running_loop().time() + pause_s > give_up_at:
-                        raise error from ended
-                    self.notices.unheard(error)
-                finally:
-                    del error  # or it and what it passes through, requests too, hold each other in memory
-            else:
-                self.notices.heard()
-                return answer
-            await asyncio.sleep(pause_s)
+                return await self.call_once(rpc, request, doing=doing)
+            except CoordinatorUnavailableError as error:
+                outage = outage or Outage(self.notices)
+                if not await outage.back_off(error, limit_s=self._retry_limit_s(error), deadline_s=deadline_s):
+                    raise
 
-    async def attempt(
-        self,
-        rpc: Callable[[SagaServiceStub], grpc.aio.UnaryUnaryMultiCallable[Request, Answer]],
-        request: Request,
-        *,
-        doing: str,
-        timeout_s: float | None = None,
-    ) -> Answer:
-        """One attempt of a call, within `timeout_s` or the usual deadline; raises like `call`."""
-        timeout_s = self.bounds.call_timeout_s if timeout_s is None else timeout_s
-        with self._telling(doing):
-            answer = await rpc(self._stub)(request, timeout=timeout_s)
-        self.notices.heard()
-        return answer
+    async def pages(
+        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, *, doing: str = ""
+    ) -> AsyncGenerator[Response]:
+        """Yield each page of a list RPC. This advances `request.page_token`."""
+        while True:
+            page: Any = await self.call(rpc, request, doing=doing)
+            yield page
+            if not page.next_page_token:
+                return
+            cast("Any", request).page_token = page.next_page_token
+
+    async def get(self, saga_id: str, *, deadline_s: float = math.inf) -> Saga:
+        """Fetch a saga with its intents and dead letters."""
+        request, doing = GetSagaRequest(saga_id=saga_id), f"getting saga {saga_id!r}"
+        return (await self.call(self.sagas.GetSaga, request, doing=doing, deadline_s=deadline_s)).saga
+
+    async def start(
+        self, request: StartSagaRequest, trace: Mapping[str, str], *, waits: bool = False, deadline_s: float = math.inf
+    ) -> StartSagaResponse:
+        """Start a saga. The request must have a saga id, which makes retries safe.
+
+        Args:
+            request: A retry shortens its `wait_timeout`.
+            trace: W3C trace context and baggage headers.
+            waits: The caller will wait for the outcome. Once the saga may have started, only the deadline ends retries.
+            deadline_s: When to stop retrying, on the loop's clock.
+        """
+        wait, doing = request.wait_timeout, f"starting saga {request.saga_id!r}"
+        timeout_s = self.timeouts.call_s + wait.seconds + wait.nanos / 1e9
+
+        def unary() -> Awaitable[StartSagaResponse]:
+            return self.sagas.StartSaga(request, timeout=timeout_s, metadata=(*self._metadata, *trace.items()))
+
+        batched = partial(self.batcher.start, request, timeout_s=timeout_s, trace=trace, unary=unary)
+        outage, maybe_started = None, False
+        while True:
+            try:
+                return await self._attempt(unary if outage else batched, doing)
+            except CoordinatorUnavailableError as error:
+                outage = outage or Outage(self.notices)
+                maybe_started |= error.reason != "NO_COORDINATOR"
+                limit_s = math.inf if waits and maybe_started else self._retry_limit_s(error)
+                if not await outage.back_off(error, limit_s=limit_s, deadline_s=deadline_s):
+                    raise
+            if request.HasField("wait_timeout"):
+                wait.FromMilliseconds(int(PROBE_WAIT_S * 1_000))
 
     async def stream(
-        self,
-        rpc: Callable[[SagaServiceStub], grpc.aio.UnaryStreamMultiCallable[Request, Answer]],
-        request: Request,
-        *,
-        doing: str,
-    ) -> AsyncGenerator[Answer]:
-        """One attempt of a call that is answered by a stream, for as long as that lasts; raises like `call`. To be
-        closed by whoever asked for it.
-        """
-        with self._telling(doing):
-            answers = rpc(self._stub)(request)
-            self._streams.add(answers)
-            try:
-                while (answer := await answers.read()) is not grpc.aio.EOF:
-                    self.notices.heard()
-                    yield cast("Answer", answer)  # it is one, since it isn't the end
-            finally:
-                self._streams.discard(answers)
-                answers.cancel()
-
-    @contextmanager
-    def _telling(self, doing: str) -> Generator[None]:
-        """Turns whatever a call ends with into one of our errors."""
+        self, rpc: grpc.aio.UnaryStreamMultiCallable[Request, Response], request: Request, *, doing: str
+    ) -> AsyncGenerator[Response]:
+        """Make one attempt of a server-streaming call. The caller must close the generator."""
+        if self._closed:
+            raise _closed_error(doing)
+        call = rpc(request, metadata=self._metadata)
+        self._streams.add(call)
         try:
-            yield
-        except CALL_ENDS as ended:
-            error = self._told(ended, doing)
-            try:
-                if error is None:
-                    raise
-                raise error from ended
-            finally:
-                del error  # as above
+            while (response := await self._attempt(call.read, doing)) is not grpc.aio.EOF:
+                yield cast("Response", response)
+        finally:
+            self._streams.discard(call)
+            call.cancel()
 
-    def _told(self, ended: BaseException, doing: str) -> AmendsError | None:
-        """What the caller is told of how a call ended; None: it was cancelled itself."""
-        if isinstance(ended, grpc.aio.AioRpcError):
-            return coordinator_error(ended, target=self.target, doing=doing)
-        if isinstance(ended, asyncio.CancelledError):
-            task = asyncio.current_task()
-            # gRPC cancels the calls of a channel that is closed; nobody cancelled this task then.
-            if not self._closed or task is None or task.cancelling():
-                return None
-        return ClientClosedError(_closed_while(doing))
+    def _error_prefix(self, doing: str) -> str:
+        return f"{doing}: "
 
-    async def _look(self, saga_id: str) -> saga_pb2.Saga:
-        request = saga_service_pb2.GetSagaRequest(saga_id=saga_id)
-        return (await self.attempt(lambda stub: stub.GetSaga, request, doing=f"looking at saga {saga_id!r}")).saga
+    def _retry_limit_s(self, error: CoordinatorUnavailableError) -> float:
+        return 0.0 if error.status_code is StatusCode.DEADLINE_EXCEEDED else self.timeouts.unavailable_s
+
+    async def _attempt(self, send: Callable[[], Awaitable[Response]], doing: str) -> Response:
+        task = asyncio.current_task()
+        assert task is not None
+        cancellations = task.cancelling()
+        try:
+            response = await send()
+        except grpc.aio.AioRpcError as error:
+            # Keep the new error out of local variables: a reference cycle would keep the request in memory.
+            raise _translate(error, self.target, self._error_prefix(doing)) from error
+        except (grpc.aio.UsageError, asyncio.CancelledError) as error:
+            if not self._closed:
+                raise
+            raise _closed_error(doing) from error  # gRPC cancels the calls of a closed channel
+        finally:
+            # gRPC swallows a cancellation that arrives just as the call ends.
+            if task.cancelling() > cancellations:
+                raise asyncio.CancelledError
+        self.notices.available()
+        return response
 
 
-def _closed_while(doing: str) -> str:
-    return f"{doing}: the client was closed meanwhile; sagas go on without it, ask again with an open one"
+def _closed_error(doing: str) -> errors.ClientClosedError:
+    return errors.ClientClosedError(f"{doing}: the client was closed; started sagas keep running")
 
 
-if TYPE_CHECKING:
-    from google.protobuf import any_pb2
-
-DOMAIN = "amends"
-
-# What to do is said here where the coordinator's own message doesn't.
-_BY_REASON: dict[str, tuple[type[errors.CoordinatorError], str]] = {
-    "INVALID_REQUEST": (errors.InvalidRequestError, "Correct the named fields."),
-    "INVALID_PAYLOAD": (errors.InvalidRequestError, "Send a message of the type that the definition names."),
-    "INVALID_DEFINITION": (errors.InvalidDefinitionError, "Correct the saga at the named paths and start it again."),
-    "SAGA_NOT_FOUND": (errors.SagaNotFoundError, ""),
-    "DEFINITION_NOT_FOUND": (
-        errors.DefinitionNotFoundError,
-        "",
-    ),
-    "SAGA_ID_IN_USE": (errors.SagaIdInUseError, ""),
-    "PAST_POINT_OF_NO_RETURN": (errors.PastPointOfNoReturnError, ""),
-    "LEDGER_UNAVAILABLE": (errors.CoordinatorUnavailableError, ""),
-    "STOPPING": (errors.CoordinatorUnavailableError, ""),
-    "TOO_MANY_WATCHERS": (
-        errors.CoordinatorError,
-        "Wait for ends with `SagaHandle.wait`, or watch fewer sagas at once.",
-    ),
-    "NOT_YET": (errors.NotYetError, "Use a release of the coordinator that carries it out."),
-    "COORDINATOR_FAULT": (errors.CoordinatorError, ""),
+_ERROR_TYPES: dict[str, type[CoordinatorError]] = {
+    "INVALID_REQUEST": errors.InvalidRequestError,
+    "INVALID_PAYLOAD": errors.InvalidRequestError,
+    "INVALID_DEFINITION": errors.InvalidDefinitionError,
+    "SAGA_NOT_FOUND": errors.SagaNotFoundError,
+    "DEFINITION_NOT_FOUND": errors.DefinitionNotFoundError,
+    "SAGA_ID_IN_USE": errors.SagaIdInUseError,
+    "PAST_POINT_OF_NO_RETURN": errors.PastPointOfNoReturnError,
+    "LEDGER_UNAVAILABLE": CoordinatorUnavailableError,
+    "STOPPING": CoordinatorUnavailableError,
+    "NO_COORDINATOR": CoordinatorUnavailableError,
+    "NO_ANSWER": CoordinatorUnavailableError,
+    "NOT_A_COORDINATOR": errors.NotACoordinatorError,
+    "NOT_YET": errors.NotYetError,
+}
+_ADVICE = {
+    "INVALID_REQUEST": "Correct the named fields.",
+    "INVALID_PAYLOAD": "Send a message of the type that the definition names.",
+    "INVALID_DEFINITION": "Correct the saga at the named paths and start it again.",
+    "TOO_MANY_WATCHERS": "Use `SagaHandle.wait`, or watch fewer sagas at once.",
+    "NO_ANSWER": "The request may have taken effect. It is safe to retry.",
+    "NOT_A_COORDINATOR": "Check that an amends coordinator of this release listens at that address.",
+    "NOT_YET": "Upgrade the coordinator to a release that supports this request.",
 }
 
-
-@dataclass(slots=True)
-class _Details:
-    """What the standard details of a status say."""
-
-    reason: str = ""
-    fields: list[errors.FieldFault] = field(default_factory=list[errors.FieldFault])
-    retry_delay: timedelta | None = None
+# gRPC reveals the origin of a status only in its message.
+_NOT_CONNECTED = re.compile(r"failed to connect to all addresses|DNS resolution failed|errors resolving")
+_HTTP_STATUS = re.compile(r"http2 header with status: (\d+)")
+_PERMANENT_HTTP_STATUSES = ("400", "401", "403", "413", "431")
+"""Every other status is retried. That includes 404, which nginx sends on a timeout if its error page is missing."""
+_INTERRUPTED = (StatusCode.UNAVAILABLE, StatusCode.CANCELLED, StatusCode.INTERNAL, StatusCode.UNKNOWN)
 
 
-def coordinator_error(failed: grpc.aio.AioRpcError, *, target: str, doing: str) -> errors.CoordinatorError:
-    """The error for a call that failed.
-
-    Arguments:
-        failed: what gRPC raised.
-        target: the coordinator's address, as the client was given it.
-        doing: what the call was for, for example "starting saga 'order-1042'".
-    """
-    details = _read_details(failed)
-    if not details.reason:
-        return _without_reason(failed, target=target, doing=doing)
-    kind, what_to_do = _BY_REASON.get(details.reason, (errors.CoordinatorError, ""))
-    return kind(
-        f"{doing}: {failed.details() or 'the coordinator gave no message'}",
-        reason=details.reason,
-        status_code=failed.code(),
-        fields=details.fields,
-        what_to_do=what_to_do,
-        retry_delay=details.retry_delay,
+def _translate(error: grpc.aio.AioRpcError, target: str, prefix: str) -> CoordinatorError:
+    message = text = error.details() or "no message"
+    reason = next((info.reason for info in _details(error, ErrorInfo) if info.domain == "amends"), "")
+    if not reason:
+        reason, message = _classify(error.code(), text, target)
+    violations = [each for detail in _details(error, BadRequest) for each in detail.field_violations]
+    return _ERROR_TYPES.get(reason, CoordinatorError)(
+        prefix + message,
+        reason=reason,
+        status_code=error.code(),
+        fields=[errors.FieldFault(each.field, each.description) for each in violations],
+        what_to_do=f"gRPC says: {text}" if reason == "NO_COORDINATOR" else _ADVICE.get(reason, ""),
+        retry_delay=next((info.retry_delay.ToTimedelta() for info in _details(error, RetryInfo)), None),
     )
 
 
-def _without_reason(failed: grpc.aio.AioRpcError, *, target: str, doing: str) -> errors.CoordinatorError:
-    code, text = failed.code(), failed.details() or "no message"
-    if code is grpc.StatusCode.UNAVAILABLE:
-        return errors.CoordinatorUnavailableError(
-            f"{doing}: no coordinator answers at {target}; start one with `amends dev` or check the address",
-            reason="NO_COORDINATOR",
-            status_code=code,
-            what_to_do=f"gRPC says: {text}",
-        )
-    if code is grpc.StatusCode.CANCELLED:
-        # It came from the other end: a client that cancels a call itself hears nothing of it any more.
-        return errors.CoordinatorUnavailableError(
-            f"{doing}: the coordinator at {target} stopped before it had answered",
-            reason="NO_ANSWER",
-            status_code=code,
-            what_to_do="It may have done it all the same; doing it again is safe.",
-        )
-    if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return errors.CoordinatorUnavailableError(
-            f"{doing}: the coordinator at {target} did not answer in time",
-            reason="NO_ANSWER",
-            status_code=code,
-            what_to_do="It may have done it all the same; doing it again is safe.",
-        )
-    if code is grpc.StatusCode.UNIMPLEMENTED:
-        return errors.NotACoordinatorError(
-            f"{doing}: what listens at {target} doesn't know this request ({text})",
-            reason="NOT_A_COORDINATOR",
-            status_code=code,
-            what_to_do="Check that an amends coordinator of this release listens at that address.",
-        )
-    return errors.CoordinatorError(f"{doing}: {text}", reason="UNKNOWN", status_code=code)
+def _classify(code: StatusCode, text: str, target: str) -> tuple[str, str]:
+    """Return a reason and a message for a status from gRPC or a proxy. The coordinator's own errors have a reason."""
+    http = _HTTP_STATUS.search(text)
+    if code is StatusCode.UNAVAILABLE and _NOT_CONNECTED.search(text):
+        return "NO_COORDINATOR", f"no coordinator answers at {target}; start one with `amends dev` or check the address"
+    if code is StatusCode.DEADLINE_EXCEEDED:
+        return "NO_ANSWER", f"the coordinator at {target} did not answer in time"
+    if http and http[1] in _PERMANENT_HTTP_STATUSES:
+        return "UNKNOWN", f"a proxy at {target} rejected the request with HTTP {http[1]}"
+    if http or code in _INTERRUPTED or "RST_STREAM" in text:
+        return "NO_ANSWER", f"the call to {target} was interrupted ({text})"
+    if code is StatusCode.UNIMPLEMENTED:
+        return "NOT_A_COORDINATOR", f"the server at {target} is not an amends coordinator, or is too old ({text})"
+    return "UNKNOWN", f"the call to {target} failed with {code.name}: {text}"
 
 
-def _read_details(failed: grpc.aio.AioRpcError) -> _Details:
-    found = _Details()
-    try:
-        # Made for synchronous calls, but it reads what this exception has too; the one for aio wants the call itself.
-        found_status = cast("object", rpc_status.from_call(failed))  # pyright: ignore[reportUnknownMemberType, reportArgumentType]
-    except ValueError:
-        # The details contradict the status: whoever sent this, it wasn't a coordinator of ours.
-        return found
-    status = cast("status_pb2.Status | None", found_status)
-    for detail in status.details if status is not None else ():
-        _read_detail(detail, found)
-    return found
-
-
-def _read_detail(detail: any_pb2.Any, found: _Details) -> None:
-    info, bad, retry = error_details_pb2.ErrorInfo(), error_details_pb2.BadRequest(), error_details_pb2.RetryInfo()
-    if detail.Unpack(info) and info.domain == DOMAIN:
-        found.reason = info.reason
-    elif detail.Unpack(bad):
-        found.fields += [errors.FieldFault(fault.field, fault.description) for fault in bad.field_violations]
-    elif detail.Unpack(retry):
-        found.retry_delay = retry.retry_delay.ToTimedelta()
+def _details(error: grpc.aio.AioRpcError, kind: type[Detail]) -> Iterator[Detail]:
+    for key, value in error.trailing_metadata() or ():
+        if key == DETAILS and isinstance(value, bytes):
+            with suppress(DecodeError):
+                for packed in Status.FromString(value).details:
+                    if packed.Unpack(detail := kind()):
+                        yield detail

@@ -1,4 +1,4 @@
-"""The entrance of the command line `amends`: loads it, or says in one sentence what is missing."""
+"""The entry point of the `amends` command."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ EXTRA_MODULES = {"rich", "typer"}
 
 
 def main() -> int:
-    """Run the command that the process was started with; the exit code."""
-    # Ctrl-C while the command is still loading ends it without a traceback.
-    interrupted = signal.signal(signal.SIGINT, signal.SIG_DFL)
+    """Run the command in `sys.argv` and return its exit code."""
+    # Ctrl-C during the imports should exit without a traceback.
+    previous_handler = signal.signal(signal.SIGINT, signal.SIG_DFL)
     try:
         from amends.cli.app import run
     except ModuleNotFoundError as error:
         if (error.name or "").split(".")[0] not in EXTRA_MODULES:
             raise
-        sys.stderr.write("the command line needs its extra: pip install 'amends[cli]'\n")
+        sys.stderr.write('The amends command needs the cli extra. In a checkout, run: pip install ".[cli]"\n')
         return 1
     finally:
-        signal.signal(signal.SIGINT, interrupted)
+        signal.signal(signal.SIGINT, previous_handler)
     return run()

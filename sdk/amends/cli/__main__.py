@@ -1,4 +1,4 @@
-"""`python -m amends.cli`: the command line where no script of it is on the path."""
+"""Supports `python -m amends.cli`."""
 
 from __future__ import annotations
 

@@ -1,150 +1,123 @@
-"""Speaks to a coordinator over its public API and turns every way in which that can fail into plain words."""
+"""Connects commands to the coordinator through the SDK's transport, and adds CLI advice to its errors."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import AsyncGenerator, Iterator
-from contextlib import asynccontextmanager
-from typing import Annotated, TypeVar
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+from typing import Annotated
 
 import grpc
 import typer
-from google.protobuf.message import DecodeError
-from google.rpc.error_details_pb2 import BadRequest, ErrorInfo  # type: ignore[import-untyped]  # has no py.typed
-from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]  # has no py.typed
 
-from amends._client.transport import CHANNEL_OPTIONS
+from amends._channel import check_target
+from amends._client.transport import Request, Response, Timeouts, Transport
 from amends._formats import cut
 from amends.cli.errors import CommandError
+from amends.errors import CoordinatorError, InvalidAddressError
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
-from amends.v1.saga_service_pb2_grpc import SagaServiceStub
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import ListSagasRequest
 
-# A call that isn't answered for so long is given up; waiting for a saga's end adds to it.
 CALL_TIMEOUT_S = 10.0
-HOST_AND_PORT = re.compile(r"(?:\[[0-9A-Fa-f:.%]+\]|[^\s:/\[\]]+):(?P<port>\d{1,5})")
-RESOLVED_BY_GRPC = ("dns:", "ipv4:", "ipv6:", "unix:")
-LOOPBACK = ("localhost:", "127.", "[::1]:")
-BROKEN_OFF = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
-"""How calls end that nobody answered: the coordinator may have done it, and may be back soon."""
+MAX_PAGE_SIZE = 1_000
+DEFAULT_COORDINATOR = "localhost:7070"
+Coordinator = Annotated[
+    str, typer.Option(envvar="AMENDS_COORDINATOR", metavar="HOST:PORT", help="Address of the coordinator.")
+]
 
+SET_ADDRESS = "Set the address with --coordinator or AMENDS_COORDINATOR."
+TRANSPORT_ADVICE = {
+    "NO_COORDINATOR": SET_ADDRESS,
+    "NOT_A_COORDINATOR": SET_ADDRESS,
+    "NO_ANSWER": "The request may have taken effect. Check the coordinator's health, then try again.",
+    "UNKNOWN": "Check the address, then the logs of the coordinator and of any proxy.",
+}
 ADVICE = {
-    "INVALID_PAYLOAD": "Send what the definition's input type describes.",
-    "SAGA_NOT_FOUND": "`amends saga list` shows those there are.",
-    "DEFINITION_NOT_FOUND": "The program that uses a definition registers it: check the name, or run that first.",
-    "DEAD_LETTER_NOT_FOUND": "`amends deadletter list` shows those there are; also check the coordinator's address.",
-    "DEAD_LETTER_CLOSED": "`amends saga get` shows how the saga stands.",
-    "NOTHING_TO_REPEAT": "Find out what became of it, then `amends deadletter resolve`.",
-    "RETRY_OUT_OF_ORDER": "`amends saga get` shows what is left; settle the newest step first.",
-    "KEY_EXPIRED": "Find out what became of it, then `amends deadletter resolve`; --force calls it all the same.",
-    "RESPONSE_REQUIRED": "Give it with --response JSON.",
-    "ACTION_HAPPENED": "`amends saga get` shows how the saga stands.",
+    "INVALID_PAYLOAD": "Send a message of the type that the definition names.",
+    "SAGA_NOT_FOUND": "List sagas with `amends saga list`.",
+    "DEFINITION_NOT_FOUND": "Check the name, or register the definition with `amends definition apply`.",
+    "DEAD_LETTER_NOT_FOUND": "List dead letters with `amends deadletter list`.",
+    "DEAD_LETTER_CLOSED": "Check the saga with `amends saga get`.",
+    "NOTHING_TO_REPEAT": "Find out whether the call took effect, then run `amends deadletter resolve`.",
+    "RETRY_OUT_OF_ORDER": "Handle the newest step first. `amends saga get` shows the remaining steps.",
+    "KEY_EXPIRED": "Find out whether the call took effect, then run `amends deadletter resolve`, or use --force.",
+    "RESPONSE_REQUIRED": "Pass the response with --response JSON.",
+    "ACTION_HAPPENED": "Check the saga with `amends saga get`.",
     "SAGA_BUSY": "Nothing was changed; try again.",
-    "TOO_MANY_WATCHERS": "`amends saga list` and `amends saga get` show how sagas stand; or try again later.",
-    "LEDGER_UNAVAILABLE": "Nothing was stored; try again.",
-    "STOPPING": "Try again; the next coordinator answers.",
-    "COORDINATOR_FAULT": "The coordinator's log says more.",
+    "TOO_MANY_WATCHERS": "Use `amends saga get`, or try again later.",
+    "LEDGER_UNAVAILABLE": "Try again when the ledger is available.",
+    "STOPPING": "Try again when the coordinator has restarted.",
+    "COORDINATOR_FAULT": "See the coordinator's log for details.",
 }
 
-Coordinator = Annotated[
-    str,
-    typer.Option(envvar="AMENDS_COORDINATOR", metavar="HOST:PORT", help="Address of the coordinator."),
-]
-DEFAULT_COORDINATOR = "localhost:7070"
 
-Detail = TypeVar("Detail", ErrorInfo, BadRequest)
+class Connection(Transport):
+    """A transport to all public services. Calls fail fast, but waits and established watches survive outages."""
 
+    def __init__(self, address: str) -> None:
+        super().__init__(address, Timeouts(call_s=CALL_TIMEOUT_S, unavailable_s=0))
+        self.operator, self.registry = OperatorServiceStub(self.channel), RegistryServiceStub(self.channel)
+        self.notices.warn = partial(typer.echo, err=True)
 
-@asynccontextmanager
-async def sagas_at(address: str) -> AsyncGenerator[SagaServiceStub]:
-    """The saga service of the coordinator at `address`; refused and failed calls leave it as a `CommandError`."""
-    async with _channel_to(address) as channel:
-        yield SagaServiceStub(channel)
+    async def newest_sagas(self, filters: ListSagasRequest, limit: int) -> AsyncGenerator[Saga]:
+        """Yield up to `limit` matching sagas, newest first."""
+        request = ListSagasRequest(page_size=min(limit, MAX_PAGE_SIZE))
+        request.MergeFrom(filters)
+        async with aclosing(self.pages(self.sagas.ListSagas, request)) as pages:
+            async for page in pages:
+                for saga in page.sagas[:limit]:
+                    yield saga
+                if (limit := limit - len(page.sagas)) <= 0:
+                    return
 
-
-@asynccontextmanager
-async def operator_at(address: str) -> AsyncGenerator[OperatorServiceStub]:
-    """The operator service of the coordinator at `address`, in the same way."""
-    async with _channel_to(address) as channel:
-        yield OperatorServiceStub(channel)
-
-
-@asynccontextmanager
-async def participants_at(address: str) -> AsyncGenerator[RegistryServiceStub]:
-    """The registry of participants of the coordinator at `address`, in the same way."""
-    async with _channel_to(address) as channel:
-        yield RegistryServiceStub(channel)
+    def _error_prefix(self, doing: str) -> str:
+        return ""  # the user has just typed the command
 
 
 @asynccontextmanager
-async def _channel_to(address: str) -> AsyncGenerator[grpc.aio.Channel]:
-    target = checked_address(address)
-    proxy = [("grpc.enable_http_proxy", 0)] if target.startswith(LOOPBACK) else []
-    async with grpc.aio.insecure_channel(target, options=[*CHANNEL_OPTIONS, *proxy]) as channel:
-        try:
-            yield channel
-        except grpc.aio.AioRpcError as error:
-            raise CommandError(*explain(error, address)) from error
+async def connect(address: str) -> AsyncGenerator[Connection]:
+    """Open a connection. A `CoordinatorError` that leaves the block becomes a `CommandError`."""
+    try:
+        check_target(address)
+    except InvalidAddressError as error:
+        raise CommandError(str(error), SET_ADDRESS) from error
+    connection = Connection(address)
+    try:
+        yield connection
+    except CoordinatorError as error:
+        raise CommandError(*_explain(error, address)) from error
+    finally:
+        await connection.close()
 
 
-def checked_address(address: str) -> str:
-    """The address, if it can be one."""
-    if address.startswith(RESOLVED_BY_GRPC):
-        return address
-    found = HOST_AND_PORT.fullmatch(address)
-    if found is None or not 0 < int(found["port"]) < 65_536:
-        raise CommandError(
-            f"{cut(address)!r} is no address of a coordinator.",
-            f"Write HOST:PORT, for example {DEFAULT_COORDINATOR}, with --coordinator or in AMENDS_COORDINATOR.",
-        )
-    return address
+def call(
+    address: str,
+    rpc: Callable[[Connection], grpc.aio.UnaryUnaryMultiCallable[Request, Response]],
+    request: Request,
+    *,
+    timeout_s: float | None = None,
+) -> Response:
+    """Connect, make one call, and return its response."""
+
+    async def send() -> Response:
+        async with connect(address) as api:
+            return await api.call_once(rpc(api), request, timeout_s=timeout_s)
+
+    return asyncio.run(send())
 
 
-def reason_of(error: grpc.aio.AioRpcError) -> str:
-    """The `ErrorReason` that the coordinator gave, without its prefix; empty if the answer is not a coordinator's."""
-    for info in _details(error, ErrorInfo):
-        if info.domain == "amends":
-            reason: str = info.reason
-            return reason
-    return ""
-
-
-def explain(error: grpc.aio.AioRpcError, address: str) -> Iterator[str]:
-    """What went wrong, where, and what to do now."""
-    reason, said = reason_of(error), cut(error.details() or "", 2_048)
-    if reason:
-        yield f"the coordinator at {address} refused: {said} ({reason})"
-        for request in _details(error, BadRequest):
-            for violation in request.field_violations:
-                if violation.description in said:
-                    continue  # as it is where there is only one
-                yield f"  {cut(violation.field)}: {cut(violation.description, 512)}"
-        if reason in ADVICE:
-            yield ADVICE[reason]
+def _explain(error: CoordinatorError, address: str) -> Iterator[str]:
+    message = cut(error.message, 2_048)
+    if error.reason in TRANSPORT_ADVICE:
+        yield f"{message} ({cut(error.what_to_do, 512)})" if error.reason == "NO_COORDINATOR" else message
+        yield TRANSPORT_ADVICE[error.reason]
         return
-    match error.code():
-        case grpc.StatusCode.UNAVAILABLE:
-            yield f"no coordinator answers at {address}: {said}"
-            yield "Start one with `amends dev`, or name its address with --coordinator or in AMENDS_COORDINATOR."
-        case grpc.StatusCode.UNIMPLEMENTED:
-            yield f"what answers at {address} is no amends coordinator, or an older one: {said}"
-            yield "Check the address that --coordinator or AMENDS_COORDINATOR names."
-        case grpc.StatusCode.DEADLINE_EXCEEDED:
-            yield f"the coordinator at {address} did not answer in time ({CALL_TIMEOUT_S:g} s)."
-            yield "Check the address and the coordinator's health, then try again."
-        case code:
-            yield f"the call to {address} failed with {code.name}: {said}"
-            yield "Check the address; if it is right, the coordinator's log says more."
-
-
-def _details(error: grpc.aio.AioRpcError, kind: type[Detail]) -> Iterator[Detail]:
-    """The standard details of that kind in an answer; none if they can't be read."""
-    for key, value in error.trailing_metadata():
-        if key == "grpc-status-details-bin" and isinstance(value, bytes):
-            try:
-                for packed in Status.FromString(value).details:
-                    detail = kind()
-                    if packed.Unpack(detail):
-                        yield detail
-            except DecodeError:
-                return
+    yield f"the coordinator at {address} refused: {message} ({error.reason})"
+    for field in error.fields:
+        if field.description not in message:
+            yield f"  {cut(field.path)}: {cut(field.description, 512)}"
+    if error.reason in ADVICE:
+        yield ADVICE[error.reason]

@@ -1,4 +1,4 @@
-"""Errors of the command line: a sentence or two on standard error and exit code 1, never a traceback."""
+"""CLI errors: a short message on standard error and an exit code, never a traceback."""
 
 from __future__ import annotations
 
@@ -7,26 +7,37 @@ from typing import Any
 import typer
 from typer.core import TyperGroup
 
+from amends._formats import cut, escape
+
 USAGE = 2
-"""Exit code of a command that was given what it can't use."""
+"""The exit code for unusable arguments."""
 
 
 class CommandError(Exception):
-    """A command can't do what it was asked to. Its lines say what is wrong, where, and what to do now."""
+    """A command failed. The lines give the cause and the next step. Control characters in them are escaped."""
 
     def __init__(self, *lines: str, exit_code: int = 1) -> None:
-        super().__init__("\n".join(lines))
+        super().__init__(_escape_lines("\n".join(lines)))
         self.exit_code = exit_code
 
 
 class PlainErrors(TyperGroup):
-    """A group of commands that prints a `CommandError` as plain lines."""
+    """A command group that prints a `CommandError` without a traceback."""
 
-    # The context's class belongs to click, which typer ships inside itself or imports, depending on its release.
+    # Some typer releases vendor click, so its context and exception classes have no stable import.
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        for argument in args:
+            if any("\ud800" <= char <= "\udfff" for char in argument):  # protobuf cannot encode these
+                ctx.fail(f"The argument '{cut(argument)}' is not valid UTF-8.")
+        return super().parse_args(ctx, args)
+
     def invoke(self, ctx: Any) -> Any:
-        """Carry out the command that was chosen."""
         try:
             return super().invoke(ctx)
         except CommandError as error:
             typer.echo(str(error), err=True)
             raise typer.Exit(error.exit_code) from error
+
+
+def _escape_lines(text: str) -> str:
+    return "\n".join(map(escape, text.split("\n")))

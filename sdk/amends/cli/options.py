@@ -1,8 +1,4 @@
-"""The options that choose sagas: the same for `saga list` and `saga watch`.
-
-Reads the durations and instants that people write on the command line.
-
-Who uses the command line, and why: what the coordinator keeps in its audit."""
+"""Options that several commands share, and their parsers."""
 
 import functools
 import getpass
@@ -10,55 +6,63 @@ import inspect
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from enum import StrEnum
 from typing import Annotated, Any
 
 import typer
+from google.protobuf.descriptor import EnumDescriptor
 
-from amends._formats import cut
-from amends.cli.errors import CommandError
+from amends._formats import cut, parse_enum
+from amends.cli.errors import USAGE, CommandError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest
 
+DEFAULT_LIMIT = 50
+MAX_DURATION_S = 36_500 * 86_400
+UNITS_S = {
+    **dict.fromkeys(("ms", "millisecond", "milliseconds"), 0.001),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3_600),
+    **dict.fromkeys(("d", "day", "days"), 86_400),
+    **dict.fromkeys(("w", "week", "weeks"), 604_800),
+}
+DURATION_PART = re.compile(r"\s*(\d{1,9}(?:\.\d{1,9})?)\s*([A-Za-z]+)")
+STATES = "running, committed, compensating, compensated or compensation_failed"
 
-class StateName(StrEnum):
-    """The states of a saga, as they are written on the command line."""
-
-    RUNNING = "running"
-    COMMITTED = "committed"
-    COMPENSATING = "compensating"
-    COMPENSATED = "compensated"
-    COMPENSATION_FAILED = "compensation_failed"
+Reason = Annotated[str, typer.Option(metavar="TEXT", help="The reason, for the audit log.", show_default=False)]
 
 
-def chosen(  # noqa: PLR0913, PLR0917 - a command has an argument for each option
-    state: Annotated[list[StateName] | None, typer.Option(help="In this state; may be repeated.")] = None,
-    definition: Annotated[str, typer.Option(metavar="NAME", help="Of the definition of this name.")] = "",
-    definition_version: Annotated[
-        str, typer.Option(metavar="VERSION", help="Of this version of it.", show_default=False)
-    ] = "",
-    label: Annotated[
-        list[str] | None, typer.Option(metavar="KEY=VALUE", help="With this label; may be repeated.")
+def command_group(description: str) -> typer.Typer:
+    return typer.Typer(help=description, no_args_is_help=True, rich_markup_mode=None, add_completion=False)
+
+
+def login_name() -> str:
+    """Return the OS user name for the audit log, or "" if it is unknown. The coordinator does not verify it."""
+    try:
+        return cut(getpass.getuser(), 128)
+    except (KeyError, OSError, ImportError):
+        return ""
+
+
+def _filters(  # noqa: PLR0913, PLR0917 - one argument per option
+    state: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help=f"In this state: {STATES}. Repeatable.")
     ] = None,
+    definition: Annotated[str, typer.Option(metavar="NAME", help="With this definition name.")] = "",
+    definition_version: Annotated[str, typer.Option(metavar="VERSION", help="With this definition version.")] = "",
+    label: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="With this label. Repeatable.")] = None,
     attention: Annotated[bool, typer.Option("--attention", help="With an open dead letter.")] = False,
-    unproven: Annotated[bool, typer.Option("--unproven", help="Whose end no participant has proven.")] = False,
-    owed: Annotated[bool, typer.Option("--owed", help="That still owe compensations.")] = False,
+    unproven: Annotated[bool, typer.Option("--unproven", help="With an outcome that rests on an assumption.")] = False,
+    owed: Annotated[bool, typer.Option("--owed", help="With compensations left to run.")] = False,
     participant: Annotated[str, typer.Option(metavar="NAME", help="With a step that this participant serves.")] = "",
-    since: Annotated[str, typer.Option(metavar="TIME", help="Started then or later: 2h (ago), 2026-11-30.")] = "",
-    until: Annotated[str, typer.Option(metavar="TIME", help="Started then or earlier.")] = "",
-    updated_since: Annotated[str, typer.Option(metavar="TIME", help="Written last then or later.")] = "",
-    updated_until: Annotated[str, typer.Option(metavar="TIME", help="Written last then or earlier.")] = "",
-    stalled_for: Annotated[
-        str, typer.Option(metavar="DURATION", help="That haven't got on for so long: 5m, 1h30m.")
-    ] = "",
+    since: Annotated[str, typer.Option(metavar="TIME", help="Started at or after TIME: 2h (ago), 2026-11-30.")] = "",
+    until: Annotated[str, typer.Option(metavar="TIME", help="Started at or before TIME.")] = "",
+    updated_since: Annotated[str, typer.Option(metavar="TIME", help="Last updated at or after TIME.")] = "",
+    updated_until: Annotated[str, typer.Option(metavar="TIME", help="Last updated at or before TIME.")] = "",
+    stalled_for: Annotated[str, typer.Option(metavar="DURATION", help="No progress for this long: 5m, 1h30m.")] = "",
 ) -> ListSagasRequest:
-    """What to ask for; each option leaves out what it doesn't name.
-
-    Raises:
-        CommandError: an option can't be read.
-    """
     request = ListSagasRequest(
-        states=[Saga.State.Value(f"STATE_{name.upper()}") for name in state or []],
+        states=[read_enum("--state", Saga.State.DESCRIPTOR, name) for each in state or [] for name in each.split(",")],
         definition_name=definition,
         definition_version=definition_version,
         labels=read_labels(label or []),
@@ -68,13 +72,12 @@ def chosen(  # noqa: PLR0913, PLR0917 - a command has an argument for each optio
         participant=participant,
     )
     now = datetime.now(UTC)
-    times = (
+    for field, option, text in (
         (request.earliest_create_time, "--since", since),
         (request.latest_create_time, "--until", until),
         (request.earliest_update_time, "--updated-since", updated_since),
         (request.latest_update_time, "--updated-until", updated_until),
-    )
-    for field, option, text in times:
+    ):
         if text:
             field.FromDatetime(read_instant(option, text, now))
     if stalled_for:
@@ -82,102 +85,68 @@ def chosen(  # noqa: PLR0913, PLR0917 - a command has an argument for each optio
     return request
 
 
-# `...`: typer gives a command what its options say by their names, and no checker knows them.
-def filtered(command: Callable[..., None]) -> Callable[..., None]:
-    """Gives a command the options of `chosen`; what they choose becomes its first argument."""
-    options = inspect.signature(chosen).parameters
+def with_filters(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the saga filter options to a command, which receives a `ListSagasRequest` as its first argument."""
+    options = inspect.signature(_filters).parameters
     own = list(inspect.signature(command).parameters.values())[1:]
 
-    # Any: the values of the options, which typer has checked.
     @functools.wraps(command)
-    def run(**given: Any) -> None:
-        request = chosen(**{name: given.pop(name) for name in options})
-        command(request, **given)
+    def run(**values: Any) -> None:
+        request = _filters(**{name: values.pop(name) for name in options})
+        command(request, **values)
 
-    # What typer reads the command's options from.
+    # typer builds the options from the signature and the annotations.
     parameters = [each.replace(kind=inspect.Parameter.KEYWORD_ONLY) for each in (*options.values(), *own)]
     vars(run)["__signature__"] = inspect.Signature(parameters)
     run.__annotations__ = {each.name: each.annotation for each in parameters}
     return run
 
 
-def is_empty(request: ListSagasRequest) -> bool:
-    """Whether no option was given: every saga is asked for."""
-    return not request.ByteSize()
+def read_enum(option: str, kind: EnumDescriptor, text: str) -> Any:
+    """Parse a value of the enum `kind`, in any form that the CLI prints."""
+    try:
+        return parse_enum(kind, text)
+    except ValueError as error:
+        raise CommandError(f"Invalid {option}: {error}.", exit_code=USAGE) from error
 
 
 def read_labels(pairs: list[str]) -> dict[str, str]:
-    """Labels from KEY=VALUE.
-
-    Raises:
-        CommandError: one is none, or is given twice.
-    """
+    """Parse KEY=VALUE pairs."""
     labels: dict[str, str] = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
         if not key or not equals:
-            raise CommandError(f"--label {cut(pair)!r} is no label: write KEY=VALUE.")
-        if key in labels:
-            raise CommandError(f"--label {cut(key)} is given twice; a saga has one value for each.")
-        labels[key] = value
+            raise CommandError(f"Invalid --label {cut(pair)!r}: expected KEY=VALUE.")
+        if labels.setdefault(key, value) != value:
+            raise CommandError(f"Invalid --label {cut(pair)!r}: the key already has another value.")
     return labels
 
 
-UNITS = {"ms": "milliseconds", "s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
-PART = re.compile(r"(?P<count>\d{1,9}(?:\.\d{1,6})?)(?P<unit>ms|[smhd])")
-WHOLE = re.compile(rf"(?:{PART.pattern.replace('?P<count>', '?:').replace('?P<unit>', '?:')})+")
-LONGEST = timedelta(days=36_500)
-
-
 def read_duration(option: str, text: str) -> timedelta:
-    """A duration such as "90s", "5m" or "1h30m".
-
-    Raises:
-        CommandError: it is none, or 0.
-    """
-    span = _duration(text)
-    if not span or span > LONGEST:
-        raise CommandError(f"{option} {cut(text)!r} is no duration: write 500ms, 30s, 5m, 2h, 7d or 1h30m.")
-    return span
+    """Parse a positive duration such as "90s", "1h30m" or "2 min 5 s"."""
+    if duration := _duration(text):
+        return duration
+    raise CommandError(f"Invalid {option} {cut(text)!r}: expected a positive duration such as 30s, 5m, 1h30m or 7d.")
 
 
 def read_instant(option: str, text: str, now: datetime) -> datetime:
-    """An instant: as in "2026-11-30", "2026-11-30T08:30" or "2026-11-30T08:30+01:00" (UTC where it doesn't say), or how
-    long before `now` it is, such as "2h".
-
-    Raises:
-        CommandError: it is neither.
-    """
-    if (ago := _duration(text)) is not None and ago <= LONGEST:
+    """Parse an ISO 8601 time, which defaults to UTC, or a duration before `now`."""
+    if (ago := _duration(text.strip().removesuffix(" ago"))) is not None:
         return now - ago
     try:
-        written = datetime.fromisoformat(text)
-    except ValueError:
-        raise CommandError(
-            f"{option} {cut(text)!r} is no time: write 2026-11-30, 2026-11-30T08:30 (UTC), or how long ago it was: 2h."
-        ) from None
-    return written if written.tzinfo is not None else written.replace(tzinfo=UTC)
+        if re.match(r"\s*\d{9}", text):
+            raise ValueError("fromisoformat would read a Unix timestamp as a date")
+        time = datetime.fromisoformat(text.strip().upper().removesuffix(" UTC"))
+        return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
+    except (ValueError, OverflowError):
+        expected = "a time such as 2026-11-30 or 2026-11-30T08:30 (UTC), or an age such as 2h"
+        raise CommandError(f"Invalid {option} {cut(text)!r}: expected {expected}.") from None
 
 
 def _duration(text: str) -> timedelta | None:
-    if WHOLE.fullmatch(text) is None:
+    parts = DURATION_PART.findall(text)
+    known = all(unit.lower() in UNITS_S and unit != "M" for _, unit in parts)  # "M" often means months
+    if not parts or not known or DURATION_PART.sub("", text).strip():
         return None
-    try:
-        return sum(
-            (timedelta(**{UNITS[part["unit"]]: float(part["count"])}) for part in PART.finditer(text)), timedelta()
-        )
-    except OverflowError:
-        return None
-
-
-Reason = Annotated[
-    str, typer.Option("--reason", metavar="TEXT", help="Why, in a few words; kept in the audit.", show_default=False)
-]
-
-
-def login_name() -> str:
-    """The name of the account that runs this; a claim to the coordinator, nobody has proven it. Empty: unknown."""
-    try:
-        return getpass.getuser()[:128]
-    except (KeyError, OSError, ImportError):
-        return ""
+    seconds = sum(float(count) * UNITS_S[unit.lower()] for count, unit in parts)
+    return timedelta(seconds=seconds) if seconds <= MAX_DURATION_S else None

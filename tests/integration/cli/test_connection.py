@@ -13,8 +13,8 @@ import grpc
 import pytest
 from typer.testing import CliRunner
 
+from amends.cli import connection
 from amends.cli.app import app
-from amends.cli.commands import saga
 from tests.integration.cli.api import SagaApi
 
 
@@ -67,10 +67,8 @@ def test_no_coordinator(runner: CliRunner) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         port = listener.getsockname()[1]
     lines = list_at(runner, f"localhost:{port}")
-    assert lines[0].startswith(f"no coordinator answers at localhost:{port}: ")
-    assert lines[1:] == [
-        "Start one with `amends dev`, or name its address with --coordinator or in AMENDS_COORDINATOR."
-    ]
+    assert lines[0].startswith(f"no coordinator answers at localhost:{port}; start one with `amends dev`")
+    assert lines[1:] == ["Set the address with --coordinator or AMENDS_COORDINATOR."]
 
 
 @pytest.mark.parametrize(
@@ -80,8 +78,8 @@ def test_no_coordinator(runner: CliRunner) -> None:
 def test_an_address_that_can_be_none(runner: CliRunner, address: str) -> None:
     """Nothing is tried; the right form is shown."""
     assert list_at(runner, address) == [
-        f"{address!r} is no address of a coordinator.",
-        "Write HOST:PORT, for example localhost:7070, with --coordinator or in AMENDS_COORDINATOR.",
+        f"Invalid coordinator address {address!r}: expected HOST:PORT, such as localhost:7070 or [::1]:7070.",
+        "Set the address with --coordinator or AMENDS_COORDINATOR.",
     ]
 
 
@@ -94,20 +92,20 @@ def test_an_address_in_grpcs_own_form(api: SagaApi, runner: CliRunner) -> None:
 def test_another_grpc_service(runner: CliRunner, other_service: int) -> None:
     """What answers is no coordinator."""
     lines = list_at(runner, f"localhost:{other_service}")
-    assert lines[0].startswith(f"what answers at localhost:{other_service} is no amends coordinator")
-    assert lines[1:] == ["Check the address that --coordinator or AMENDS_COORDINATOR names."]
+    assert lines[0].startswith(f"the server at localhost:{other_service} is not an amends coordinator")
+    assert lines[1:] == ["Set the address with --coordinator or AMENDS_COORDINATOR."]
 
 
 def test_a_web_server(runner: CliRunner, web_server: int) -> None:
     """Neither is one that speaks HTTP/1."""
     lines = list_at(runner, f"localhost:{web_server}")
-    assert lines[0].startswith(f"no coordinator answers at localhost:{web_server}: ")
+    assert lines[0].startswith(f"no coordinator answers at localhost:{web_server}; start one with `amends dev`")
     assert len(lines) == 2
 
 
 def test_silence(runner: CliRunner, silent_port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """No command waits for ever."""
-    monkeypatch.setattr(saga, "CALL_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.2)
     lines = list_at(runner, f"localhost:{silent_port}")
     assert len(lines) == 2
     assert f"localhost:{silent_port}" in lines[0]

@@ -63,10 +63,10 @@ def test_dead_letters_are_counted_by_kind_and_listed(api: SagaApi, runner: CliRu
     lines = done.stdout.splitlines()
     assert lines[0].startswith("  412 of PaymentsService/Void, UNAVAILABLE  BUDGET_SPENT  since 2026-")
     assert lines[1].startswith("    1 of whole sagas  DRIVER_FAILED  since 2026-")
-    assert lines[3].split() == ["DEAD", "LETTER", "SAGA", "CALL", "REASON", "OPENED", "SAID"]
+    assert lines[3].split() == ["DEAD", "LETTER", "SAGA", "CALL", "REASON", "OPENED", "ERROR"]
     assert lines[4].split()[:5] == [LETTER, "order-1043", "authorize", "compensation", "BUDGET_SPENT"]
     assert lines[4].endswith("UNAVAILABLE connection refused")
-    assert done.stderr.startswith("these are the oldest 1; --limit shows more\nwhen you know what happened: `amends ")
+    assert done.stderr.startswith("these are the oldest 1; --limit shows more\nnext: `amends ")
     assert api.verbs == [ListDeadLettersRequest(page_size=1)]
 
 
@@ -92,10 +92,10 @@ def test_no_dead_letters(api: SagaApi, runner: CliRunner) -> None:
         (
             ["deadletter", "retry", LETTER, "--reason", "it is back", "--force"],
             RetryDeadLetterRequest(dead_letter_id=LETTER, reason="it is back", forced=True, claimed_actor="ada"),
-            "closed: it is called again\nsaga order-1043 is COMPENSATING; see how it goes on with",
+            "closed: retrying\nsaga order-1043 is COMPENSATING; see",
         ),
         (
-            ["deadletter", "resolve", LETTER, "did-not-happen", "--reason", "their books"],
+            ["deadletter", "resolve", LETTER, "DID_NOT_HAPPEN", "--reason", "their books"],
             ResolveDeadLetterRequest(
                 dead_letter_id=LETTER,
                 resolution=RESOLUTION_DID_NOT_HAPPEN,
@@ -112,12 +112,12 @@ def test_no_dead_letters(api: SagaApi, runner: CliRunner) -> None:
         (
             ["saga", "run-now", "order-1043"],
             RunSagaNowRequest(saga_id="order-1043", claimed_actor="ada"),
-            "due now; it is COMPENSATING\nwhat is left to decide: `amends deadletter list --saga order-1043`",
+            "due now; it is COMPENSATING\nopen dead letters: `amends deadletter list --saga order-1043`",
         ),
         (
             ["saga", "terminate", "order-1043", "--reason", "harm"],
             TerminateSagaRequest(saga_id="order-1043", reason="harm", claimed_actor="ada"),
-            "terminated; it is COMPENSATING\nwhat is left to decide: `amends deadletter list --saga order-1043`",
+            "terminated; it is COMPENSATING\nopen dead letters: `amends deadletter list --saga order-1043`",
         ),
     ],
 )
@@ -141,8 +141,8 @@ def test_run_now_says_what_only_a_person_moves(api: SagaApi, runner: CliRunner) 
     assert (done.exit_code, done.stderr) == (0, "")
     assert "due now" not in done.stdout
     assert done.stdout.splitlines() == [
-        "saga order-1043: nothing of it waits to be tried again, only for a person; it is COMPENSATION_FAILED",
-        "what is left to decide: `amends deadletter list --saga order-1043`",
+        "saga order-1043: no retries are scheduled; it is COMPENSATION_FAILED",
+        "open dead letters: `amends deadletter list --saga order-1043`",
     ]
 
 
@@ -170,10 +170,10 @@ def test_a_response_is_sent_in_the_methods_type(api: SagaApi, runner: CliRunner,
     assert (sent.shipment_id, request.resolution) == ("s-9", RESOLUTION_HAPPENED)
     wrong = runner.invoke(app, [*command, "--response", '{"shipment": 1}'])
     assert wrong.exit_code == 1
-    assert wrong.stderr.startswith("--response: shipment is no field of shop.shipping.v1.ShipResponse.\nIt has: ")
+    assert wrong.stderr.startswith("--response: field shipment of shop.shipping.v1.ShipResponse: unknown field")
     missing = runner.invoke(app, ["deadletter", "resolve", "order-8/x/action/1", *command[3:], "--response", "{}"])
     assert missing.stderr == (
-        "saga order-8 has no dead letter order-8/x/action/1.\n`amends deadletter list` shows those there are.\n"
+        "saga order-8 has no dead letter order-8/x/action/1.\nList dead letters with `amends deadletter list`.\n"
     )
 
 
@@ -186,7 +186,7 @@ def test_a_refusal_is_a_sentence_with_what_to_do(api: SagaApi, runner: CliRunner
     assert done.exit_code == 1
     assert done.stderr.splitlines() == [
         f"the coordinator at {api.address} refused: the participant may have forgotten the key (KEY_EXPIRED)",
-        "Find out what became of it, then `amends deadletter resolve`; --force calls it all the same.",
+        "Find out whether the call took effect, then run `amends deadletter resolve`, or use --force.",
     ]
 
 

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from amends import CompensationFailed, ParticipantServer, Retry, SagaClient
 from amends.cli.app import app
-from amends.cli.commands.node import playground
+from amends.cli.commands.node import dev_ledger
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.sagas import steps
@@ -151,9 +151,9 @@ def test_a_ledger_that_can_not_be(tmp_path: Path) -> None:
 
 def test_each_forgotten_ledger_has_a_name_of_its_own() -> None:
     """S2: ids that are used again under the next one are other keys to a participant that went on running."""
-    with playground(keep=False, chosen="") as first, playground(keep=False, chosen="") as second:
+    with dev_ledger(keep=False, url="") as first, dev_ledger(keep=False, url="") as second:
         assert first.name != second.name
-    with playground(keep=True, chosen="") as kept_one, playground(keep=False, chosen="memory:") as given:
+    with dev_ledger(keep=True, url="") as kept_one, dev_ledger(keep=False, url="memory:") as given:
         assert (kept_one.name, given.name, given.url) == (None, None, "memory:")
 
 
@@ -161,4 +161,4 @@ def test_two_ledgers_at_once(runner: CliRunner) -> None:
     """--keep and --ledger-url contradict each other."""
     done = runner.invoke(app, ["dev", "--keep", "--ledger-url", "memory:"])
     assert done.exit_code == 1
-    assert done.stderr == "--keep and --ledger-url both say where the ledger is: give one of them.\n"
+    assert done.stderr == "Give either --keep or --ledger-url, not both.\n"

@@ -38,7 +38,7 @@ def test_without_the_cli_extra(module: str) -> None:
     """Plain amends has the script but not its libraries: one sentence and exit 1."""
     done = python(WITHOUT.format(module=module, argv=["amends", "version"]))
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr == "the command line needs its extra: pip install 'amends[cli]'\n"
+    assert done.stderr == 'The amends command needs the cli extra. In a checkout, run: pip install ".[cli]"\n'
 
 
 def test_little_is_loaded() -> None:

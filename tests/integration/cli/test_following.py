@@ -114,10 +114,10 @@ def test_a_terminal_is_drawn_anew_until_ctrl_c(api: SagaApi) -> None:
     """What goes on grows without news; over an outage it stays; Ctrl-C ends it, and the last drawing is left whole."""
     begun = stuck_saga()
     begun.write_count = 1
-    api.changes[begun.saga_id], api.goes_on = [begun, None, begun], {begun.saga_id}
+    api.changes[begun.saga_id], api.goes_on = [begun, None, None, begun], {begun.saga_id}
     with terminal("saga", "get", begun.saga_id, "--follow", "--coordinator", api.address) as shown:
         shown.shows("reconnecting ...")
-        shown.shows("Ctrl-C ends this", times=3)
+        shown.shows("Ctrl-C to stop", times=3)
         shown.process.send_signal(signal.SIGINT)
         assert shown.ended() == 130
     assert "Traceback" not in shown.text
@@ -162,12 +162,12 @@ def test_a_pipe_gets_what_changes(api: SagaApi, runner: CliRunner) -> None:
     """The same lines as `amends saga watch`, over a restart."""
     end = committed_saga()
     first, second, last = changes(end)
-    api.changes[end.saga_id] = [first, None, second, last]
+    api.changes[end.saga_id] = [first, None, None, second, last]
     followed = runner.invoke(app, ["saga", "get", end.saga_id, "--follow", "--coordinator", api.address])
     api.changes[end.saga_id] = changes(end)
     watched = runner.invoke(app, ["saga", "watch", end.saga_id, "--coordinator", api.address])
     assert (followed.exit_code, followed.stdout) == (0, watched.stdout)
-    assert followed.stderr == "the coordinator doesn't answer; reconnecting ...\n"
+    assert followed.stderr == "the coordinator is unavailable; reconnecting ...\n"
 
 
 @pytest.mark.parametrize(("state", "code"), [(Saga.STATE_COMMITTED, 0), (Saga.STATE_COMPENSATED, 1)])
@@ -179,12 +179,12 @@ def test_a_script_gets_a_line_of_json_for_each_change(
     end.state = state
     end.input.Pack(PlaceOrder(sku="teapot"))
     first, second, last = changes(end)
-    api.changes[end.saga_id] = [first, None, second, None, last]
+    api.changes[end.saga_id] = [first, None, None, second, None, None, last]
     done = runner.invoke(app, ["saga", "get", end.saga_id, "--follow", "--json", "--coordinator", api.address])
     shown = [json.loads(line) for line in done.stdout.splitlines()]
     assert [each["writeCount"] for each in shown] == ["1", "2", "3"]
     assert shown[-1]["input"] == {"@type": "type.googleapis.com/shop.orders.v1.PlaceOrder", "sku": "teapot"}
-    assert (done.exit_code, done.stderr) == (code, "the coordinator doesn't answer; reconnecting ...\n" * 2)
+    assert (done.exit_code, done.stderr) == (code, "the coordinator is unavailable; reconnecting ...\n" * 2)
 
 
 async def test_it_is_followed_over_a_restart_of_the_coordinator(tmp_path: Path) -> None:
@@ -197,7 +197,7 @@ async def test_it_is_followed_over_a_restart_of_the_coordinator(tmp_path: Path) 
         async with SagaClient(address) as client:
             await client.start(steps("hold"), ScenarioInput(), saga_id="f-1")
             with terminal("saga", "get", "f-1", "--follow", "--coordinator", address) as shown:
-                await asyncio.to_thread(shown.shows, "Ctrl-C ends this")
+                await asyncio.to_thread(shown.shows, "Ctrl-C to stop")
                 first.process.kill()
                 await asyncio.to_thread(shown.shows, "reconnecting ...")
                 await coordinators.enter_context(dev(tmp_path, *again)).address()

@@ -23,7 +23,7 @@ def test_list_is_one_line_for_each(api: SagaApi, runner: CliRunner) -> None:
     assert done.exit_code == 0, done.stderr
     lines = [line.split() for line in done.stdout.splitlines()]
     assert lines == [
-        ["SAGA", "DEFINITION", "STATE", "PROGRESS", "BEGUN", "TOOK"],
+        ["SAGA", "DEFINITION", "STATE", "PROGRESS", "STARTED", "DURATION"],
         [
             "order-1043",
             "order",
@@ -78,7 +78,7 @@ def test_every_filter_is_sent(api: SagaApi, runner: CliRunner) -> None:
     )
     before = datetime.now(UTC)
     done = runner.invoke(app, ["saga", "list", *options.split(), "--coordinator", api.address])
-    assert (done.exit_code, done.stderr) == (0, "no sagas that all options let through\n")
+    assert (done.exit_code, done.stderr) == (0, "no sagas match the filters\n")
     (sent,) = api.listed
     assert list(sent.states) == [Saga.STATE_RUNNING, Saga.STATE_COMPENSATING]
     assert (sent.definition_name, sent.definition_version) == ("order", "0123456789abcdef")
@@ -106,8 +106,7 @@ def test_what_cannot_be_read_is_named_and_not_sent(api: SagaApi, runner: CliRunn
     """A sentence with the option and an example of what may be written."""
     done = runner.invoke(app, ["saga", "list", option, "soon", "--coordinator", api.address])
     assert (done.exit_code, done.stdout) == (1, "")
-    assert done.stderr.startswith(f"{option} 'soon' is no ")
-    assert ": write " in done.stderr
+    assert done.stderr.startswith(f"Invalid {option} 'soon': expected ")
     assert not api.listed
 
 
@@ -137,3 +136,9 @@ def test_list_as_json_is_a_line_for_each(api: SagaApi, runner: CliRunner) -> Non
     api.sagas.clear()
     nothing = runner.invoke(app, ["saga", "list", "--json", "--coordinator", api.address])
     assert (nothing.exit_code, nothing.stdout, nothing.stderr) == (0, "", "no sagas\n")
+
+
+@pytest.mark.parametrize("name", ["COMPENSATION_FAILED", "STATE_COMPENSATION_FAILED", "compensation-failed"])
+def test_states_are_accepted_as_printed(api, runner, name):
+    runner.invoke(app, ["saga", "list", "--state", f"{name}, Committed", "--coordinator", api.address])
+    assert api.listed[0].states == [Saga.STATE_COMPENSATION_FAILED, Saga.STATE_COMMITTED]

@@ -103,7 +103,7 @@ def test_migrate_what_cannot_be_migrated(runner: CliRunner, url: str) -> None:
     """One plain error without the password."""
     done = runner.invoke(app, ["migrate", "--ledger-url", url])
     assert (done.exit_code, done.stdout) == (1, "")
-    assert done.stderr.startswith("the ledger can't be migrated: ")
+    assert done.stderr.startswith("Cannot migrate the ledger: ")
     assert "secret" not in done.stderr
 
 
@@ -117,4 +117,4 @@ def test_without_the_coordinator_extra(command: str, module: str) -> None:
         [sys.executable, "-c", WITHOUT.format(module=module), command], check=False, capture_output=True, text=True
     )
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr == (f"the coordinator needs its extra (no module {module}): pip install 'amends[coordinator]'\n")
+    assert done.stderr.endswith(f'(no module {module}). In a checkout, run: pip install ".[coordinator]"\n')

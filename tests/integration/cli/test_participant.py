@@ -78,19 +78,19 @@ async def test_added_listed_and_removed(tmp_path: Path, address: str, run: Run) 
     assert (added.exit_code, added.stdout) == (0, f"participant acme at {where} serves:\n  acme.v1.ChargeService\n")
     announce_and_leave(address, leave=False)
     lines = [line.split() for line in (await run("list")).stdout.splitlines()]
-    assert lines[0] == ["PARTICIPANT", "WHERE", "TAKES", "UNTIL", "SERVICES"]
+    assert lines[0] == ["PARTICIPANT", "ADDRESS", "CAPACITY", "LEASE", "SERVICES"]
     assert lines[1] == ["acme", where, "4", "static", "acme.v1.ChargeService"]
     assert [*lines[2][:3], lines[2][-1]] == ["steps", "127.0.0.1:9", "-", "scenario.v1.StepService"]
     first, second = json.loads((await run("list", "--json")).stdout)["participants"]
     assert (first["connection"]["target"], first["connection"]["headers"]) == (where, {"x-tenant": ""})
     assert second["instances"][0]["address"] == "127.0.0.1:9"
-    assert (await run("remove", "acme")).stdout == "participant acme is taken out\n"
+    assert (await run("remove", "acme")).stdout == "participant acme removed\n"
     again = await run("remove", "acme")
     assert (again.exit_code, again.stderr) == (0, "there is no participant acme; nothing was changed\n")
     own = await run("remove", "steps")
     assert (own.exit_code, "announces itself" in own.stderr) == (1, True)
     announce_and_leave(address, leave=True)
-    assert "no process announces it" in (await run("list")).stdout
+    assert "no live instances" in (await run("list")).stdout
 
 
 async def test_refused_and_added_by_a_descriptor_file(tmp_path: Path, run: Run) -> None:
@@ -106,15 +106,15 @@ async def test_refused_and_added_by_a_descriptor_file(tmp_path: Path, run: Run) 
     for arguments, said in (
         (("--target", "127.0.0.1:1"), "127.0.0.1:1 failed the reflection request (UNAVAILABLE"),
         (("--target", "there"), "connection.target: 'there' is not HOST:PORT"),
-        (("--target", "a:1", "--header", "s3cret"), "--header: write KEY=VALUE"),
+        (("--target", "a:1", "--header", "s3cret"), "--header: expected KEY=VALUE"),
         (("--target", "a:1", "--token-file", "t"), "connection.token_file: needs TLS"),
         (("--target", "a:1", "--ca-file", "ca.pem"), "cannot read ca.pem in the coordinator's secrets directory"),
-        (("--target", "a:1", "--descriptors", "gone"), "can't read gone"),
+        (("--target", "a:1", "--descriptors", "gone"), "Cannot read gone"),
         (("--target", "a:1", "--descriptors", str(tmp_path / "empty")), "descriptors: describe no service"),
-        (("--target", "a:1", "--descriptors", str(proto)), "is a proto, no descriptor set.\nGive it with --proto.\n"),
+        (("--target", "a:1", "--descriptors", str(proto)), "is not a descriptor set.\nUse --proto"),
         (
             ("--target", "a:1", "--descriptors", str(junk)),
-            "Make one with protoc --include_imports --descriptor_set_out=F",
+            "protoc --include_imports --descriptor_set_out=F",
         ),
     ):
         done = await run("add", "acme", *arguments)
@@ -125,7 +125,7 @@ async def test_refused_and_added_by_a_descriptor_file(tmp_path: Path, run: Run) 
     assert (listed.exit_code, listed.stderr) == (0, "no participants\n")
     file = tmp_path / "acme.binpb"
     file.write_bytes(files_of(charges_pb2.DESCRIPTOR).SerializeToString())
-    added = await run("add", "acme", "--target", "dns:///nowhere.invalid:443", "--tls", "--descriptors", str(file))
+    added = await run("add", "acme", "--target", "dns:///localhost:1", "--tls", "--descriptors", str(file))
     assert (added.exit_code, added.stdout.splitlines()[1:]) == (0, ["  acme.v1.ChargeService"])
     assert "static, over TLS" in (await run("list")).stdout
     by_proto = await run("add", "tills", "--target", "a:1", "--proto", str(proto), "-I", str(tmp_path))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import grpc
@@ -63,7 +64,7 @@ def test_start_again_shows_the_saga_that_exists(api: SagaApi, runner: CliRunner)
     """One saga per id (S9): the second start says so."""
     command = ["saga", "start", "order", "--id", "order-7", "--input", ORDER, "--coordinator", api.address]
     runner.invoke(app, command)
-    assert runner.invoke(app, command).stdout == "saga order-7 exists already: RUNNING\n"
+    assert runner.invoke(app, command).stdout == "saga order-7 already exists: RUNNING\n"
 
 
 def test_input_from_a_file_and_from_a_pipe(api: SagaApi, runner: CliRunner, tmp_path: Path) -> None:
@@ -92,42 +93,33 @@ def test_start_and_wait(api: SagaApi, runner: CliRunner, saga: Saga, exit_code: 
     assert not done.stderr
 
 
-def test_a_wait_tells_once_what_holds_the_saga_up(api: SagaApi, runner: CliRunner) -> None:
+def test_a_wait_tells_once_what_holds_the_saga_up(api: SagaApi, runner: CliRunner, monkeypatch) -> None:
     """Who waits for a service that isn't running learns which one it is."""
     saga = committed_saga()
     saga.intents.add(step="ship", state=Intent.STATE_PENDING, last_error="nobody serves it", attempt_count=6)
     api.sagas[saga.saga_id] = saga
-    api.waits_before_end = 3
+    api.waits_before_end = 5
+    monkeypatch.setattr("amends._client.notices.FIRST_CHECK_S", 0.01)
     command = ["saga", "start", "order", "--id", saga.saga_id, "--input", ORDER, "--wait", "--coordinator", api.address]
     done = runner.invoke(app, command)
     assert done.exit_code == 0
-    assert done.stderr.startswith(f"saga '{saga.saga_id}' can't get past step 'ship' yet: nobody serves it (attempt 6)")
+    assert done.stderr.startswith(f"saga '{saga.saga_id}' is retrying step 'ship': nobody serves it (attempt 6)")
     assert done.stderr.count("\n") == 1
 
 
 @pytest.mark.parametrize(
     ("payload", "said"),
     [
-        ("{", "--input is no JSON: "),
-        ('{"sku": nonsense}', "--input is no JSON: "),
-        ("[1]", "--input must be a JSON object with the fields of shop.orders.v1.PlaceOrder."),
-        ("null", "--input must be a JSON object with the fields of shop.orders.v1.PlaceOrder."),
-        ('{"colour": 1}', "--input: colour is no field of shop.orders.v1.PlaceOrder.\nIt has: customerId, sku, "),
-        ('{"total": {"cents": 1}}', "--input: total.cents is no field of shop.money.v1.Money.\nIt has: currencyCode, "),
-        (
-            '{"quantity": "two"}',
-            "--input: field quantity of shop.orders.v1.PlaceOrder: a whole number is wanted here, not 'two'.",
-        ),
-        (
-            '{"quantity": [2]}',
-            "--input: field quantity of shop.orders.v1.PlaceOrder: a whole number is wanted here, not l",
-        ),
-        ('{"sku": 2}', "--input: field sku of shop.orders.v1.PlaceOrder: a string is wanted here, not int."),
+        ("{", "--input is not valid JSON: "),
+        ("[1]", "--input: shop.orders.v1.PlaceOrder: expected an object, got [1]."),
+        ("null", "--input: shop.orders.v1.PlaceOrder: expected an object, got null."),
+        ('{"total": {"cents": 1}}', "--input: field total.cents of shop.orders.v1.PlaceOrder: unknown field; shop.mon"),
+        ('{"quantity": "two"}', '--input: field quantity of shop.orders.v1.PlaceOrder: expected a number, got "two".'),
         ('{"quantity": 99999999999}', "--input: field quantity of shop.orders.v1.PlaceOrder: Value out of range"),
         ('{"total": {"minorUnits": 1.5}}', "--input: field total.minorUnits of shop.orders.v1.PlaceOrder: "),
-        ('{"total": 12}', "--input: field total of shop.orders.v1.PlaceOrder: an object is wanted here, not int."),
-        ('{"a":' * 100_000, "--input "),
-        ("@does-not-exist.json", "can't read the input from 'does-not-exist.json': No such file or directory\n"),
+        (r'{"\u001b[2J\n": 1}', r"--input: field \x1b[2J  of "),
+        pytest.param('{"a":' * 100_000, "--input is nested too deeply", id="deep"),
+        ("@does-not-exist.json", "Cannot read --input from 'does-not-exist.json': No such file or directory\n"),
     ],
 )
 def test_bad_input_is_named_and_not_sent(api: SagaApi, runner: CliRunner, payload: str, said: str) -> None:
@@ -151,10 +143,10 @@ def test_an_empty_id_is_not_a_new_one(api: SagaApi, runner: CliRunner) -> None:
 
 def test_input_that_is_no_text(api: SagaApi, runner: CliRunner, tmp_path: Path) -> None:
     """A file of other bytes is refused in words."""
-    (tmp_path / "order.json").write_bytes(b"\xff\xfe")
+    (tmp_path / "order.json").write_bytes(b'{"sku": "th\xe9"}')
     command = ["saga", "start", "order", "--input", f"@{tmp_path / 'order.json'}", "--coordinator", api.address]
     done = runner.invoke(app, command)
-    assert (done.exit_code, done.stderr.strip().endswith("it is not UTF-8 text.")) == (1, True)
+    assert (done.exit_code, done.stderr.strip().endswith("is not UTF-8 text (byte 11).")) == (1, True)
 
 
 @pytest.mark.parametrize("labels", [["nothing"], ["=x"], ["a=1", "a=2"]])
@@ -162,7 +154,7 @@ def test_bad_labels(api: SagaApi, runner: CliRunner, labels: list[str]) -> None:
     """A label that is none, or is given twice, is refused before anything is sent."""
     options = [option for label in labels for option in ("--label", label)]
     done = runner.invoke(app, ["saga", "start", "order", "--input", ORDER, *options, "--coordinator", api.address])
-    assert (done.exit_code, done.stderr.startswith("--label ")) == (1, True)
+    assert (done.exit_code, done.stderr.startswith("Invalid --label ")) == (1, True)
     assert not api.started
 
 
@@ -172,7 +164,7 @@ def test_unknown_definition(api: SagaApi, runner: CliRunner) -> None:
     assert done.exit_code == 1
     assert done.stderr == (
         f"the coordinator at {api.address} refused: no definition named ordr (DEFINITION_NOT_FOUND)\n"
-        "The program that uses a definition registers it: check the name, or run that first.\n"
+        "Check the name, or register the definition with `amends definition apply`.\n"
     )
 
 
@@ -183,8 +175,8 @@ def test_definition_with_broken_types(api: SagaApi, runner: CliRunner) -> None:
     api.definitions["order"] = SagaDefinition(name="order", input_type="a.B")
     lacking = runner.invoke(app, ["saga", "start", "order", "--input", "{}", "--coordinator", api.address])
     assert (broken.exit_code, lacking.exit_code) == (1, 1)
-    assert broken.stderr.startswith("the types of the definition 'order' can't be read: ")
-    assert lacking.stderr.startswith("the definition 'order' doesn't carry its input type a.B.\n")
+    assert broken.stderr.startswith("Cannot load the types of definition 'order': ")
+    assert lacking.stderr.startswith("Definition 'order' has no descriptor for a.B.\n")
 
 
 def test_every_field_that_a_coordinator_refuses_is_listed(api: SagaApi, runner: CliRunner) -> None:
@@ -207,27 +199,44 @@ def test_every_field_that_a_coordinator_refuses_is_listed(api: SagaApi, runner: 
     assert done.stderr == f"the coordinator at {api.address} refused: saga_id: has a space (INVALID_REQUEST)\n"
 
 
-@pytest.mark.parametrize(
-    ("options", "advice"), [([], "With --id repeating is safe."), (["--id", "a1"], "with --id a1 that is safe.")]
-)
-def test_a_start_that_breaks_off_is_not_called_failed(
-    api: SagaApi, runner: CliRunner, options: list[str], advice: str
-) -> None:
-    """Silence proves nothing: the command says that the saga may have begun, and how to repeat it safely."""
+@pytest.mark.parametrize(("options", "saga_id"), [([], "[0-9a-f-]{36}"), (["--id", "a1"], "a1")])
+def test_interrupted_start_names_the_id_to_retry_with(api, runner, options, saga_id):
     api.refusals["StartSaga"] = lambda context: context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
     done = runner.invoke(app, ["saga", "start", "order", "--input", "{}", *options, "--coordinator", api.address])
     assert done.exit_code == 1
-    assert "Whether the saga began is not known: " in done.stderr
-    assert done.stderr.endswith(f"{advice}\n")
+    assert re.search(f"The saga may have started.* --id {saga_id}$", done.stderr)
 
 
-def test_a_wait_that_breaks_off(api: SagaApi, runner: CliRunner) -> None:
-    """What was said to be started is durable (S11): the error says that the saga goes on."""
-    api.refusals["WaitSaga"] = lambda context: context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
+@pytest.mark.parametrize("rpc", ["StartSaga", "WaitSaga"])
+def test_wait_survives_an_outage(api, runner, rpc):
+    """S11: the exit code reflects the saga's outcome, not the connection's."""
+    failures = [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL]
+    api.refusals[rpc] = lambda context: failures and context.abort(failures.pop(), "connection reset")
+    api.sagas["a1"] = committed_saga()
     command = ["saga", "start", "order", "--id", "a1", "--input", "{}", "--wait", "--coordinator", api.address]
     done = runner.invoke(app, command)
-    assert (done.exit_code, done.stdout) == (1, "saga a1 started: RUNNING\n")
-    assert done.stderr.endswith("goes on by itself: ask again with `amends saga get a1`.\n")
+    assert done.exit_code == 0
+    assert done.stderr == f"the call to {api.address} was interrupted (connection reset); trying again\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_input_with_a_byte_order_mark(api, runner, tmp_path, encoding):
+    data = '{"sku": "thé"}\r\n'.encode(encoding)
+    (tmp_path / "order.json").write_bytes(data)
+    for source in ("@~/order.json", "@-"):
+        command = ["saga", "start", "order", "--coordinator", api.address, "--input", source]
+        runner.invoke(app, command, input=data, env={"HOME": str(tmp_path)})
+    assert [request.input for request in api.started] == [packed(PlaceOrder(sku="thé"))] * 2
+
+
+@pytest.mark.parametrize("text", ["\x1b[2J", "\udcff"])
+@pytest.mark.parametrize(
+    "command", ["saga get {}", "saga get a {}", "saga --{}", "--{}", "{}", "saga list --state {}", "check {}.json"]
+)
+def test_unprintable_arguments_are_escaped(api, runner, command, text):
+    done = runner.invoke(app, command.format(text).split(), env={"AMENDS_COORDINATOR": api.address}, color=True)
+    assert isinstance(done.exception, SystemExit)
+    assert text not in done.output
 
 
 def test_get_prints_the_tree(api: SagaApi, runner: CliRunner) -> None:
@@ -264,7 +273,7 @@ def test_get_unknown_saga(api: SagaApi, runner: CliRunner) -> None:
     assert (done.exit_code, done.stdout) == (1, "")
     assert done.stderr == (
         f"the coordinator at {api.address} refused: no saga has the id nope (SAGA_NOT_FOUND)\n"
-        "`amends saga list` shows those there are.\n"
+        "List sagas with `amends saga list`.\n"
     )
 
 

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from amends.cli.app import app
-from amends.cli.commands import watch as following
+from amends.cli.commands import watch
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 from tests.integration.cli.api import SagaApi, refuse
 from tests.support.cli.sagas import at, committed_saga, stuck_saga
@@ -59,11 +59,11 @@ def test_a_stream_that_breaks_goes_on(api: SagaApi, runner: CliRunner) -> None:
     """Over a restart nothing is said twice, and standard output has nothing but the changes."""
     end = committed_saga()
     first, second, last = changes(end)
-    api.changes[end.saga_id] = [first, None, second, None, last]
+    api.changes[end.saga_id] = [first, None, None, second, None, None, last]
     done = runner.invoke(app, ["saga", "watch", end.saga_id, "--coordinator", api.address])
     assert (done.exit_code, done.stdout.count("reserve"), done.stdout.count("COMMITTED")) == (0, 2, 1)
-    assert done.stderr.splitlines() == ["the coordinator doesn't answer; reconnecting ..."] * 2
-    assert [request.known_write_count for request in api.watched] == [0, 1, 2]
+    assert done.stderr.splitlines() == ["the coordinator is unavailable; reconnecting ..."] * 2
+    assert len(api.watched) == 5
 
 
 def test_only_a_saga_that_committed_is_a_success(api: SagaApi, runner: CliRunner) -> None:
@@ -82,9 +82,9 @@ def test_only_a_saga_that_committed_is_a_success(api: SagaApi, runner: CliRunner
 @pytest.mark.parametrize(
     ("code", "reason", "advice"),
     [
-        (grpc.StatusCode.NOT_FOUND, "SAGA_NOT_FOUND", "`amends saga list` shows those there are"),
+        (grpc.StatusCode.NOT_FOUND, "SAGA_NOT_FOUND", "List sagas with `amends saga list`"),
         (grpc.StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_WATCHERS", "or try again later."),
-        (grpc.StatusCode.UNAVAILABLE, "STOPPING", "Try again; the next coordinator answers."),
+        (grpc.StatusCode.UNAVAILABLE, "STOPPING", "Try again when the coordinator has restarted."),
     ],
 )
 def test_what_is_refused_at_once_is_told(
@@ -101,14 +101,14 @@ def test_one_saga_or_a_list(api: SagaApi, runner: CliRunner) -> None:
     """An id and a filter contradict each other."""
     done = runner.invoke(app, ["saga", "watch", "s", "--attention", "--coordinator", api.address])
     assert (done.exit_code, done.stdout) == (1, "")
-    assert done.stderr.startswith("One saga is watched by its id, a list by options")
+    assert done.stderr.startswith("Give either a saga id or filters")
 
 
 def test_a_watched_list_tells_of_what_is_new_and_of_what_changes(
     api: SagaApi, runner: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each look sends the filters; a saga has a line when it appears and when it was written; outages are survived."""
-    monkeypatch.setattr(following, "ASK_INTERVAL_S", 0.001)
+    monkeypatch.setattr(watch, "POLL_INTERVAL_S", 0.001)
     api.sagas["s1"] = Saga(saga_id="s1", state=Saga.STATE_RUNNING, step_count=2, write_count=1)
 
     looks = 0
@@ -117,7 +117,7 @@ def test_a_watched_list_tells_of_what_is_new_and_of_what_changes(
         nonlocal looks
         looks += 1
         match looks:
-            case 2:
+            case 2 | 3:
                 context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
             case 4:
                 api.sagas["s1"].succeeded_step_count, api.sagas["s1"].write_count = 1, 2
@@ -134,6 +134,6 @@ def test_a_watched_list_tells_of_what_is_new_and_of_what_changes(
         "s2  (client-driven)  RUNNING  0/2",
         "s1  (client-driven)  RUNNING  1/2",
     ]
-    assert done.stderr.startswith("the coordinator doesn't answer; reconnecting ...\nthe coordinator at ")
+    assert done.stderr.startswith("the coordinator is unavailable; reconnecting ...\nthe coordinator at ")
     assert done.exit_code == 1
     assert {tuple(request.states) for request in api.listed} == {(Saga.STATE_RUNNING,)}

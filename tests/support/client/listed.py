@@ -21,15 +21,15 @@ class ListingClient(SagaClient):
 
     async def __aenter__(self) -> SagaClient:
         await super().__aenter__()
-        self.starts.least_under_way = 0
+        self.starts.min_in_flight = 0
         self.starts.open()
-        await eventually(lambda: self.starts.is_listing, what="the stream is open")
+        await eventually(lambda: self.starts.is_streaming, what="the stream is open")
         return self
 
     @property
     def starts(self) -> Any:  # private to the SDK, and all of it is looked at here
         """Its starts."""
-        return self._connection().starts
+        return self._connection().batcher
 
 
 class CallingClient(SagaClient):
@@ -37,7 +37,7 @@ class CallingClient(SagaClient):
 
     async def __aenter__(self) -> SagaClient:
         await super().__aenter__()
-        self._connection().starts.least_under_way = 1_000_000
+        self._connection().batcher.min_in_flight = 1_000_000
         return self
 
 
@@ -49,7 +49,7 @@ class ListedContext:
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
         """The trace context, which is all that a start has."""
-        pairs = (("traceparent", self._start.traceparent), ("tracestate", self._start.tracestate))
+        pairs = [(name, getattr(self._start, name)) for name in ("traceparent", "tracestate")]
         return tuple(pair for pair in pairs if pair[1])
 
     def time_remaining(self) -> float:

@@ -9,7 +9,7 @@ from rich.text import Text
 
 from amends._formats import micros
 from amends._timeline import timeline
-from amends.cli.render.bars import DRAWN, PLAIN, Drawing, Glyphs, draw
+from amends.cli.render.bars import ASCII, UNICODE, Drawing, Glyphs, draw
 from amends.v1.saga_pb2 import (
     DIRECTION_ACTION,
     OUTCOME_NOT_SENT,
@@ -41,9 +41,9 @@ authorize ← #3-38         ······┊·····                36.95 s  36
 authorize ← #39                 ┊     ?                 50 ms  unknown
 authorize ← #40                 ┊     ····?             50 ms  unknown
 authorize ← !                   ┊         !╌╌╌╌╌╌╌╌╌   2.40 s  open BUDGET_SPENT
-reserve   ← #1                  ┊             ▓▓▓▓▓>   1.50 s  goes on
+reserve   ← #1                  ┊             ▓▓▓▓▓>   1.50 s  running
 reserve   ← #2                  ┊                              next 00:54:05Z
-█ action  ▓ compensation  · waiting  x rejected  ? unknown  > goes on
+█ action  ▓ compensation  · waiting  x rejected  ? unknown  > running
 ! dead letter  0 at 2026-11-30 00:53:20Z  ┊ shortened
 """
 
@@ -60,7 +60,7 @@ node          |01890a5d-ac96-1           |01890a5d-ac96-2
 """
 
 
-def drawn(saga: Saga, width: int = 80, now_ms: int = 0, glyphs: Glyphs = DRAWN) -> Drawing:
+def drawn(saga: Saga, width: int = 80, now_ms: int = 0, glyphs: Glyphs = UNICODE) -> Drawing:
     """The saga's bars as they are that many milliseconds after it began."""
     return draw(timeline(saga, micros(at(now_ms))), width, glyphs)
 
@@ -71,16 +71,16 @@ def plain(lines: list[Text]) -> str:
 
 
 def with_calls(*calls: Intent) -> Saga:
-    """A saga that goes on, with these rows."""
+    """A saga that running, with these rows."""
     return Saga(saga_id="s", state=Saga.STATE_RUNNING, create_time=at(0), intents=calls)
 
 
 @pytest.mark.parametrize(
     ("saga", "width", "now_ms", "glyphs", "expected"),
     [
-        (committed_saga(), 88, 99_000, DRAWN, COMMITTED),
-        (stuck_saga(), 80, 42_500, DRAWN, STUCK),
-        (killed_saga(), 80, 99_000, PLAIN, KILLED),
+        (committed_saga(), 88, 99_000, UNICODE, COMMITTED),
+        (stuck_saga(), 80, 42_500, UNICODE, STUCK),
+        (killed_saga(), 80, 99_000, ASCII, KILLED),
     ],
     ids=["committed", "stuck", "killed"],
 )
@@ -137,8 +137,8 @@ def test_what_goes_on_grows_and_what_ended_does_not() -> None:
     )
     early, late = drawn(running, now_ms=1_500).lanes[1].plain, drawn(running, now_ms=4_000).lanes[1].plain
     assert early.count("█") < late.count("█")
-    assert "3.00 s  goes on" in late
-    assert "0 ms  goes on" in drawn(running, now_ms=-50_000).lanes[1].plain
+    assert "3.00 s  running" in late
+    assert "0 ms  running" in drawn(running, now_ms=-50_000).lanes[1].plain
 
 
 def test_a_call_that_waits_before_its_first_attempt() -> None:
@@ -161,7 +161,7 @@ def test_every_end_has_a_letter() -> None:
     tries = [attempt(number, 100 * number, 50, "", outcome) for number, outcome in enumerate(outcomes, 1)]
     shown = drawn(with_calls(Intent(step="a", direction=DIRECTION_ACTION, attempts=tries)), now_ms=400)
     assert [re.findall(r"█([xow]) ", line.plain) for line in shown.lanes] == [["x"], ["o"], ["w"]]
-    assert "x rejected  o not sent  w wiring fault" in shown.foot[0].plain
+    assert "x rejected  o not sent  w wiring fault" in shown.footer[0].plain
 
 
 def test_dead_letters_of_the_saga_and_closed_ones() -> None:
@@ -195,7 +195,7 @@ def test_the_name_of_a_node_that_came_late_stands_before_its_time() -> None:
     """A name that would not fit behind the moment ends at it."""
     saga = killed_saga()
     saga.intents[-1].attempts[0].node = "n" * 36
-    (line,) = [line.plain for line in drawn(saga).foot if "nnn" in line.plain]
+    (line,) = [line.plain for line in drawn(saga).footer if "nnn" in line.plain]
     assert line.endswith(f"{'n' * 36}|")
     assert len(line) <= 80
 

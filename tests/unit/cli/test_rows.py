@@ -59,14 +59,14 @@ def test_the_list_in_the_docs_is_what_is_printed() -> None:
     undoing = stuck_saga()
     undoing.succeeded_step_count, undoing.compensations_owed = 3, 1
     lines = [line.plain for line in saga_rows([running, undoing, committed_saga()], terminal("utf-8"))]
-    assert "\n".join(lines) in (CHECKOUT / "docs" / "operating.md").read_text("utf-8")
+    assert "\n".join(lines) in (CHECKOUT / "docs" / "guides" / "inspecting.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize(
     ("width", "titles"),
     [
-        (200, "SAGA DEFINITION STATE PROGRESS BEGUN TOOK"),
-        (120, "SAGA DEFINITION STATE PROGRESS TOOK"),
+        (200, "SAGA DEFINITION STATE PROGRESS STARTED DURATION"),
+        (125, "SAGA DEFINITION STATE PROGRESS DURATION"),
         (100, "SAGA STATE PROGRESS"),
         (80, "SAGA STATE"),
         (20, "SAGA STATE"),

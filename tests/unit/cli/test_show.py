@@ -30,14 +30,14 @@ order-1043  order  COMPENSATING  since 2026-11-30 00:53:20Z
 ├── compensations owed: 2
 ├── ship       action        REJECTED  shop.shipping.v1.ShippingService/Ship
 │   ├── #1  +20 ms  4 ms  FAILED_PRECONDITION  rejected  node 01890a5d-ac96
-│   └── said: no carrier for [bold]Mars
+│   └── error: no carrier for [bold]Mars
 ├── authorize  compensation  PARKED    shop.payments.v1.PaymentsService/Void
 │   ├── #1    +1.00 s  50 ms  UNAVAILABLE  unknown  node 01890a5d-ac96
 │   ├── #2    +2.00 s  50 ms  UNAVAILABLE  unknown  node 01890a5d-ac96
 │   ├── ... 36 more: 2 DEADLINE_EXCEEDED, 34 UNAVAILABLE
 │   ├── #39  +39.00 s  50 ms  UNAVAILABLE  unknown  node 01890a5d-ac96
 │   ├── #40  +40.00 s  50 ms  UNAVAILABLE  unknown  node 01890a5d-ac96
-│   └── said: connection refused\\x1b[2J
+│   └── error: connection refused\\x1b[2J
 ├── reserve    compensation  PENDING   shop.inventory.v1.InventoryService/Release
 │   ├── #1  +41.00 s  -  -  not known yet  node 01890a5d-ac96
 │   └── next attempt at 2026-11-30 00:54:05Z

@@ -7,7 +7,7 @@ from google.protobuf import text_format
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from amends.cli.errors import CommandError
-from amends.cli.payloads import input_from_json
+from amends.cli.payloads import pack_payload
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import Direction
@@ -104,5 +104,5 @@ def test_an_input_without_what_it_requires_is_told_what_that_is() -> None:
     with pytest.raises(PayloadError, match=r"older\.Ask is missing required fields: id; fill them"):
         compile_definition(stored(resolved)).canonical_input("older.Ask", b"")
     with pytest.raises(CommandError, match=r"--input: .*older\.Ask is missing required fields: id"):
-        input_from_json(resolved, "{}")
-    assert input_from_json(resolved, '{"id": "a"}').value == b"\n\x01a"
+        pack_payload(resolved, {})
+    assert pack_payload(resolved, {"id": "a"}).value == b"\n\x01a"

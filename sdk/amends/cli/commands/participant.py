@@ -1,8 +1,9 @@
-"""The commands about participants: `participant add`, `participant list`, `participant remove`."""
+"""The `amends participant` commands."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated
@@ -12,10 +13,11 @@ from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
 from amends._formats import LONGEST_NAME, cut, instant
-from amends.cli.connection import CALL_TIMEOUT_S, DEFAULT_COORDINATOR, Coordinator, participants_at
+from amends.cli.connection import DEFAULT_COORDINATOR, MAX_PAGE_SIZE, Coordinator, call, connect
 from amends.cli.definition_files import Includes, described_types
 from amends.cli.errors import USAGE, CommandError
-from amends.cli.render.show import BAD, QUIET, columns, console
+from amends.cli.options import command_group
+from amends.cli.render.show import BAD, QUIET, columns, print_lines
 from amends.v1.registry_service_pb2 import (
     DeregisterParticipantRequest,
     ListParticipantsRequest,
@@ -25,65 +27,44 @@ from amends.v1.registry_service_pb2 import (
     StaticConnection,
     TlsOptions,
 )
-from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 
-PAGE_SIZE = 1_000
-
-# The target itself may be asked what it serves, and be slow.
-ADDING_TIMEOUT_S = 30.0
+ADD_TIMEOUT_S = 30.0  # the coordinator may query the participant's server reflection first
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The participant's name.", show_default=False)]
 
-participant_commands = typer.Typer(
-    help="Look at participants, and make known those that don't announce themselves.",
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    add_completion=False,
-)
+participant_commands = command_group("List participants, and add or remove static ones.")
 
 
-@participant_commands.command(short_help="Make one known that knows nothing of sagas, or change it.")
-def add(  # noqa: PLR0913, PLR0917 - a command has an argument for each option
+@participant_commands.command()
+def add(  # noqa: PLR0913, PLR0917 - one argument per option
     name: Name,
-    target: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where it is; dns:///HOST:PORT is looked up anew.")],
-    tls: Annotated[bool, typer.Option("--tls", help="Speak TLS with it; the options below imply it.")] = False,
-    ca_file: Annotated[
-        str, typer.Option(metavar="NAME", help="Authorities to trust.  [default: those that gRPC trusts]")
-    ] = "",
-    client_certificate_file: Annotated[
-        str, typer.Option(metavar="NAME", help="Certificate chain to show it, for mutual TLS.")
-    ] = "",
-    client_key_file: Annotated[str, typer.Option(metavar="NAME", help="Key of that certificate.")] = "",
-    server_name: Annotated[str, typer.Option(metavar="HOST", help="Whom its certificate has to be for.")] = "",
+    target: Annotated[str, typer.Option(metavar="HOST:PORT", help="The address. dns:///HOST:PORT is re-resolved.")],
+    tls: Annotated[bool, typer.Option("--tls", help="Use TLS. The next four options imply it.")] = False,
+    ca_file: Annotated[str, typer.Option(metavar="NAME", help="CA certificates.  [default: gRPC's roots]")] = "",
+    client_certificate_file: Annotated[str, typer.Option(metavar="NAME", help="Certificate chain for mTLS.")] = "",
+    client_key_file: Annotated[str, typer.Option(metavar="NAME", help="Private key for mTLS.")] = "",
+    server_name: Annotated[str, typer.Option(metavar="HOST", help="Expected name in the server's certificate.")] = "",
     header: Annotated[
-        list[str] | None, typer.Option(metavar="KEY=VALUE", help="Sent with every call, no secret; may be repeated.")
-    ] = None,
-    token_file: Annotated[
-        str, typer.Option(metavar="NAME", help="Token to send as authorization: Bearer with every call; needs TLS.")
-    ] = "",
-    capacity: Annotated[int, typer.Option(min=0, help="How many calls it takes at once; 0: as many as come.")] = 0,
-    service: Annotated[
         list[str] | None,
-        typer.Option(metavar="FULL.NAME", help="A service that it serves; may be repeated.  [default: all described]"),
+        typer.Option(metavar="KEY=VALUE", help="Metadata for every call. Not for secrets. Repeatable."),
+    ] = None,
+    token_file: Annotated[str, typer.Option(metavar="NAME", help="Bearer token for every call. Requires TLS.")] = "",
+    capacity: Annotated[int, typer.Option(min=0, max=2**31 - 1, help="Maximum concurrent calls. 0 is unlimited.")] = 0,
+    service: Annotated[
+        list[str] | None, typer.Option(metavar="FULL.NAME", help="A service to register. Repeatable.  [default: all]")
     ] = None,
     descriptors: Annotated[
-        list[Path] | None,
-        typer.Option(
-            metavar="FILE",
-            help="What it serves: a descriptor set, made by protoc with --include_imports."
-            "  [default: the coordinator asks its server reflection]",
-        ),
+        list[Path] | None, typer.Option(metavar="FILE", help="A descriptor set from protoc --include_imports.")
     ] = None,
-    proto: Annotated[
-        list[Path] | None, typer.Option("--proto", metavar="FILE", help="What it serves: a proto, instead of that.")
-    ] = None,
+    proto: Annotated[list[Path] | None, typer.Option(metavar="FILE", help="A .proto file with the services.")] = None,
     include: Includes = None,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Make a participant known that knows nothing of sagas, or change one; safe to repeat.
+    """Add or update a static participant.
 
-    Certificates, keys and tokens are named by their files in the coordinator's directory of secrets
-    (AMENDS_SECRETS_DIR).
+    A static participant is a gRPC server that does not register itself. Its services come from --descriptors or
+    --proto, or else from server reflection. Certificates, keys and tokens are names of files in the coordinator's
+    secrets directory (AMENDS_SECRETS_DIR). The command is safe to repeat.
     """
     options = TlsOptions(
         ca_file=ca_file,
@@ -94,7 +75,7 @@ def add(  # noqa: PLR0913, PLR0917 - a command has an argument for each option
     connection = StaticConnection(
         target=target,
         tls=options if tls or options != TlsOptions() else None,
-        headers=_read_headers(header or []),
+        headers=read_headers(header or []),
         token_file=token_file,
         capacity=capacity,
     )
@@ -104,29 +85,21 @@ def add(  # noqa: PLR0913, PLR0917 - a command has an argument for each option
         connection=connection,
         descriptors=described_types(descriptors, proto, include) if descriptors or proto else None,
     )
-
-    async def send() -> Participant:
-        async with participants_at(coordinator) as registry:
-            return (await registry.RegisterParticipant(request, timeout=ADDING_TIMEOUT_S)).participant
-
-    known = asyncio.run(send())
+    known = call(
+        coordinator, lambda api: api.registry.RegisterParticipant, request, timeout_s=ADD_TIMEOUT_S
+    ).participant
     typer.echo(f"participant {cut(known.name, LONGEST_NAME)} at {cut(known.connection.target)} serves:")
     for each in known.services:
         typer.echo(f"  {cut(each)}")
 
 
-@participant_commands.command("list", short_help="List participants by name, a line for each process.")
+@participant_commands.command("list")
 def list_participants(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """List participants by name, a line for each process or static participant."""
-
-    async def fetch() -> list[Participant]:
-        async with participants_at(coordinator) as registry:
-            return await _all(registry)
-
-    found = asyncio.run(fetch())
+    """List participants, one line per instance."""
+    found = asyncio.run(_fetch_all(coordinator))
     if as_json:
         shown = ListParticipantsResponse(participants=found)
         typer.echo(MessageToJson(shown, always_print_fields_with_no_presence=True))
@@ -134,65 +107,53 @@ def list_participants(
     if not found:
         typer.echo("no participants", err=True)
         return
-    titles = ["PARTICIPANT", "WHERE", "TAKES", "UNTIL", "SERVICES"]
-    for line in columns(titles, [cells for each in found for cells in _lines(each)]):
-        console().print(line, soft_wrap=True)
+    titles = ["PARTICIPANT", "ADDRESS", "CAPACITY", "LEASE", "SERVICES"]
+    print_lines(columns(titles, [cells for each in found for cells in _rows(each)]))
 
 
-@participant_commands.command(short_help="Take a static participant out; sagas that need it wait.")
+@participant_commands.command()
 def remove(name: Name, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
-    """Take a static participant out; sagas that need it wait, as if it were down."""
-
-    async def send() -> bool:
-        async with participants_at(coordinator) as registry:
-            known = any(each.name == name for each in await _all(registry))
-            await registry.DeregisterParticipant(DeregisterParticipantRequest(name=name), timeout=CALL_TIMEOUT_S)
-            return known
-
-    if asyncio.run(send()):
-        typer.echo(f"participant {cut(name, LONGEST_NAME)} is taken out")
+    """Remove a static participant. Sagas that need it wait as if it were down."""
+    existed = any(each.name == name for each in asyncio.run(_fetch_all(coordinator)))
+    call(coordinator, lambda api: api.registry.DeregisterParticipant, DeregisterParticipantRequest(name=name))
+    if existed:
+        typer.echo(f"participant {cut(name, LONGEST_NAME)} removed")
     else:
         typer.echo(f"there is no participant {cut(name, LONGEST_NAME)}; nothing was changed", err=True)
 
 
-async def _all(registry: RegistryServiceStub) -> list[Participant]:
-    found: list[Participant] = []
-    token = ""
-    while True:
-        request = ListParticipantsRequest(page_size=PAGE_SIZE, page_token=token)
-        page = await registry.ListParticipants(request, timeout=CALL_TIMEOUT_S)
-        found += page.participants
-        token = page.next_page_token
-        if not token:
-            return found
+async def _fetch_all(coordinator: str) -> list[Participant]:
+    async with connect(coordinator) as api:
+        pages = api.pages(api.registry.ListParticipants, ListParticipantsRequest(page_size=MAX_PAGE_SIZE))
+        return [each async for page in pages for each in page.participants]
 
 
-def _read_headers(given: Sequence[str]) -> dict[str, str]:
+def read_headers(pairs: Sequence[str]) -> dict[str, str]:
+    """Parse KEY=VALUE, or curl's "Key: value". Errors do not echo a value, which could be a secret."""
     headers: dict[str, str] = {}
-    for pair in given:
-        key, equals, value = pair.partition("=")
-        if not key or not equals:
-            # What was given isn't repeated: it may be a secret in the wrong place.
-            raise CommandError("--header: write KEY=VALUE, for example x-tenant=shop.", exit_code=USAGE)
-        headers[key] = value
+    for pair in pairs:
+        match = re.fullmatch(r"([^=:]+)(?:=|: *)(.*)", pair, re.DOTALL)
+        if match is None:
+            raise CommandError("Invalid --header: expected KEY=VALUE, such as x-tenant=shop.", exit_code=USAGE)
+        if headers.setdefault(match[1].lower(), match[2]) != match[2]:
+            raise CommandError(f"Invalid --header: {cut(match[1])} has two different values.", exit_code=USAGE)
     return headers
 
 
-def _lines(participant: Participant) -> Iterator[list[Text]]:
-    """A line for each instance, or the one of a static participant, or one that says that there is none."""
+def _rows(participant: Participant) -> Iterator[list[Text]]:
     name = Text(cut(participant.name, LONGEST_NAME), "bold")
     services = Text(", ".join(cut(each) for each in participant.services))
     if participant.HasField("connection"):
         connection = participant.connection
         kind = "static, over TLS" if connection.HasField("tls") else "static"
-        yield [name, Text(cut(connection.target)), _takes(connection.capacity), Text(kind), services]
+        yield [name, Text(cut(connection.target)), _capacity(connection.capacity), Text(kind), services]
         return
     for instance in participant.instances:
         until = Text(instant(instance.lease_end_time))
-        yield [name.copy(), Text(cut(instance.address)), _takes(instance.capacity), until, services.copy()]
+        yield [name.copy(), Text(cut(instance.address)), _capacity(instance.capacity), until, services.copy()]
     if not participant.instances:
-        yield [name, Text("-", QUIET), Text("-", QUIET), Text("no process announces it", BAD), services]
+        yield [name, Text("-", QUIET), Text("-", QUIET), Text("no live instances", BAD), services]
 
 
-def _takes(capacity: int) -> Text:
+def _capacity(capacity: int) -> Text:
     return Text(str(capacity)) if capacity else Text("-", QUIET)

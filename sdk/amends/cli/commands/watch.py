@@ -1,185 +1,92 @@
-"""The command `saga watch`, and `saga get --follow`: one saga until it ends, or a list while somebody looks.
-
-Follows sagas over restarts of the coordinator: one by its stream, many by asking again and again."""
+"""`amends saga watch` and `amends saga get --follow`. One saga is streamed, and a list is polled."""
 
 import asyncio
 import signal
 import threading
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
-from contextlib import aclosing, contextmanager
-from typing import Annotated, NoReturn
+from collections.abc import Awaitable
+from contextlib import aclosing
+from typing import Annotated
 
-import grpc
 import typer
-from google.protobuf.descriptor_pool import DescriptorPool
 
-from amends._client.transport import Pauses
-from amends.cli.commands.listing import DEFAULT_LIMIT, newest
-from amends.cli.connection import BROKEN_OFF, DEFAULT_COORDINATOR, Coordinator, sagas_at
+from amends._client.handle import watch_saga
+from amends._client.transport import Outage
+from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
 from amends.cli.errors import CommandError
-from amends.cli.options import filtered, is_empty
-from amends.cli.payloads import saga_json, types_at_hand
-from amends.cli.render.show import console
-from amends.cli.render.views import LINES_AROUND, Lines, ListLines, ListScreen, NewsLines, SagaScreen
+from amends.cli.options import DEFAULT_LIMIT, with_filters
+from amends.cli.payloads import SagaEncoder
+from amends.cli.render.views import open_view
+from amends.errors import CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import ListSagasRequest, WatchSagaRequest
-from amends.v1.saga_service_pb2_grpc import SagaServiceStub
+from amends.v1.saga_service_pb2 import ListSagasRequest
 
-INTERRUPTED = 130
-"""The exit code of a command that Ctrl-C ended before it had its answer, as shells know it."""
+POLL_INTERVAL_S = 1.0
+LIMIT_HELP = f"Maximum number of sagas.  [default: one screen, or {DEFAULT_LIMIT} in a pipe]"
 
 
-@filtered
+@with_filters
 def watch(
-    request: ListSagasRequest,
-    saga_id: Annotated[str, typer.Argument(metavar="ID", help="One saga.", show_default=False)] = "",
-    limit: Annotated[
-        int,
-        typer.Option(
-            min=0, show_default=False, help=f"List at most so many.  [default: what fits; {DEFAULT_LIMIT} in a pipe]"
-        ),
-    ] = 0,
+    filters: ListSagasRequest,
+    saga_id: Annotated[str | None, typer.Argument(metavar="ID", help="The saga's id.", show_default=False)] = None,
+    limit: Annotated[int, typer.Option(min=0, show_default=False, help=LIMIT_HELP)] = 0,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Watch one saga until it ends (exit code 0 only if it committed), or the list that options choose until Ctrl-C.
+    """Watch one saga until it ends, or a list until Ctrl-C.
 
-    A terminal is drawn anew with each change; a pipe gets a line for each. It goes on over restarts of the coordinator.
+    A terminal is redrawn on each change, and a pipe gets one line per change. The watch survives coordinator restarts.
+    For one saga, the exit code is 0 only if it committed.
     """
-    if saga_id and not is_empty(request):
-        raise CommandError("One saga is watched by its id, a list by options: give one or the other.")
-    if saga_id:
-        follow(coordinator, saga_id, as_json=False)
-    raise typer.Exit(_until_interrupted(_watch_list(coordinator, request, limit), code=0))
+    if saga_id is None:
+        raise typer.Exit(run_until_interrupted(_follow_list(coordinator, filters, limit), code=0))
+    if filters.ByteSize():
+        raise CommandError("Give either a saga id or filters, not both.")
+    raise typer.Exit(run_until_interrupted(follow_saga(coordinator, saga_id, as_json=False)))
 
 
-def follow(address: str, saga_id: str, *, as_json: bool) -> NoReturn:
-    """Show how a saga goes on until it ends or Ctrl-C; the command ends with it."""
-    following = _print_each(address, saga_id) if as_json else _watch_one(address, saga_id)
-    raise typer.Exit(_until_interrupted(following, code=INTERRUPTED))
+def run_until_interrupted(work: Awaitable[int], *, code: int = 128 + signal.SIGINT) -> int:
+    """Return the exit code of `work`, or `code` after Ctrl-C."""
 
+    async def main() -> int:
+        # The default handler of `asyncio.run` does not wake the loop if the signal reaches another thread, or arrives
+        # just before the loop blocks.
+        task = asyncio.current_task()
+        if task is not None and threading.current_thread() is threading.main_thread():
+            asyncio.get_running_loop().add_signal_handler(signal.SIGINT, task.cancel)
+        return await work
 
-def _until_interrupted(watching: Coroutine[object, object, int], *, code: int) -> int:
-    """The exit code; `code` if Ctrl-C ended it."""
     try:
-        return asyncio.run(_heard_by_the_loop(watching))
+        return asyncio.run(main())
     except (KeyboardInterrupt, asyncio.CancelledError):
         return code
 
 
-async def _heard_by_the_loop(watching: Coroutine[object, object, int]) -> int:
-    """The same, cancelled by Ctrl-C at once. What `asyncio.run` does about that is done when the loop next wakes, which
-    a signal to another thread doesn't make it do, nor one that comes the moment before it waits.
-    """
-    task, loop = asyncio.current_task(), asyncio.get_running_loop()
-    assert task is not None  # this is a coroutine
-    if threading.current_thread() is not threading.main_thread():
-        return await watching  # a test's: signals are for the main thread
-    loop.add_signal_handler(signal.SIGINT, task.cancel)
-    try:
-        return await watching
-    finally:
-        loop.remove_signal_handler(signal.SIGINT)
+async def follow_saga(address: str, saga_id: str, *, as_json: bool) -> int:
+    """Show each change of a saga until it ends, and return the exit code."""
+    async with connect(address) as api, aclosing(watch_saga(api, saga_id)) as changes:
+        saga, encoder = Saga(), SagaEncoder(api)
+        with open_view(redraw=not as_json) as view:
+            api.notices.on_outage = view.show_outage
+            async for saga in changes:
+                if as_json:
+                    typer.echo(await encoder.encode(saga))
+                else:
+                    view.show_saga(saga)
+    return int(saga.state != Saga.STATE_COMMITTED)
 
 
-async def _watch_one(address: str, saga_id: str) -> int:
-    output = console()
-    last = Saga()
-    view: SagaScreen | NewsLines = SagaScreen(output) if output.is_terminal else NewsLines(output)
-    async with sagas_at(address) as sagas, aclosing(changes_of(sagas, saga_id, view.lost)) as changes:
-        with view:
-            async for last in changes:
-                view.show(last)
-    return int(last.state != Saga.STATE_COMMITTED)
-
-
-async def _print_each(address: str, saga_id: str) -> int:
-    last, types, view = Saga(), None, Lines(console())
-    async with sagas_at(address) as sagas, aclosing(changes_of(sagas, saga_id, view.lost)) as changes:
-        async for last in changes:
-            view.is_lost = False
-            types = types or await types_at_hand(sagas, last)
-            typer.echo(saga_json(last, types or DescriptorPool(), indent=None))
-    return int(last.state != Saga.STATE_COMMITTED)
-
-
-async def _watch_list(address: str, wanted: ListSagasRequest, limit: int) -> int:
-    output = console()
-    view: ListScreen | ListLines = (
-        ListScreen(output, shows_progress_time=wanted.HasField("stalled_for"))
-        if output.is_terminal
-        else ListLines(output)
-    )
-
-    def room() -> int:
-        fitting = max(1, output.height - LINES_AROUND) if output.is_terminal else DEFAULT_LIMIT
-        return limit or fitting
-
-    async with sagas_at(address) as sagas, aclosing(lists_of(sagas, wanted, room, view.lost)) as lists:
-        with view:
-            async for found in lists:
-                view.show(found)
-    return 0
-
-
-ASK_INTERVAL_S = 1.0
-"""How often the list is asked for."""
-
-Lost = Callable[[], None]
-
-
-async def changes_of(sagas: SagaServiceStub, saga_id: str, lost: Lost) -> AsyncGenerator[Saga]:
-    """A saga as it is, then each time it changes, until nothing is left to do.
-
-    Arguments:
-        sagas: the coordinator.
-        saga_id: the saga.
-        lost: called each time the coordinator doesn't answer any more; it is asked until it does. Before it has
-            answered once, that is an error instead.
-    """
-    request, pauses, heard = WatchSagaRequest(saga_id=saga_id), Pauses(), False
-    while True:
-        stream = sagas.WatchSaga(request)
-        try:
-            async for message in stream:
-                request.known_write_count, pauses, heard = message.saga.write_count, Pauses(), True
-                yield message.saga
-            return
-        except grpc.aio.AioRpcError as error:
-            with _cancellation_heard():
-                if not heard or error.code() not in BROKEN_OFF:
+async def _follow_list(address: str, filters: ListSagasRequest, limit: int) -> int:
+    async with connect(address) as api:
+        with open_view(redraw=True) as view:
+            api.notices.on_outage = view.show_outage
+            outage, limit_s = None, api.timeouts.unavailable_s
+            while True:
+                try:
+                    sagas = [saga async for saga in api.newest_sagas(filters, limit or view.rows() or DEFAULT_LIMIT)]
+                except CoordinatorUnavailableError as error:
+                    outage = outage or Outage(api.notices)
+                    if await outage.back_off(error, limit_s=limit_s):
+                        continue
                     raise
-        finally:
-            stream.cancel()
-        lost()
-        await asyncio.sleep(pauses.next_s())
-
-
-async def lists_of(
-    sagas: SagaServiceStub, wanted: ListSagasRequest, limit: Callable[[], int], lost: Lost
-) -> AsyncGenerator[list[Saga]]:
-    """The newest sagas of those that are wanted, again and again; `limit` says how many, `lost` is as above."""
-    pauses, heard = Pauses(), False
-    while True:
-        try:
-            with _cancellation_heard():
-                found = [saga async for saga in newest(sagas, wanted, limit())]
-        except grpc.aio.AioRpcError as error:
-            if not heard or error.code() not in BROKEN_OFF:
-                raise
-            lost()
-            await asyncio.sleep(pauses.next_s())
-            continue
-        pauses, heard = Pauses(), True
-        yield found
-        await asyncio.sleep(ASK_INTERVAL_S)
-
-
-@contextmanager
-def _cancellation_heard() -> Generator[None]:
-    """gRPC keeps a cancellation to itself where a call ends in the same moment, and Ctrl-C would be lost."""
-    try:
-        yield
-    finally:
-        task = asyncio.current_task()
-        if task is not None and task.cancelling():
-            raise asyncio.CancelledError
+                outage, limit_s = None, api.timeouts.watch_unavailable_s
+                view.show_list(sagas, shows_progress_time=filters.HasField("stalled_for"))
+                await asyncio.sleep(POLL_INTERVAL_S)

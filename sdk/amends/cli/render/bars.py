@@ -1,18 +1,11 @@
-"""Draws a saga's timeline as bars: a line for each attempt, wait and dead letter, on one time axis.
+"""Draws a saga's timeline as bars on one time axis.
 
-A bar's shade is the direction of its call, its last column a letter that says how it ended if it did not succeed; the
-words around it say both again, and colours only repeat them. What is shorter than a column is still one column wide.
+A bar's shade shows the direction of the call, and its last column marks a failure. Colour only repeats the text. Every
+bar is at least one column wide.
 
-A time axis for a saga's bars: which column of the terminal an instant belongs to.
-
-A saga's attempts take milliseconds, and between two of them may lie hours. The axis is to scale all the same, so that
-one sees where the time went. A logarithm would draw the same call ever shorter the later it was made, and a minute
-little longer than a second.
-
-What is to scale can vanish, though, beside what is a thousand times longer. So the axis may be cut: time is divided
-into stretches by the instants at which something happens, and the longest of them are drawn only twice as long as the
-longest of the others, with a mark. What is longer never looks shorter, and the lengths stand beside the bars. Each cut
-has to be worth it: two more stretches have to come out by it.
+The axis is linear, because a logarithmic one would draw equal calls at different lengths. Attempts take milliseconds
+but can be hours apart, so the longest intervals may be cut: they get a mark and are drawn twice as long as the longest
+uncut interval. A longer interval never looks shorter. Each cut must make two more intervals visible.
 """
 
 from __future__ import annotations
@@ -27,32 +20,29 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from rich.text import Text
 
 from amends._formats import LONGEST_NAME, cut, duration, instant
-from amends._timeline import Change, Kind, Lane, Mark, Span, Timeline
+from amends._timeline import Kind, Lane, Mark, NodeChange, Span, Timeline
 from amends.cli.render.show import BACKWARD, BAD, BUSY, OUTCOME_STYLES, QUIET
 
-FEWEST_COLUMNS = 20
-"""A bar has at least so many, whatever the names beside it need."""
-MOST_CHANGES = 6
+MIN_AXIS_COLUMNS = 20
+MAX_NODE_CHANGES = 6
 LOOKUP_STYLE = "magenta"
 
 
 @dataclass(frozen=True, slots=True)
 class Glyphs:
-    """The characters that a drawing is made of."""
-
     spans: Mapping[Kind, str]
     arrows: Mapping[Kind, str]
     cut: str
     dots: str
 
 
-DRAWN = Glyphs(
+UNICODE = Glyphs(
     spans={Kind.ACTION: "█", Kind.COMPENSATION: "▓", Kind.LOOKUP: "▒", Kind.WAIT: "·", Kind.DEAD_LETTER: "╌"},
     arrows={Kind.ACTION: "→", Kind.COMPENSATION: "←", Kind.LOOKUP: "?"},
     cut="┊",
     dots="…",
 )
-PLAIN = Glyphs(
+ASCII = Glyphs(
     spans={Kind.ACTION: "=", Kind.COMPENSATION: "%", Kind.LOOKUP: "~", Kind.WAIT: ".", Kind.DEAD_LETTER: "-"},
     arrows={Kind.ACTION: ">", Kind.COMPENSATION: "<", Kind.LOOKUP: "?"},
     cut=":",
@@ -70,10 +60,10 @@ LETTERS = {
     Mark.UNKNOWN: ("?", BACKWARD),
     Mark.NOT_SENT: ("o", QUIET),
     Mark.WIRING_FAULT: ("w", BAD),
-    Mark.GOES_ON: (">", BUSY),
+    Mark.RUNNING: (">", BUSY),
     Mark.DEAD_LETTER: ("!", BAD),
 }
-WORDS: Mapping[Kind | Mark, str] = {
+LEGEND: Mapping[Kind | Mark, str] = {
     Kind.ACTION: "action",
     Kind.COMPENSATION: "compensation",
     Kind.LOOKUP: "lookup",
@@ -82,64 +72,60 @@ WORDS: Mapping[Kind | Mark, str] = {
     Mark.UNKNOWN: "unknown",
     Mark.NOT_SENT: "not sent",
     Mark.WIRING_FAULT: "wiring fault",
-    Mark.GOES_ON: "goes on",
+    Mark.RUNNING: "running",
     Mark.DEAD_LETTER: "dead letter",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Drawing:
-    """The lines of a timeline."""
-
     axis: Text
     lanes: tuple[Text, ...]
-    foot: tuple[Text, ...]
-    """Which node made the calls, where it changed, and what the characters mean."""
+    footer: tuple[Text, ...]
+    """Node changes and the legend."""
 
-    def lines(self, most: int | None = None) -> list[Text]:
-        """All lines, or as many as there is room for: then the oldest lanes are left out, and their number is told."""
-        room = None if most is None else max(1, most - 2 - len(self.foot))
+    def lines(self, limit: int | None = None) -> list[Text]:
+        """Return up to `limit` lines. The oldest lanes are replaced by their count."""
+        room = None if limit is None else max(1, limit - 2 - len(self.footer))
         if room is None or len(self.lanes) <= room + 1:
-            return [self.axis, *self.lanes, *self.foot]
+            return [self.axis, *self.lanes, *self.footer]
         above = Text(f"{len(self.lanes) - room} lines above", QUIET)
-        return [self.axis, above, *self.lanes[-room:], *self.foot]
+        return [self.axis, above, *self.lanes[-room:], *self.footer]
 
 
-def draw(shown: Timeline, width: int, glyphs: Glyphs = DRAWN) -> Drawing:
-    """The timeline in so many columns, more if the names alone need more."""
-    return _Pen(shown, width, glyphs).drawing()
+def draw(timeline: Timeline, width: int, glyphs: Glyphs = UNICODE) -> Drawing:
+    """Draw the timeline in `width` columns, or more if the labels need them."""
+    return _Renderer(timeline, width, glyphs).drawing()
 
 
-class _Pen:
-    """Draws one timeline."""
-
-    def __init__(self, shown: Timeline, width: int, glyphs: Glyphs) -> None:
-        self._shown, self._glyphs = shown, glyphs
-        steps = max((len(_name(lane)) for lane in shown.lanes), default=0)
+class _Renderer:
+    def __init__(self, timeline: Timeline, width: int, glyphs: Glyphs) -> None:
+        self._timeline, self._glyphs = timeline, glyphs
+        steps = max((len(_name(lane)) for lane in timeline.lanes), default=0)
         self._step = min(steps, width // 4)
-        self._number = max((len(lane.number) for lane in shown.lanes), default=0)
-        self._took = max((len(_took(lane)) for lane in shown.lanes), default=0)
-        note = max((len(lane.note) for lane in shown.lanes), default=0)
-        self._before = self._step + self._number + 5  # an arrow, and blanks
-        self._width = max(width, self._before + FEWEST_COLUMNS + self._took + note + 4)
-        self._axis: Axis = axis(shown.instants(), self._width - self._before - self._took - note - 4)
+        self._number = max((len(lane.number) for lane in timeline.lanes), default=0)
+        self._duration = max((len(_duration(lane)) for lane in timeline.lanes), default=0)
+        note = max((len(lane.note) for lane in timeline.lanes), default=0)
+        self._indent = self._step + self._number + 5  # the arrow and spaces
+        self._width = max(width, self._indent + MIN_AXIS_COLUMNS + self._duration + note + 4)
+        self._axis: Axis = axis(timeline.instants(), self._width - self._indent - self._duration - note - 4)
         self._cuts = self._axis.cut_columns()
 
     def drawing(self) -> Drawing:
-        lanes = tuple(self._lane(lane) for lane in self._shown.lanes)
+        lanes = tuple(self._lane(lane) for lane in self._timeline.lanes)
         return Drawing(self._axis_line(), lanes, (*self._nodes(), *self._legend()))
 
     def _axis_line(self) -> Text:
-        """The ticks for which there is room, and the end, which there always is."""
+        """Draw the end label and every tick that fits."""
         width = self._axis.width
-        last = f"{duration(self._shown.end - self._shown.begin)}|"
+        last = f"{duration(self._timeline.end - self._timeline.begin)}|"
         line = ""
         for tick in self._axis.ticks():
             label = f"|{tick.label}"
             is_free = not line or len(line) < tick.column
             if is_free and tick.column + len(label) < width - len(last):
                 line = line.ljust(tick.column) + label
-        return Text(" " * self._before + line + last.rjust(width - len(line)), QUIET)
+        return Text(" " * self._indent + line + last.rjust(width - len(line)), QUIET)
 
     def _lane(self, lane: Lane) -> Text:
         step, dots = _name(lane), self._glyphs.dots
@@ -150,11 +136,11 @@ class _Pen:
         line.append(f"{lane.number.ljust(self._number)}  ")
         for style, cells in groupby(self._cells(lane.spans), key=itemgetter(1)):
             line.append("".join(glyph for glyph, _ in cells), style)
-        line.append(f"  {_took(lane).rjust(self._took)}  ")
+        line.append(f"  {_duration(lane).rjust(self._duration)}  ")
         return line.append(cut(lane.note, LONGEST_NAME), _note_style(lane))
 
     def _cells(self, spans: Iterable[Span]) -> list[tuple[str, str]]:
-        """The columns of a lane, each with its character and colour."""
+        """Return the character and style of each column."""
         cells = [(" ", "")] * self._axis.width
         for span in spans:
             first, last = self._columns(span)
@@ -169,46 +155,45 @@ class _Pen:
         return cells
 
     def _columns(self, span: Span) -> tuple[int, int]:
-        """The first and the last column of a span."""
+        """Return the first and last column of a span."""
         first, after = self._axis.column(span.begin), self._axis.column(span.end)
-        is_at_the_edge = span.end >= self._shown.end and after > first
+        is_at_the_edge = span.end >= self._timeline.end and after > first
         return first, max(first, after if is_at_the_edge else after - 1)
 
     def _nodes(self) -> Iterator[Text]:
-        """Which node made the calls from when on, if there was more than one; as many lines as names need."""
-        changes = self._shown.changes
+        """Show when each node took over, if there was more than one."""
+        changes = self._timeline.changes
         if len(changes) < 2:
             return
-        left_out = len(changes) - MOST_CHANGES
+        left_out = len(changes) - MAX_NODE_CHANGES
         if left_out > 0:
-            changes = (*changes[: MOST_CHANGES // 2], *changes[-MOST_CHANGES // 2 :])
+            changes = (*changes[: MAX_NODE_CHANGES // 2], *changes[-MAX_NODE_CHANGES // 2 :])
         title, line = "node", ""
         for change in changes:
             flag, column = self._flag(change)
             if line and len(line) >= column:
-                yield Text(title.ljust(self._before) + line, QUIET)
+                yield Text(title.ljust(self._indent) + line, QUIET)
                 title = line = ""
             line = line.ljust(column) + flag
-        yield Text(title.ljust(self._before) + line, QUIET)
+        yield Text(title.ljust(self._indent) + line, QUIET)
         if left_out > 0:
-            yield Text(" " * self._before + f"and {left_out} more between", QUIET)
+            yield Text(" " * self._indent + f"and {left_out} more between", QUIET)
 
-    def _flag(self, change: Change) -> tuple[str, int]:
-        """A node's name, and the column at which to write it: it points at the moment from its left or its right."""
+    def _flag(self, change: NodeChange) -> tuple[str, int]:
+        """Return a node's label and its column. Near the right edge, the label extends to the left."""
         name, column = cut(change.node, 36), self._axis.column(change.begin)
-        if self._before + column + 1 + len(name) > self._width:
+        if self._indent + column + 1 + len(name) > self._width:
             return f"{name}|", max(0, column - len(name))
         return f"|{name}", column
 
     def _legend(self) -> Iterator[Text]:
-        """What the characters mean that are drawn, in lines that are not too long."""
-        spans = [span for lane in self._shown.lanes for span in lane.spans]
+        spans = [span for lane in self._timeline.lanes for span in lane.spans]
         kinds, marks = {span.kind for span in spans}, {span.mark for span in spans}
         items = [
-            f"{self._glyphs.spans[kind]} {WORDS[kind]}" for kind in self._glyphs.spans if kind in kinds & set(WORDS)
+            f"{self._glyphs.spans[kind]} {LEGEND[kind]}" for kind in self._glyphs.spans if kind in kinds & set(LEGEND)
         ]
-        items += [f"{letter} {WORDS[mark]}" for mark, (letter, _) in LETTERS.items() if mark in marks]
-        items.append(f"0 at {instant(Timestamp(seconds=self._shown.begin // 1_000_000))}")
+        items += [f"{letter} {LEGEND[mark]}" for mark, (letter, _) in LETTERS.items() if mark in marks]
+        items.append(f"0 at {instant(Timestamp(seconds=self._timeline.begin // 1_000_000))}")
         if self._axis.cuts:
             items.append(f"{self._glyphs.cut} shortened")
         line = ""
@@ -224,8 +209,8 @@ def _name(lane: Lane) -> str:
     return cut(lane.step, LONGEST_NAME) or "(saga)"
 
 
-def _took(lane: Lane) -> str:
-    return "" if lane.took_us is None else duration(lane.took_us)
+def _duration(lane: Lane) -> str:
+    return "" if lane.duration_us is None else duration(lane.duration_us)
 
 
 def _note_style(lane: Lane) -> str:
@@ -234,12 +219,11 @@ def _note_style(lane: Lane) -> str:
     return OUTCOME_STYLES.get(lane.note, QUIET if lane.number == "!" else BUSY)
 
 
-MOST_CUTS = 8
-WORTH_A_CUT = 2.0
-CLEAR = 3.0
-"""Columns that make a stretch clear to see; one with fewer counts in part."""
-ROOM_OF_A_TICK = 16
-"""An uncut axis has about one tick in so many columns."""
+MAX_CUTS = 8
+MIN_GAIN_PER_CUT = 2.0
+VISIBLE_COLUMNS = 3.0
+"""An interval narrower than this counts as partly visible."""
+COLUMNS_PER_TICK = 16
 MS, S, MINUTE, HOUR, DAY = 1_000, 1_000_000, 60_000_000, 3_600_000_000, 86_400_000_000
 TICKS_US = (
     *(count * MS for count in (1, 2, 5, 10, 20, 50, 100, 200, 500)),
@@ -252,26 +236,23 @@ TICKS_US = (
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """A label of the axis, and the column at which it points."""
-
     column: int
     label: str
 
 
 @dataclass(frozen=True, slots=True)
 class Axis:
-    """Instants in microseconds, and where each of them is drawn."""
+    """Maps times in microseconds to terminal columns."""
 
     width: int
     instants: tuple[int, ...]
-    """When something happens, in order."""
     drawn: tuple[float, ...]
-    """For each instant, how long what lies before it is drawn, in no unit."""
+    """The position of each instant after cuts, in arbitrary units."""
     cuts: frozenset[int]
-    """Which stretches are cut, by the index of the instant at which they begin."""
+    """The index of the instant at which each cut interval begins."""
 
     def column(self, instant: int) -> int:
-        """The column of an instant, from 0; what lies outside is at the edge."""
+        """Return the zero-based column of a time, clamped to the axis."""
         index = max(0, min(bisect_right(self.instants, instant), len(self.instants) - 1) - 1)
         begin, end = self.instants[index], self.instants[min(index + 1, len(self.instants) - 1)]
         share = min(1.0, max(0.0, (instant - begin) / (end - begin))) if end > begin else 0.0
@@ -280,13 +261,13 @@ class Axis:
         return min(self.width - 1, int(self.width * at / (self.drawn[-1] or 1)))
 
     def cut_columns(self) -> frozenset[int]:
-        """Where the marks of the cuts are: in the middle of what is left of each cut stretch."""
+        """Return the middle column of each cut interval."""
         return frozenset(
             (self.column(self.instants[index]) + self.column(self.instants[index + 1])) // 2 for index in self.cuts
         )
 
     def ticks(self) -> Iterator[Tick]:
-        """What to write on the axis, counted from its beginning, from left to right without the end."""
+        """Yield the labels from left to right, except the end label."""
         begin, end = self.instants[0], self.instants[-1]
         yield Tick(0, "0")
         if self.cuts:
@@ -294,22 +275,22 @@ class Axis:
                 after = self.instants[index + 1]
                 yield Tick(self.column(after), duration(after - begin))
             return
-        most = max(1, self.width // ROOM_OF_A_TICK)
-        step = next((step for step in TICKS_US if (end - begin) / step <= most), TICKS_US[-1])
+        limit = max(1, self.width // COLUMNS_PER_TICK)
+        step = next((step for step in TICKS_US if (end - begin) / step <= limit), TICKS_US[-1])
         for offset in range(step, end - begin, step):
             yield Tick(self.column(begin + offset), duration(offset))
 
 
 def axis(instants: Iterable[int], width: int) -> Axis:
-    """The axis for what happens at these instants, at least one, `width` columns wide."""
+    """Build an axis for one or more instants."""
     ordered = sorted(set(instants))
     lengths = [end - begin for begin, end in pairwise(ordered)]
-    cap, cuts, clear = max(lengths, default=0), 0, _clear(lengths, width)
+    cap, cuts, visible = max(lengths, default=0), 0, _visible_intervals(lengths, width)
     by_length = sorted(lengths, reverse=True)
-    for tried, longest_uncut in enumerate(by_length[1 : MOST_CUTS + 1], start=1):
+    for tried, longest_uncut in enumerate(by_length[1 : MAX_CUTS + 1], start=1):
         shortened = [min(length, 2 * longest_uncut) for length in lengths]
-        if _clear(shortened, width) >= clear + WORTH_A_CUT * (tried - cuts):
-            cap, cuts, clear = 2 * longest_uncut, tried, _clear(shortened, width)
+        if _visible_intervals(shortened, width) >= visible + MIN_GAIN_PER_CUT * (tried - cuts):
+            cap, cuts, visible = 2 * longest_uncut, tried, _visible_intervals(shortened, width)
     return Axis(
         width=width,
         instants=tuple(ordered),
@@ -318,7 +299,6 @@ def axis(instants: Iterable[int], width: int) -> Axis:
     )
 
 
-def _clear(lengths: Sequence[int], width: int) -> float:
-    """How many stretches are clear to see."""
+def _visible_intervals(lengths: Sequence[int], width: int) -> float:
     total = sum(lengths)
-    return sum(min(1.0, length * width / total / CLEAR) for length in lengths) if total else 0.0
+    return sum(min(1.0, length * width / total / VISIBLE_COLUMNS) for length in lengths) if total else 0.0

@@ -1,4 +1,4 @@
-"""Draws sagas in a list: a line for each, with a bar while it goes on."""
+"""Renders a list of sagas, one per line."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from amends._formats import LONGEST_NAME, cut, instant
 from amends.cli.render.show import BACKWARD, BAD, BUSY, QUIET, age, columns, saga_state, state_text
 from amends.v1.saga_pb2 import Saga
 
-TITLES = ("SAGA", "DEFINITION", "STATE", "PROGRESS", "BEGUN", "TOOK", "")
-LEAST_NEEDED = ("BEGUN", "TOOK", "DEFINITION", "PROGRESS")
-"""What a narrow terminal does without, in this order; the saga, its state and what is the matter with it stay."""
+TITLES = ("SAGA", "DEFINITION", "STATE", "PROGRESS", "STARTED", "DURATION", "")
+OPTIONAL_COLUMNS = ("STARTED", "DURATION", "DEFINITION", "PROGRESS")
+"""A narrow terminal drops these columns, in this order."""
 BAR_CELLS = 10
 BLOCKS, PLAIN_BLOCKS = ("█", "░"), ("#", ".")
 
@@ -21,40 +21,31 @@ BLOCKS, PLAIN_BLOCKS = ("█", "░"), ("#", ".")
 def saga_rows(
     sagas: Iterable[Saga], output: Console, *, shows_progress_time: bool = False, width: int | None = None
 ) -> Iterator[Text]:
-    """The lines of a list, under their titles.
-
-    Arguments:
-        sagas: what to list.
-        output: where it will be printed: bars are for terminals, and use no character that it doesn't know.
-        shows_progress_time: whether to say since when each hasn't got on.
-        width: how many cells a line has; None: as many as it takes.
-    """
+    """Render a table. Progress bars appear only on a terminal, and columns are dropped to fit `width`."""
     titles = list(TITLES)
     rows = [[*_cells(saga, output), _note(saga, shows_progress_time=shows_progress_time)] for saga in sagas]
-    for title in LEAST_NEEDED:
+    for title in OPTIONAL_COLUMNS:
         if width is None or _width([[Text(each) for each in titles], *rows]) <= width:
             break
-        spare = titles.index(title)
-        del titles[spare]
+        index = titles.index(title)
+        del titles[index]
         for row in rows:
-            del row[spare]
+            del row[index]
     return columns(titles, rows)
 
 
 def _width(table: Sequence[Sequence[Text]]) -> int:
-    """How many cells its longest line has; the gaps between columns are of two."""
     widths: list[int] = [max(cell.cell_len for cell in column) for column in zip(*table, strict=True)]
     return sum(widths) + 2 * (len(widths) - 1)
 
 
-def saga_line(saga: Saga, output: Console) -> Text:
-    """A saga's line for itself, where no others stand above and below it."""
-    cells = [*_cells(saga, output), _note(saga, shows_progress_time=False)]
+def saga_line(saga: Saga, output: Console, *, shows_progress_time: bool = False) -> Text:
+    """Render one saga without column alignment."""
+    cells = [*_cells(saga, output), _note(saga, shows_progress_time=shows_progress_time)]
     return Text("  ").join(cell for cell in cells if cell.plain not in ("", "-"))
 
 
 def _cells(saga: Saga, output: Console) -> list[Text]:
-    """All of a saga's line but its note."""
     return [
         Text(cut(saga.saga_id), "bold"),
         Text(cut(saga.definition_name, LONGEST_NAME) or "(client-driven)"),
@@ -66,22 +57,22 @@ def _cells(saga: Saga, output: Console) -> list[Text]:
 
 
 def progress(saga: Saga, output: Console) -> Text:
-    """How far a saga is: forward by its steps, backward by what is still to be undone; nothing once it has ended."""
+    """Render the finished steps of a running saga, or the remaining compensations of a rollback."""
     if saga.state == Saga.STATE_RUNNING and saga.step_count:
         done, total, style = saga.succeeded_step_count, saga.step_count, BUSY
-        said = f"{done}/{total}"
+        label = f"{done}/{total}"
     elif saga.state in (Saga.STATE_COMPENSATING, Saga.STATE_COMPENSATION_FAILED):
         owed, style = saga.compensations_owed, BACKWARD
         total = max(saga.succeeded_step_count, owed)
         done = total - owed
-        said = f"{owed} to undo"
+        label = f"{owed} to undo"
     else:
         return Text("-", QUIET)
     if not output.is_terminal:
-        return Text(said)
+        return Text(label)
     full, empty = PLAIN_BLOCKS if output.options.ascii_only else BLOCKS
     filled = BAR_CELLS * min(done, total) // total if total else BAR_CELLS
-    return Text.assemble((full * filled, style), (empty * (BAR_CELLS - filled), QUIET), f" {said}")
+    return Text.assemble((full * filled, style), (empty * (BAR_CELLS - filled), QUIET), f" {label}")
 
 
 def _note(saga: Saga, *, shows_progress_time: bool) -> Text:

@@ -1,14 +1,12 @@
-"""Draws a saga for people: a tree with a branch per ledger row and a line per attempt.
+"""Renders a saga as a tree, with a branch per intent and a line per attempt.
 
-Everything a participant or initiator wrote is printed as text, never as markup: control characters are escaped and long
-values are cut, so no value can colour, move or flood the terminal. Without colours nothing is lost: every colour only
-repeats a word.
+Text from users and participants is escaped, truncated and never parsed as markup. Colour only repeats the text.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import IO
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -19,7 +17,7 @@ from rich.tree import Tree
 from amends._formats import LONGEST_NAME, cut, duration, enum_word, instant, micros
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Outcome, Resolution, Saga
 
-# Lines that go to a file or a pipe are not wrapped: whoever searches in them wants one fact per line.
+# Piped output is not wrapped, so that grep finds whole lines.
 PIPE_WIDTH = 1_000
 
 GOOD, BUSY, BACKWARD, BAD, QUIET = "green", "cyan", "yellow", "bold red", "dim"
@@ -49,13 +47,20 @@ OUTCOME_STYLES = {
 
 
 def console(file: IO[str] | None = None) -> Console:
-    """A console for `file` (default: standard output) that wraps lines on a terminal only and obeys NO_COLOR."""
+    """Create a console that wraps lines only on a terminal and honours NO_COLOR. The default is standard output."""
     target = sys.stdout if file is None else file
     return Console(file=target, highlight=False, width=None if target.isatty() else PIPE_WIDTH)
 
 
+def print_lines(lines: Iterable[Text]) -> None:
+    """Print lines to standard output without wrapping them."""
+    output = console()
+    for line in lines:
+        output.print(line, soft_wrap=True)
+
+
 def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]]) -> Iterator[Text]:
-    """A line for each row under its titles; the terminal wraps what is too long, so that no id is ever cut."""
+    """Align rows under their titles. Long lines are left for the terminal to wrap, so ids are never truncated."""
     table = [[Text(title, QUIET) for title in titles], *([*row] for row in rows)]
     widths = [max(row[column].cell_len for row in table) for column in range(len(titles))]
     for row in table:
@@ -68,7 +73,7 @@ def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]]) -> Iterator[T
 
 
 def saga_tree(saga: Saga) -> Tree:
-    """The saga with all that its ledger rows tell, in the order in which they were announced."""
+    """Render a saga with its intents in ledger order."""
     tree = Tree(_headline(saga), guide_style=QUIET)
     for line in _notes(saga):
         tree.add(line)
@@ -83,17 +88,17 @@ def saga_tree(saga: Saga) -> Tree:
 
 
 def state_text(name: str) -> Text:
-    """The name of a saga's or an intent's state in its colour."""
+    """Colour the name of a saga or intent state."""
     return Text(name, STATE_STYLES.get(name, ""))
 
 
 def saga_state(saga: Saga) -> str:
-    """The name of a saga's state without its prefix, for example "COMMITTED"."""
+    """Return the saga's state without its prefix, such as "COMMITTED"."""
     return enum_word(Saga.State.DESCRIPTOR, saga.state)
 
 
 def age(saga: Saga) -> str:
-    """How long the saga took, or since when it has been going on."""
+    """Format the duration of a finished saga, or the start time of an unfinished one."""
     if not saga.HasField("create_time"):
         return ""
     if saga.HasField("end_time"):
@@ -114,7 +119,6 @@ def _headline(saga: Saga) -> Text:
 
 
 def _notes(saga: Saga) -> Iterator[Text]:
-    """What the saga's own row says beside its state."""
     if saga.HasField("failure"):
         yield _failure_line(saga.failure)
     if saga.attention_required:
@@ -124,7 +128,7 @@ def _notes(saga: Saga) -> Iterator[Text]:
     if saga.compensations_owed:
         yield Text(f"compensations owed: {saga.compensations_owed}", BACKWARD)
     if saga.unproven:
-        yield Text("unproven: the end rests on an assumption that no participant has proven", BACKWARD)
+        yield Text("unproven: the outcome rests on an assumption that no participant confirmed", BACKWARD)
     if saga.abort_requested:
         yield Text("abort requested")
     if saga.point_of_no_return_passed and not saga.HasField("end_time"):
@@ -148,8 +152,6 @@ def _failure_line(failure: Failure) -> Text:
 
 
 class _IntentColumns:
-    """Widths that make the rows of one saga line up."""
-
     def __init__(self, saga: Saga) -> None:
         self._step = max((len(cut(intent.step, LONGEST_NAME)) for intent in saga.intents), default=0)
         self._direction = max((len(_direction(intent.direction)) for intent in saga.intents), default=0)
@@ -178,7 +180,7 @@ def _intent_lines(saga: Saga, intent: Intent) -> Iterator[Text]:
         found = enum_word(Resolution.DESCRIPTOR, intent.resolution).lower().replace("_", " ")
         yield Text(f"resolved by {cut(intent.resolved_by, LONGEST_NAME)}: {found}", GOOD)
     if intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
-        yield Text(f"said: {cut(intent.last_error)}")
+        yield Text(f"error: {cut(intent.last_error)}")
     if intent.HasField("next_attempt_time"):
         yield Text(f"next attempt at {instant(intent.next_attempt_time)}", BUSY)
 
@@ -226,7 +228,6 @@ def _dead_letter_line(saga: Saga, letter: DeadLetter) -> Text:
 
 
 def _offset(saga: Saga, time: Timestamp) -> str:
-    """When something happened, counted from the saga's start."""
     return f"+{duration(micros(time) - micros(saga.create_time))}"
 
 

@@ -1,15 +1,10 @@
-"""What is shown of sagas that are followed: drawn anew on a terminal, a line for each change in a pipe.
-
-A saga as people look at it: its tree, and below it its times as bars, as wide as there is room for.
-
-Says in lines what has changed about a saga between two looks at it."""
+"""Shows a saga in detail, and follows sagas: redrawn on a terminal, or one line per change in a pipe."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from types import TracebackType
-from typing import Self
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
 
 import typer
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -19,149 +14,109 @@ from rich.text import Text
 
 from amends._formats import LONGEST_NAME, cut, enum_word, instant
 from amends._timeline import timeline
-from amends.cli.render.bars import DRAWN, PLAIN, Drawing, draw
+from amends.cli.render.bars import ASCII, UNICODE, Drawing, draw
 from amends.cli.render.rows import saga_line, saga_rows
-from amends.cli.render.show import BACKWARD, BAD, BUSY, GOOD, QUIET, age, saga_state, saga_tree, state_text
+from amends.cli.render.show import (
+    BACKWARD,
+    BAD,
+    BUSY,
+    GOOD,
+    QUIET,
+    age,
+    console,
+    print_lines,
+    saga_state,
+    saga_tree,
+    state_text,
+)
 from amends.v1.saga_pb2 import DeadLetter, Direction, Intent, Saga
 
-HINT = Text("Ctrl-C ends this", QUIET)
-LOST = "the coordinator doesn't answer; reconnecting ..."
-LINES_AROUND = 3
-"""What a drawn list has above and below its sagas."""
-LINES_AROUND_A_SAGA = 1
-"""The hint."""
+RECONNECTING = "the coordinator is unavailable; reconnecting ..."
+MAX_WIDTH, WIDTH_IN_A_PIPE = 200, 100
 
 
-class Screen:
-    """A terminal's last lines, drawn anew each time; at the end the last drawing stays.
+class TerminalView:
+    """Redraws the bottom of a terminal. `final` stays on screen afterwards."""
 
-    Arguments:
-        output: the terminal.
-        grows: whether what is drawn changes while nothing happens, so that it is drawn anew each second.
-    """
+    def __init__(self, live: Live) -> None:
+        self._live, self._output, self._in_outage = live, live.console, False
+        self._body: RenderableType = Text()
+        self.final: RenderableType | None = None
 
-    def __init__(self, output: Console, *, grows: bool = False) -> None:
-        self._output = output
-        self._live = Live(console=output, auto_refresh=grows, refresh_per_second=1, transient=True)
-        self._body: RenderableType | None = None
-        self._last: RenderableType | None = None
+    def rows(self) -> int:
+        return max(1, self._output.height - 3)  # leave room for the titles, the hint and the cursor
 
-    def __enter__(self) -> Self:
-        self._live.start()
-        return self
+    def show_outage(self, error: Exception | None) -> None:
+        self._in_outage = error is not None
+        self._draw()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self._live.stop()
-        if self._last is not None:
-            self._output.print(self._last)
+    def show_saga(self, saga: Saga) -> None:
+        self._body, self.final = SagaDetail(saga, reserved_lines=1), SagaDetail(saga)
+        self._draw()
 
-    def lost(self) -> None:
-        """Say that the coordinator doesn't answer any more; whatever is drawn next says that it does again."""
-        self._draw(Text(LOST, BACKWARD))
-
-    def draw(self, body: RenderableType, *, last: RenderableType | None = None) -> None:
-        """Draw this in place of what was drawn before; `last` is what stays at the end if nothing else is drawn."""
-        self._body, self._last = body, body if last is None else last
-        self._draw(HINT)
-
-    def _draw(self, hint: Text) -> None:
-        self._live.update(Group(self._body or Text(), hint), refresh=True)
-
-
-class SagaScreen(Screen):
-    """One saga with all its rows, on a terminal; what goes on in it grows."""
-
-    def __init__(self, output: Console) -> None:
-        super().__init__(output, grows=True)
-
-    def show(self, shown: Saga) -> None:
-        """Show how it is now."""
-        self.draw(SagaPicture(shown, lines_around=LINES_AROUND_A_SAGA), last=SagaPicture(shown))
-
-
-class ListScreen(Screen):
-    """Many sagas, on a terminal."""
-
-    def __init__(self, output: Console, *, shows_progress_time: bool) -> None:
-        super().__init__(output)
-        self._shows_progress_time = shows_progress_time
-
-    def show(self, shown: list[Saga]) -> None:
-        """Show how they are now."""
-        room = self._output.width
-        lines = list(saga_rows(shown, self._output, shows_progress_time=self._shows_progress_time, width=room))
+    def show_list(self, sagas: list[Saga], *, shows_progress_time: bool) -> None:
+        lines = list(saga_rows(sagas, self._output, shows_progress_time=shows_progress_time, width=self._output.width))
         for line in lines:
-            line.no_wrap, line.overflow = True, "ellipsis"  # a wrapped line would take the place of a saga
-        self.draw(Group(*lines) if shown else Text("no sagas", QUIET))
+            line.no_wrap, line.overflow = True, "ellipsis"  # a wrapped line would push a saga off the screen
+        self._body = self.final = Group(*lines) if sagas else Text("no sagas", QUIET)
+        self._draw()
+
+    def _draw(self) -> None:
+        hint = Text(RECONNECTING, BACKWARD) if self._in_outage else Text("Ctrl-C to stop", QUIET)
+        self._live.update(Group(self._body, hint), refresh=True)
 
 
-class Lines:
-    """Lines in a pipe or a file."""
+class PipeView:
+    """Prints one line per change, oldest first. Outages go to standard error."""
 
     def __init__(self, output: Console) -> None:
-        self.output = output
-        self.is_lost = False
+        self._output = output
+        self._previous: Saga | None = None
+        self._write_counts: dict[str, int] = {}
 
-    def __enter__(self) -> Self:
-        return self
+    def rows(self) -> int | None:
+        return None
 
-    def __exit__(self, *_: object) -> None:
+    def show_outage(self, error: Exception | None) -> None:
+        if error is not None:
+            typer.echo(RECONNECTING, err=True)
+
+    def show_saga(self, saga: Saga) -> None:
+        print_lines(_change_lines(self._previous, saga))
+        self._previous = saga
+
+    def show_list(self, sagas: list[Saga], *, shows_progress_time: bool) -> None:
+        changed = [saga for saga in reversed(sagas) if self._write_counts.get(saga.saga_id) != saga.write_count]
+        print_lines(saga_line(saga, self._output, shows_progress_time=shows_progress_time) for saga in changed)
+        self._write_counts = {saga.saga_id: saga.write_count for saga in sagas}
+
+
+@contextmanager
+def open_view(*, redraw: bool) -> Generator[TerminalView | PipeView]:
+    """Open the view that suits standard output. Without `redraw`, a terminal is treated like a pipe."""
+    output = console()
+    if not (redraw and output.is_terminal):
+        yield PipeView(output)
         return
-
-    def lost(self) -> None:
-        """Say that the coordinator doesn't answer any more, once for each outage, and not among the lines."""
-        if not self.is_lost:
-            typer.echo(LOST, err=True)
-        self.is_lost = True
-
-
-class NewsLines(Lines):
-    """What is new about one saga, line by line."""
-
-    def __init__(self, output: Console) -> None:
-        super().__init__(output)
-        self._before: Saga | None = None
-
-    def show(self, shown: Saga) -> None:
-        """Show how it is now."""
-        self.is_lost = False
-        for line in news(self._before, shown):
-            self.output.print(line, soft_wrap=True)
-        self._before = shown
+    live = Live(console=output, refresh_per_second=1, transient=True)  # bars of running calls grow between changes
+    view = TerminalView(live)
+    try:
+        with live:
+            yield view
+    finally:
+        if view.final is not None:
+            output.print(view.final)
 
 
-class ListLines(Lines):
-    """A line for each saga that is new in the list or has changed, oldest first."""
+class SagaDetail:
+    """A saga's tree above its timeline.
 
-    def __init__(self, output: Console) -> None:
-        super().__init__(output)
-        self._known: dict[str, int] = {}
-
-    def show(self, shown: list[Saga]) -> None:
-        """Show how they are now."""
-        self.is_lost = False
-        for saga in reversed(shown):
-            if self._known.get(saga.saga_id) != saga.write_count:
-                self.output.print(saga_line(saga, self.output), soft_wrap=True)
-        self._known = {saga.saga_id: saga.write_count for saga in shown}
-
-
-WIDEST, WIDTH_IN_A_PIPE = 200, 100
-
-
-class SagaPicture:
-    """The whole saga; what goes on in it reaches to the moment at which it is printed.
-
-    Arguments:
-        saga: with its rows.
-        lines_around: how many lines of the terminal are taken already. Where the rest is not enough the tree is left
-            out, but for its head, and then the oldest bars. None: as many lines as it takes.
+    With `reserved_lines`, the output must fit the rest of the terminal. The tree's branches are dropped first, then the
+    oldest bars.
     """
 
-    def __init__(self, saga: Saga, *, lines_around: int | None = None) -> None:
-        self._saga, self._lines_around = saga, lines_around
+    def __init__(self, saga: Saga, *, reserved_lines: int | None = None) -> None:
+        self._saga, self._reserved_lines = saga, reserved_lines
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         tree = saga_tree(self._saga)
@@ -169,7 +124,7 @@ class SagaPicture:
         if bars is None:
             yield tree
             return
-        room = None if self._lines_around is None else console.height - self._lines_around
+        room = None if self._reserved_lines is None else console.height - self._reserved_lines
         lines = bars.lines()
         if room is None or len(console.render_lines(tree, options, pad=False)) + 1 + len(lines) <= room:
             yield tree
@@ -183,16 +138,16 @@ class SagaPicture:
 
 
 def _bars(saga: Saga, output: Console) -> Drawing | None:
-    """None where nothing is known but how it stands: retention has emptied the saga, or it has no rows yet."""
+    """Return None if the saga has no intents, because it is new or was purged."""
     if not saga.intents:
         return None
-    width = min(output.width, WIDEST) if output.is_terminal else WIDTH_IN_A_PIPE
-    glyphs = PLAIN if output.options.ascii_only else DRAWN
+    width = min(output.width, MAX_WIDTH) if output.is_terminal else WIDTH_IN_A_PIPE
+    glyphs = ASCII if output.options.ascii_only else UNICODE
     return draw(timeline(saga, time.time_ns() // 1_000), width, glyphs)
 
 
-def news(before: Saga | None, saga: Saga) -> Iterator[Text]:
-    """A line for each call, dead letter and state that is new since `before` (None: everything is)."""
+def _change_lines(before: Saga | None, saga: Saga) -> Iterator[Text]:
+    """Yield a line for each call, dead letter and state that changed since `before`."""
     if before is None:
         yield _line(saga.create_time, Text.assemble((cut(saga.saga_id), "bold"), f"  {cut(saga.definition_name)}"))
     known = Saga() if before is None else before

@@ -3,26 +3,18 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeVar
-
-from google.protobuf.message import Message
+from typing import TYPE_CHECKING
 
 from amends._client.client import SagaClient
-from amends._client.transport import Bounds, CoordinatorCalls
+from amends._client.transport import Transport
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
     import grpc.aio
 
-    from amends._definition.saga import Saga
-    from amends.v1 import saga_service_pb2
-
-In = TypeVar("In", bound=Message)
-Out = TypeVar("Out", bound=Message | None)
 
 TARGET = "rehearsal:7070"
-CALL_TIMEOUT_S = 10.0
 PATIENCE = timedelta(hours=1)
 """How long it goes on asking while there is no coordinator, because one was killed."""
 
@@ -40,12 +32,5 @@ class RehearsedClient(SagaClient):
         self._handed, self._new_saga_id = channel, new_saga_id
 
     async def __aenter__(self) -> SagaClient:
-        bounds = Bounds(CALL_TIMEOUT_S, PATIENCE.total_seconds())
-        self._calls = CoordinatorCalls(TARGET, credentials=None, options=(), bounds=bounds, channel=self._handed)
+        self._transport = Transport(TARGET, self._timeouts, channel=self._handed)
         return self
-
-    def _start_request(
-        self, saga: Saga[In, Out], message: In, saga_id: str | None, labels: Mapping[str, str] | None
-    ) -> saga_service_pb2.StartSagaRequest:
-        chosen = self._new_saga_id() if saga_id is None else saga_id
-        return super()._start_request(saga, message, chosen, labels)

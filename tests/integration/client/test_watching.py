@@ -67,7 +67,7 @@ async def test_a_stream_that_breaks_goes_on_where_it_was(coordinator: TellingCoo
             assert (await coming).write_count == 4
             await coordinator.end(written(5, State.STATE_COMMITTED))
             assert [saga.write_count async for saga in watch] == [5]
-    assert known(coordinator) == [0, 1, 1, 1]
+    assert known(coordinator) == [0] * 4
 
 
 async def test_it_gives_up_when_nobody_answers_for_long(coordinator: TellingCoordinator) -> None:

@@ -15,9 +15,11 @@ import grpc
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from google.rpc import error_details_pb2  # type: ignore[import-untyped]  # it ships no stubs
-from opentelemetry import trace
+from opentelemetry import baggage, trace
+from opentelemetry.context import attach, detach
 
 from amends import (
+    AmendsError,
     ClientClosedError,
     Committed,
     Compensated,
@@ -159,9 +161,9 @@ async def test_the_trace_goes_with_the_start(client: SagaClient, coordinator: Te
 async def test_what_cannot_be_started_is_not_sent(client: SagaClient, coordinator: TellingCoordinator) -> None:
     """Typed SDK: without a checker a wrong input is found before the coordinator is asked."""
     start = cast("Any", client.start)  # the checkers would refuse another input
-    with pytest.raises(WrongMessageError, match=r"saga 'trip' is started with a typed.v1.BookRequest, but it takes a"):
+    with pytest.raises(WrongMessageError, match=r"must be a typed.v1.PlanTrip instance, got typed.v1.BookRequest"):
         await start(whole_saga(), BookRequest())
-    with pytest.raises(WrongMessageError, match=r"is started with a dict, but it takes a typed.v1.PlanTrip"):
+    with pytest.raises(WrongMessageError, match=r"must be a typed.v1.PlanTrip instance, got dict"):
         await start(whole_saga(), {})
     with pytest.raises(DefinitionError, match=r"isn't complete"):
         await client.start(Saga("trip", input=PlanTrip), PlanTrip())
@@ -202,9 +204,9 @@ async def test_run_goes_on_waiting_for_a_saga_that_takes_longer(
     await coordinator.waiting.wait()
     await coordinator.end(committed(TripPlanned(ticket_id="t")))
     assert await running == Committed("trip-1", TripPlanned(ticket_id="t"))
-    with pytest.raises(WaitTimeoutError, match=r"saga 'trip-2' hadn't ended .*; it goes on, wait again"):
+    with pytest.raises(WaitTimeoutError, match=r"saga 'trip-2' is still running after 0:00:00.200000; wait again"):
         await client.run(whole_saga(), PlanTrip(), saga_id="trip-2", timeout=timedelta(milliseconds=200))
-    with pytest.raises(DefinitionError, match=r"timeout is 5: pass a timedelta"):
+    with pytest.raises(DefinitionError, match=r"timeout .* timedelta"):
         await client.run(whole_saga(), PlanTrip(), timeout=cast("Any", 5))
 
 
@@ -252,7 +254,7 @@ async def test_a_saga_that_needs_a_person_says_for_what(client: SagaClient, coor
         OpenDeadLetter("trip-1/book/compensation/2", "book", "COMPENSATION", "REFUSED", "not today"),
         OpenDeadLetter("x", "", "", "99", ""),
     )
-    with pytest.raises(SagaCompensationFailed, match=r"a person has to settle: book COMPENSATION \(REFUSED\)"):
+    with pytest.raises(SagaCompensationFailed, match=r"an operator must resolve: book COMPENSATION \(REFUSED\)"):
         await handle.result()
 
 
@@ -263,9 +265,9 @@ async def test_an_output_that_is_not_the_sagas_is_an_error(client: SagaClient, c
     other.output.Pack(PlanTrip())
     torn.output.value = b"\xff"
     ends = [
-        (other, r"should be a typed.v1.TripPlanned, but is typed.v1.PlanTrip: is 'trip-1' one of these sagas\?"),
+        (other, r"should be a typed.v1.TripPlanned, but is typed.v1.PlanTrip; check that the id"),
         (ended(State.STATE_COMMITTED), r"but is missing"),
-        (torn, r"but its bytes don't parse"),
+        (torn, r"but cannot be parsed"),
     ]
     for saga, message in ends:
         await coordinator.end(saga)
@@ -280,7 +282,7 @@ async def test_f05_a_saga_that_retention_has_emptied_still_says_how_it_ended(
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
     await coordinator.end(ended(State.STATE_COMMITTED, purged=True))
     for told in (handle.wait, handle.result):
-        with pytest.raises(OutputPurgedError, match=r"saga 'trip-1' committed, but its output isn't kept") as caught:
+        with pytest.raises(OutputPurgedError, match=r"saga 'trip-1' committed, but retention has removed") as caught:
             await told()
         assert caught.value.end == Committed("trip-1", None, purged=True)
     without_output = client.handle(Saga("errand", input=PlanTrip), "trip-1")
@@ -313,16 +315,16 @@ async def test_waiting_ends_with_its_timeout(
 ) -> None:
     """A timeout of waiting says that the saga goes on, or that nothing was heard of it."""
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
-    with pytest.raises(WaitTimeoutError, match=r"saga 'trip-1' hadn't ended after 0:00:00.1.*; it goes on, wait again"):
+    with pytest.raises(WaitTimeoutError, match=r"saga 'trip-1' is still running after 0:00:00.100000; wait again"):
         await handle.wait(timedelta(milliseconds=100))
     asked = coordinator.asked[-1].request
     assert isinstance(asked, api.WaitSagaRequest)
     assert asked.wait_timeout.ToTimedelta() <= timedelta(milliseconds=100)
     async with SagaClient(dead_address) as lonely:
-        with pytest.raises(WaitTimeoutError, match=r"nothing was heard of saga 'trip-1' within .*: wai") as caught:
+        with pytest.raises(WaitTimeoutError, match=r"the state of saga 'trip-1' is unknown after") as caught:
             await lonely.handle(whole_saga(), "trip-1").wait(timedelta(milliseconds=300))
     assert isinstance(caught.value.__cause__, CoordinatorUnavailableError)
-    with pytest.raises(DefinitionError, match=r"timeout is 5: pass a timedelta"):
+    with pytest.raises(DefinitionError, match=r"timeout .* timedelta"):
         await handle.wait(cast("Any", 5))
 
 
@@ -367,7 +369,7 @@ async def test_an_abort_is_repeated_and_answers_the_saga(client: SagaClient, coo
 async def test_a_coordinator_that_does_not_answer_in_time(client: SagaClient, coordinator: TellingCoordinator) -> None:
     """A lost answer proves nothing, and the error says so."""
     coordinator.refusals.append(Refusal(grpc.StatusCode.DEADLINE_EXCEEDED))
-    with pytest.raises(CoordinatorUnavailableError, match=r"did not answer in time \[NO_ANSWER\]\nIt may have done it"):
+    with pytest.raises(CoordinatorUnavailableError, match=r"did not answer in time \[NO_ANSWER\]\nThe request may"):
         await client.get("trip-1")
     assert coordinator.methods() == ["GetSaga"]
 
@@ -401,7 +403,7 @@ async def test_refusals_become_errors_with_reason_fields_and_next_step(
         (Refusal(code.UNIMPLEMENTED), NotACoordinatorError, "Check that an amends coordinator"),
         (Refusal(code.INTERNAL, details=[error_info("COORDINATOR_FAULT")]), CoordinatorError, ""),
         (Refusal(code.INTERNAL, details=[error_info("OF_THE_FUTURE")]), CoordinatorError, ""),
-        (Refusal(code.INTERNAL, "broken", details=[error_info("X", domain="else.example")]), CoordinatorError, ""),
+        (Refusal(code.ABORTED, "broken", details=[error_info("X", domain="else.example")]), CoordinatorError, ""),
     ]
     for refusal, kind, next_step in refusals:
         coordinator.refusals.append(refusal)
@@ -418,7 +420,7 @@ async def test_an_error_that_was_handled_is_gone(client: SagaClient, coordinator
     gc.collect()
     gc.disable()
     try:
-        coordinator.refusals.append(Refusal(grpc.StatusCode.INTERNAL))
+        coordinator.refusals.append(Refusal(grpc.StatusCode.ABORTED))
         with pytest.raises(CoordinatorError) as caught:
             await client.get("trip-1")
         refused = weakref.ref(caught.value)
@@ -435,15 +437,15 @@ async def test_the_text_of_an_error_says_everything_once(client: SagaClient, coo
     bad.field_violations.add(field="labels", description="are too many")
     details = [error_info("INVALID_REQUEST"), bad]
     coordinator.refusals.append(Refusal(grpc.StatusCode.INVALID_ARGUMENT, "saga_id: has a space", details))
-    coordinator.refusals.append(Refusal(grpc.StatusCode.INTERNAL, "broken"))
+    coordinator.refusals.append(Refusal(grpc.StatusCode.ABORTED, "broken"))
     with pytest.raises(InvalidRequestError) as listed:
         await client.get("trip-1")
     assert str(listed.value).splitlines() == [
-        "looking at saga 'trip-1': saga_id: has a space [INVALID_REQUEST]",
+        "getting saga 'trip-1': saga_id: has a space [INVALID_REQUEST]",
         "  labels: are too many",
         "Correct the named fields.",
     ]
-    with pytest.raises(CoordinatorError, match=r"^looking at saga 'trip-1': broken \[UNKNOWN\]$"):
+    with pytest.raises(CoordinatorError, match=r"^getting saga 'trip-1': .* failed with ABORTED: broken \[UNKNOWN\]$"):
         await client.get("trip-1")
 
 
@@ -473,7 +475,7 @@ async def test_a_client_that_is_not_open_says_how_to_open_it() -> None:
         handle = client.handle(whole_saga(), "trip-1")
     with pytest.raises(ClientClosedError):
         await handle.wait()
-    with pytest.raises(DefinitionError, match=r"call_timeout is 5: pass a timedelta"):
+    with pytest.raises(DefinitionError, match=r"call_timeout must be a timedelta"):
         SagaClient("localhost:7070", call_timeout=cast("Any", 5))
 
 
@@ -487,7 +489,7 @@ async def test_a_client_that_is_closed_ends_what_waits_for_it(
         await coordinator.waiting.wait()
         cancelled.cancel()
         await client.close()
-        with pytest.raises(ClientClosedError, match=r"waiting for saga 'trip-1': the client was closed meanwhile"):
+        with pytest.raises(ClientClosedError, match=r"waiting for saga 'trip-1': the client was closed"):
             await waiting
         with pytest.raises(asyncio.CancelledError):
             await cancelled
@@ -497,3 +499,74 @@ async def test_a_client_that_is_closed_ends_what_waits_for_it(
             await lonely.handle(whole_saga(), "trip-1").wait(timedelta(milliseconds=100))
     with pytest.raises(ClientClosedError):
         await pausing
+
+
+async def test_baggage_is_sent_without_a_span_and_is_bounded(client, coordinator):
+    current = baggage.set_baggage("tenant", "shop")
+    for key in "abcdef":
+        current = baggage.set_baggage(key, "x" * 3_000, current)
+    token = attach(current)
+    try:
+        await client.start(whole_saga(), PlanTrip())
+    finally:
+        detach(token)
+    assert coordinator.asked[-1].metadata["baggage"] == f"tenant=shop,a={'x' * 3_000}"
+
+
+async def test_every_method_accepts_a_uuid(client, coordinator):
+    saga_id = uuid.UUID(int=7)
+    await coordinator.end(saga_pb2.Saga(saga_id=str(saga_id), state=State.STATE_COMPENSATED, write_count=1))
+    watch = client.watch(saga_id)
+    results = [
+        await client.start(whole_saga(), PlanTrip(), saga_id=saga_id),
+        await client.run(whole_saga(), PlanTrip(), saga_id=saga_id),
+        await client.handle(whole_saga(), saga_id).wait(),
+        await client.get(saga_id),
+        await client.abort(saga_id),
+        await anext(watch),
+    ]
+    await watch.aclose()
+    assert {each.saga_id for each in results} == {str(saga_id)}
+
+
+async def test_invalid_arguments_are_named(client, coordinator):
+    for call, message in [
+        (client.get(42), "saga_id must be an ASCII str or a UUID, got 42"),
+        (client.start(whole_saga(), PlanTrip(), labels={"n": 1}), "labels must be a mapping of str to str"),
+        (client.start(whole_saga(), PlanTrip(), labels=["a=b"]), "labels must be a mapping of str to str"),
+        (client.start(whole_saga(), PlanTrip), "must be a typed.v1.PlanTrip instance"),
+        (client.start("trip", PlanTrip()), "saga must be a Saga, got str"),
+        (client.abort("a", ValueError()), "reason must be a UTF-8 str"),
+        (client.abort("a", "\udcff"), "reason must be a UTF-8 str"),
+        (anext(client.list(states=["stuck"])), "'stuck' is not one of running, "),
+        (anext(client.list(page_size=2**40)), "page_size must be a 32-bit int"),
+    ]:
+        with pytest.raises(AmendsError, match=message):
+            await call
+    assert coordinator.asked == []
+
+
+async def test_list_accepts_state_names(client, coordinator):
+    for states in ("COMMITTED", ["committed"], ["STATE_COMMITTED"], State.STATE_COMMITTED):
+        await anext(client.list(states=states), None)
+    assert [each.request.states for each in coordinator.asked] == [[State.STATE_COMMITTED]] * 4
+
+
+async def test_channel_options_override_the_defaults(client, coordinator):
+    await coordinator.end(committed(TripPlanned(ticket_id="x" * 200)))
+    options = [("grpc.max_receive_message_length", 100)]
+    async with SagaClient(client.target, options=options, call_timeout=timedelta.max) as small:
+        with pytest.raises(CoordinatorError, match="RESOURCE_EXHAUSTED"):
+            await small.get("trip-1")
+    await client.get("trip-1")
+    assert [each.metadata["amends-max-response-bytes"] for each in coordinator.asked] == ["100", "2147483647"]
+
+
+async def test_loopback_bypasses_the_http_proxy(client, coordinator, dead_address, monkeypatch):
+    for name in ("no_proxy", "no_grpc_proxy", "grpc_proxy", "https_proxy"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("http_proxy", f"http://{dead_address}")
+    await coordinator.end(ended(State.STATE_COMPENSATED))
+    for host in ("127.0.0.1", "localhost", "dns:///localhost", "ipv4:127.0.0.1"):
+        async with SagaClient(client.target.replace("127.0.0.1", host)) as direct:
+            assert (await direct.get("trip-1")).saga_id == "trip-1"

@@ -65,5 +65,5 @@ async def test_every_filter_of_a_list_is_sent(client: SagaClient, coordinator: T
     for wrong in (noon.replace(tzinfo=None), cast("Any", 5)):
         with pytest.raises(DefinitionError, match=r"until is .*: pass a datetime with its time zone"):
             await anext(client.list(until=wrong))
-    with pytest.raises(DefinitionError, match="stalled_for is 5: pass a timedelta"):
+    with pytest.raises(DefinitionError, match=r"stalled_for .* timedelta"):
         await anext(client.list(stalled_for=cast("Any", 5)))

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from amends._client import notices
-from amends._client.notices import Notices, trouble
+from amends._client.notices import Notices, blocked_message
 from amends.errors import CoordinatorUnavailableError
 from amends.v1 import saga_pb2
 from tests.support.waiting import eventually
@@ -32,8 +32,8 @@ def saga(said: str = "", state: saga_pb2.Intent.State.ValueType = saga_pb2.Inten
 @pytest.fixture
 def told(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> pytest.LogCaptureFixture:
     """The log, and a client that looks soon."""
-    monkeypatch.setattr(notices, "FIRST_LOOK_S", 0.01)
-    monkeypatch.setattr(notices, "NEXT_LOOK_S", 0.01)
+    monkeypatch.setattr(notices, "FIRST_CHECK_S", 0.01)
+    monkeypatch.setattr(notices, "MAX_CHECK_INTERVAL_S", 0.01)
     caplog.set_level(logging.INFO, "amends.client")
     return caplog
 
@@ -46,10 +46,10 @@ async def test_why_a_saga_can_not_get_on_is_told_once(told: pytest.LogCaptureFix
         looks.append(saga_id)
         return saga("nobody serves it" if len(looks) < 5 else "the handler returned None")
 
-    noticing = Notices(look)
-    with noticing.about("s"):
+    tracker = Notices(look)
+    with tracker.waiting_for("s"):
         pass
-    with noticing.about("s"):
+    with tracker.waiting_for("s"):
         await eventually(lambda: len(looks) > 6, what="it looks now and then")
     assert [record.message.partition(":")[2].partition(" (")[0] for record in told.records] == [
         " nobody serves it",
@@ -65,14 +65,14 @@ async def test_a_saga_that_hangs_is_looked_at_again_soon(
     told: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At the first look a call that hangs has no error yet; the second isn't as late as those after something told."""
-    monkeypatch.setattr(notices, "NEXT_LOOK_S", 3600.0)
+    monkeypatch.setattr(notices, "MAX_CHECK_INTERVAL_S", 3600.0)
     looks: list[str] = []
 
     async def look(saga_id: str) -> saga_pb2.Saga:
         looks.append(saga_id)
         return saga("no answer within 5 s" if len(looks) == 3 else "")
 
-    with Notices(look).about("s"):
+    with Notices(look).waiting_for("s"):
         await eventually(lambda: bool(told.records), what="it is told")
     assert len(looks) == 3
 
@@ -83,19 +83,19 @@ async def test_silence_is_told_once_until_somebody_answers(told: pytest.LogCaptu
     async def look(_: str) -> saga_pb2.Saga:
         raise AssertionError("nobody answers")
 
-    noticing, waited = Notices(look), asyncio.Event()
+    tracker, waited = Notices(look), asyncio.Event()
     for _ in range(3):
-        noticing.unheard(SILENT)
-    with noticing.about("s"):
+        tracker.unavailable(SILENT)
+    with tracker.waiting_for("s"):
         asyncio.get_running_loop().call_later(0.05, waited.set)
         await waited.wait()
-    noticing.heard()
-    noticing.unheard(SILENT)
+    tracker.available()
+    tracker.unavailable(SILENT)
     assert [record.message for record in told.records] == ["starting saga 's'; trying again"] * 2
 
 
 def test_trouble_is_a_call_that_said_something_and_is_tried_again() -> None:
     """A saga that only takes its time is none, nor one whose calls ended."""
-    assert not trouble(saga())
-    assert not trouble(saga("no", saga_pb2.Intent.STATE_REJECTED))
-    assert trouble(saga("no")).startswith("saga 's' can't get past step 'hold' yet: no (attempt 3); ")
+    assert not blocked_message(saga())
+    assert not blocked_message(saga("no", saga_pb2.Intent.STATE_REJECTED))
+    assert blocked_message(saga("no")).startswith("saga 's' is retrying step 'hold': no (attempt 3); ")

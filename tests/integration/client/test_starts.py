@@ -13,7 +13,6 @@ from opentelemetry import trace
 
 from amends import ClientClosedError, CoordinatorUnavailableError, SagaClient, SagaIdInUseError
 from amends._client import starts
-from amends._client import starts as start_stream
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1 import saga_service_pb2 as api
 from amends.v1.saga_service_pb2 import StartSagaRequest
@@ -123,7 +122,7 @@ async def test_a_coordinator_without_our_frames_gets_calls_for_good(
     """An older coordinator, a newer one, and a channel that frames don't fit through: starts are calls, and nobody asks
     again.
     """
-    monkeypatch.setattr(starts, "REOPEN_PAUSE_S", 0.0)
+    monkeypatch.setattr(starts, "REOPEN_DELAY_S", 0.0)
     version = cast("pb.FrameVersion.ValueType", 2) if kind == "other frames" else pb.FRAME_VERSION_1
     listed = ListedStarts(coordinator, frame_version=version, is_built=kind != "unknown")
     options = [("grpc.max_receive_message_length", 100_000)] if kind == "narrow channel" else []
@@ -182,7 +181,7 @@ async def test_a_start_that_is_cancelled_before_it_left_is_not_sent(
     coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody waits for it, and nobody has heard of it."""
-    monkeypatch.setattr(start_stream, "FRAME_COUNT", 1)
+    monkeypatch.setattr(starts, "MAX_BATCH_COUNT", 1)
     listed = ListedStarts(coordinator)
     async with listing(coordinator, listed) as client:
         first, second = (
@@ -216,7 +215,7 @@ async def test_a_stream_is_opened_again_after_a_loss(
     coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A loss costs the lists of a moment, not those of a client's life."""
-    monkeypatch.setattr(starts, "REOPEN_PAUSE_S", 0.0)
+    monkeypatch.setattr(starts, "REOPEN_DELAY_S", 0.0)
     async with serving(coordinator, listed=ListedStarts(coordinator)) as address:
         client = await ListingClient(address).__aenter__()
     again = ListedStarts(coordinator)
@@ -275,8 +274,8 @@ async def test_an_idle_client_holds_no_stream_open(
     coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A stream on which nothing happens ends, and the next starts open another; one that waits for an answer stays."""
-    monkeypatch.setattr(start_stream, "IDLE_S", 0.05)
-    monkeypatch.setattr(starts, "REOPEN_PAUSE_S", 0.0)
+    monkeypatch.setattr(starts, "IDLE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(starts, "REOPEN_DELAY_S", 0.0)
     listed = ListedStarts(coordinator)
     async with listing(coordinator, listed) as client:
         held = asyncio.create_task(start_all(client, "held-1"))
@@ -296,7 +295,7 @@ async def test_a_client_that_is_closed_ends_its_starts(coordinator: HoldingCoord
         starting = asyncio.create_task(start_all(client, "held-1"))
         await eventually(lambda: "held-1" in coordinator.held, what="it is under way")
         await client.close()
-        with pytest.raises(ClientClosedError, match=r"starting saga 'held-1': the client was closed meanwhile"):
+        with pytest.raises(ClientClosedError, match=r"starting saga 'held-1': the client was closed"):
             await starting
         await eventually(lambda: listed.open_now == 0, what="the stream has ended")
 

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
+from amends.cli.commands.participant import read_headers
 from amends.cli.errors import CommandError
 from amends.cli.options import read_duration, read_instant
 
@@ -20,6 +21,9 @@ NOW = datetime(2026, 11, 30, 12, tzinfo=UTC)
         ("5m", timedelta(minutes=5)),
         ("1.5h", timedelta(minutes=90)),
         ("1h30m", timedelta(minutes=90)),
+        ("1 h 30 min", timedelta(minutes=90)),
+        ("1.42 s", timedelta(seconds=1.42)),
+        ("2 Weeks", timedelta(days=14)),
         ("7d", timedelta(days=7)),
     ],
 )
@@ -29,10 +33,10 @@ def test_durations(text: str, span: timedelta) -> None:
     assert read_instant("--since", text, NOW) == NOW - span
 
 
-@pytest.mark.parametrize("text", ["", "5", "m", "5 m", "-5m", "5m!", "1e3s", "5mm", "0s", "999999999d", "2026-11-30"])
+@pytest.mark.parametrize("text", ["", "5", "m", "5M", "-5m", "5m!", "1e3s", "5mm", "0s", "999999999d", "2026-11-30"])
 def test_what_is_no_duration(text: str) -> None:
     """It is said what may be written, with an example."""
-    with pytest.raises(CommandError, match=r"--stalled-for .* is no duration: write 500ms, 30s, 5m"):
+    with pytest.raises(CommandError, match=r"--stalled-for .*: expected a positive duration"):
         read_duration("--stalled-for", text)
 
 
@@ -44,6 +48,8 @@ def test_what_is_no_duration(text: str) -> None:
         ("2026-11-30 08:30:05Z", datetime(2026, 11, 30, 8, 30, 5, tzinfo=UTC)),
         ("2026-11-30T08:30+01:00", datetime(2026, 11, 30, 8, 30, tzinfo=timezone(timedelta(hours=1)))),
         ("0s", NOW),
+        ("2 hours ago", NOW - timedelta(hours=2)),
+        ("2026-11-30 12:00 UTC", NOW),
     ],
 )
 def test_instants(text: str, instant: datetime) -> None:
@@ -51,8 +57,17 @@ def test_instants(text: str, instant: datetime) -> None:
     assert read_instant("--since", text, NOW) == instant
 
 
-@pytest.mark.parametrize("text", ["yesterday", "30.11.2026", "2026-13-01", "12:00", "999999999d", "-2h"])
+@pytest.mark.parametrize(
+    "text",
+    ["yesterday", "30.11.2026", "2026-13-01", "12:00", "1701010112345", "0001-01-01T00:00+01:00", "999999999d", "-2h"],
+)
 def test_what_is_no_instant(text: str) -> None:
     """It is said what may be written, with an example."""
-    with pytest.raises(CommandError, match=r"--since .* is no time: write 2026-11-30, "):
+    with pytest.raises(CommandError, match=r"--since .*: expected a time"):
         read_instant("--since", text, NOW)
+
+
+def test_headers_accept_curl_syntax_and_reject_conflicts():
+    assert read_headers(["X-Tenant: a=b", "x-url=a:b"]) == {"x-tenant": "a=b", "x-url": "a:b"}
+    with pytest.raises(CommandError, match="X-A has two different values"):
+        read_headers(["x-a=1", "X-A=2"])

@@ -6,6 +6,7 @@ import grpc
 import pytest
 
 from amends import InvalidAddressError, NotACoordinatorError, NotYetError, SagaClient
+from amends._channel import is_local
 
 
 @pytest.mark.parametrize(
@@ -14,7 +15,7 @@ from amends import InvalidAddressError, NotACoordinatorError, NotYetError, SagaC
 )
 def test_what_can_be_no_address_is_refused_at_once(target: str) -> None:
     """Errors: a forgotten port is found where it is forgotten, not by a wait for port 443."""
-    with pytest.raises(InvalidAddressError, match=r"is no address .*: write host:port, for example localhost:7070"):
+    with pytest.raises(InvalidAddressError, match=r"Invalid coordinator address .*: expected HOST:PORT"):
         SagaClient(target)
 
 
@@ -37,9 +38,15 @@ async def test_a_server_that_is_no_coordinator_is_called_so() -> None:
     await server.start()
     try:
         async with SagaClient(f"127.0.0.1:{port}") as client:
-            with pytest.raises(NotACoordinatorError, match=rf"what listens at 127.0.0.1:{port} doesn't know") as caught:
+            with pytest.raises(NotACoordinatorError, match=rf"127.0.0.1:{port} is not an amends coordinator") as caught:
                 await client.get("trip-1")
     finally:
         await server.stop(None)
     assert caught.value.reason == "NOT_A_COORDINATOR"
     assert not isinstance(caught.value, NotYetError)
+
+
+def test_only_local_targets_bypass_the_proxy():
+    local = ["127.8.0.1:1", "[::1]:1", "LOCALHOST.:1", "a.localhost:1", "0.0.0.0:1", "dns:localhost", "unix-abstract:a"]
+    remote = ["127.example:1", "localhost.example:1", "dns://127.0.0.1/example:1", "ipv4:127.0.0.1:1,192.0.2.1:1"]
+    assert [target for target in local + remote if is_local(target)] == local

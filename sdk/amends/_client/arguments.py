@@ -1,0 +1,64 @@
+"""Converts client arguments to request fields. Errors name the argument, which protobuf's own errors do not."""
+
+from __future__ import annotations
+
+import reprlib
+from typing import Any, TypeVar
+from uuid import UUID
+
+import grpc
+from google.protobuf.message import Message
+
+from amends._formats import parse_enum
+from amends.errors import FieldFault, InvalidRequestError
+from amends.v1.saga_pb2 import Saga
+
+Request = TypeVar("Request", bound=Message)
+
+_REJECTED = (TypeError, ValueError, OverflowError, AttributeError, SystemError)  # what message constructors raise
+
+
+def invalid_argument(name: str, problem: str, what_to_do: str = "") -> InvalidRequestError:
+    return InvalidRequestError(
+        f"{name} {problem}",
+        reason="INVALID_REQUEST",
+        status_code=grpc.StatusCode.INVALID_ARGUMENT,
+        fields=[FieldFault(name, problem)],
+        what_to_do=what_to_do,
+    )
+
+
+def build_request(kind: type[Request], **fields: Any) -> Request:
+    """Construct a request. If protobuf rejects a value, raise `InvalidRequestError` for its field."""
+    try:
+        return kind(**fields)
+    except _REJECTED:
+        for name, value in fields.items():
+            try:
+                kind(**{name: value})
+            except _REJECTED as error:
+                field = kind.DESCRIPTOR.fields_by_name[name]
+                types = {field.TYPE_STRING: "a UTF-8 str", field.TYPE_INT32: "a 32-bit int", field.TYPE_BOOL: "a bool"}
+                expected = "a mapping of str to str" if name == "labels" else types.get(field.type, "in range")
+                raise invalid_argument(name, f"must be {expected}, got {reprlib.repr(value)}") from error
+        raise
+
+
+def saga_id_text(saga_id: object) -> str:
+    """Return a saga id as a string. An empty id is rejected: every retry of its start would create another saga."""
+    if saga_id == "":
+        raise invalid_argument("saga_id", "is empty", "Pass an id. To generate one at the start, leave saga_id out.")
+    if isinstance(saga_id, UUID):
+        return str(saga_id)
+    if not isinstance(saga_id, str) or not saga_id.isascii():
+        raise invalid_argument("saga_id", f"must be an ASCII str or a UUID, got {reprlib.repr(saga_id)}")
+    return saga_id
+
+
+def saga_states(states: Any) -> list[int]:
+    """Convert one or several states, given as enum values or names."""
+    try:
+        many: Any = [states] if isinstance(states, (str, int)) else states or ()
+        return [each if isinstance(each, int) else parse_enum(Saga.State.DESCRIPTOR, str(each)) for each in many]
+    except (TypeError, ValueError) as error:
+        raise invalid_argument("states", f"is invalid: {error}") from error
