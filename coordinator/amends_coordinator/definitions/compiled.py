@@ -58,7 +58,7 @@ class CompiledDefinition:
         )
         self._builders = dict(_builders(definition, self.plan, self._types, scope))
         self._output = _output_builder(definition, schema, scope)
-        self._chosen = ChosenParticipants(list(_all_steps(definition)), scope.input)
+        self._chosen = ChosenParticipants((*definition.steps, *definition.on_compensated), scope.input)
         self._named = {name: step.participant for name, step in self.plan.by_name.items() if name not in self._chosen}
 
     def bind(self, saga: Saga, step: StepName, direction: Direction) -> bytes:
@@ -148,11 +148,6 @@ def _parses(parse: Callable[[bytes], Message], data: bytes) -> bool:
     return True
 
 
-def _all_steps(definition: pb.SagaDefinition) -> Iterator[pb.Step]:
-    yield from definition.steps
-    yield from definition.on_compensated
-
-
 def _calls(step: pb.Step) -> Iterator[tuple[Direction, pb.Call]]:
     yield Direction.ACTION, step.action
     if step.HasField("compensation"):
@@ -164,7 +159,7 @@ def _calls(step: pb.Step) -> Iterator[tuple[Direction, pb.Call]]:
 def _call_types(
     definition: pb.SagaDefinition, schema: Schema
 ) -> Iterator[tuple[tuple[StepName, Direction], StepMessages]]:
-    for step in _all_steps(definition):
+    for step in (*definition.steps, *definition.on_compensated):
         for direction, call in _calls(step):
             method = schema.method(call.method)
             messages = StepMessages(request=method.input_type, response=method.output_type)
@@ -178,7 +173,7 @@ def _builders(
     scope: BindingScope,
 ) -> Iterator[tuple[tuple[StepName, Direction], Builder]]:
     main_steps = frozenset(step.name for step in plan.steps)
-    for step in _all_steps(definition):
+    for step in (*definition.steps, *definition.on_compensated):
         name = StepName(step.name)
         is_on_compensated = name not in main_steps
         for direction, call in _calls(step):

@@ -83,7 +83,7 @@ class PayloadError(DefinitionError):
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class Violation:
     """A problem with one field, at a path such as "steps[1].action.method"."""
 
     path: str
@@ -93,7 +93,7 @@ class Fault:
 class InvalidDefinitionError(DefinitionError):
     """A definition is invalid. Correct the listed violations and register it again."""
 
-    def __init__(self, faults: tuple[Fault, ...]) -> None:
+    def __init__(self, faults: tuple[Violation, ...]) -> None:
         super().__init__("; ".join(f"{fault.path}: {fault.description}" for fault in faults))
         self.faults = faults
 
@@ -102,7 +102,7 @@ class ViolationList:
     """Collects a definition's violations without duplicates."""
 
     def __init__(self) -> None:
-        self._violations: dict[Fault, None] = {}
+        self._violations: dict[Violation, None] = {}
 
     def __len__(self) -> int:
         return len(self._violations)
@@ -111,10 +111,10 @@ class ViolationList:
         """Record a violation, or raise `InvalidDefinitionError` if there are too many to continue."""
         if len(self._violations) == MAX_VIOLATIONS:
             self._violations[
-                Fault("", f"the definition has more than {MAX_VIOLATIONS} errors; correct these first")
+                Violation("", f"the definition has more than {MAX_VIOLATIONS} errors; correct these first")
             ] = None
             self.raise_if_any()
-        self._violations[Fault(path, description)] = None
+        self._violations[Violation(path, description)] = None
 
     def at(self, *paths: str) -> bool:
         """Return whether any of the paths has a violation."""
@@ -130,7 +130,7 @@ PARTS = ("", "name", "input_type", "output_type", "timeout", "compensation_failu
 PLACE = re.compile(r"(?P<part>[a-z_]*)(?:\[(?P<index>[0-9]+)\])?")
 
 
-def _place(fault: Fault) -> tuple[int, int]:
+def _place(fault: Violation) -> tuple[int, int]:
     found = PLACE.match(fault.path)
     part, index = (found["part"], int(found["index"] or 0)) if found else ("", 0)
     return (PARTS.index(part) if part in PARTS else len(PARTS), index)

@@ -19,7 +19,7 @@ from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.builders import source_of
-from amends_coordinator.definitions.errors import Fault, clip
+from amends_coordinator.definitions.errors import Violation, clip
 from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.schema import Schema
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from amends.v1 import saga_definition_pb2 as pb
     from amends_coordinator.core.model.plan import CallPlan, Plan, StepPlan
     from amends_coordinator.core.model.states import FailurePolicy, StepKind
-    from amends_coordinator.definitions.errors import Fault
+    from amends_coordinator.definitions.errors import Violation
 
 _KEY_FIELDS = {
     pb.SAGA_FIELD_KEY: "key",
@@ -82,7 +82,7 @@ class Explanation:
     failure_policy: FailurePolicy
     steps: tuple[StepExplanation, ...]
     on_compensated: tuple[StepExplanation, ...]
-    warnings: tuple[Fault, ...]
+    warnings: tuple[Violation, ...]
 
 
 def explain(resolved: pb.SagaDefinition) -> Explanation:
@@ -266,11 +266,11 @@ def _literals(template: pb.MessageTemplate, target: Descriptor, pool: Descriptor
             yield name, clip(text.strip('"') if is_bare else text)
 
 
-def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterator[Fault]:
+def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterator[Violation]:
     for path, steps in (("steps", resolved.steps), ("on_compensated", resolved.on_compensated)):
         for index, step in enumerate(steps):
             for field, text in _step_warnings(step, plan.by_name[StepName(step.name)], schema):
-                yield Fault(f"{path}[{index}].{field}", text)
+                yield Violation(f"{path}[{index}].{field}", text)
 
 
 def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator[tuple[str, str]]:

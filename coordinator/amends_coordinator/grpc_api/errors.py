@@ -15,7 +15,7 @@ from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no t
 
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
-from amends_coordinator.definitions.errors import Fault, InvalidDefinitionError, PayloadError, quote
+from amends_coordinator.definitions.errors import InvalidDefinitionError, PayloadError, Violation, quote
 from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,
     NameTakenError,
@@ -103,7 +103,7 @@ class Rule:
     message: str = ""
 
 
-def _bad_request(faults: Sequence[Fault]) -> list[Message]:
+def _bad_request(faults: Sequence[Violation]) -> list[Message]:
     bad = error_details_pb2.BadRequest()
     for fault in faults:
         bad.field_violations.add(
@@ -113,7 +113,7 @@ def _bad_request(faults: Sequence[Fault]) -> list[Message]:
 
 
 def _payload_fault(error: PayloadError) -> list[Message]:
-    return _bad_request((Fault(error.path, str(error)),))
+    return _bad_request((Violation(error.path, str(error)),))
 
 
 def _resource(kind: str, name: str, error: Exception) -> list[Message]:
@@ -136,7 +136,7 @@ def _refused_command(error: CommandRefusedError) -> list[Message]:
 
 
 def _response_required(error: CommandRefusedError) -> list[Message]:
-    return _bad_request((Fault("response", str(error)),))
+    return _bad_request((Violation("response", str(error)),))
 
 
 def _retry(_: Exception) -> list[Message]:

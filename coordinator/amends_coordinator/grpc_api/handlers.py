@@ -16,7 +16,7 @@ import structlog
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-from amends_coordinator.definitions.errors import Fault
+from amends_coordinator.definitions.errors import Violation
 from amends_coordinator.grpc_api.errors import INTERNAL_ERROR, NotYetError, reason_of, rule_of, status_of, to_status
 from amends_coordinator.grpc_api.response_size import serialize_response
 from amends_coordinator.grpc_api.validation import InvalidRequestError
@@ -138,7 +138,7 @@ def parsed(request_class: type[Request], data: bytes) -> Request:
         return request_class.FromString(data)
     except DecodeError:
         wanted = request_class.DESCRIPTOR.full_name
-        raise InvalidRequestError((Fault("", f"the request is not a valid {wanted}"),)) from None
+        raise InvalidRequestError((Violation("", f"the request is not a valid {wanted}"),)) from None
 
 
 class Gate:

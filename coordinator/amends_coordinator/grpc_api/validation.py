@@ -8,7 +8,7 @@ import re
 from typing import TYPE_CHECKING, TypeVar
 
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
-from amends_coordinator.definitions.errors import Fault, quote
+from amends_coordinator.definitions.errors import Violation, quote
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -49,7 +49,7 @@ T = TypeVar("T")
 class InvalidRequestError(Exception):
     """The request has invalid fields. Nothing was stored."""
 
-    def __init__(self, faults: tuple[Fault, ...]) -> None:
+    def __init__(self, faults: tuple[Violation, ...]) -> None:
         super().__init__("; ".join(f"{fault.path}: {fault.description}" for fault in faults))
         self.faults = faults
 
@@ -58,12 +58,12 @@ class Checks:
     """Collects the violations of one request. A check returns a value even for an invalid field."""
 
     def __init__(self) -> None:
-        self._faults: list[Fault] = []
+        self._faults: list[Violation] = []
 
     def fault(self, path: str, description: str) -> None:
         """Record a violation."""
         if len(self._faults) < VIOLATION_LIMIT:
-            self._faults.append(Fault(path, description))
+            self._faults.append(Violation(path, description))
 
     def raise_if_any(self) -> None:
         """Raise `InvalidRequestError` if a violation was recorded."""

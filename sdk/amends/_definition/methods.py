@@ -13,8 +13,6 @@ from amends._definition.templates import Template, make_template
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
-    from types import ModuleType
-
     from google.protobuf.descriptor import Descriptor, FileDescriptor, MethodDescriptor
 
 P = ParamSpec("P")
@@ -96,16 +94,12 @@ def _find(rpc: object) -> MethodDescriptor:
             f"{qualified_name or rpc!r} of {module_name or 'an unknown module'} isn't a generated servicer's method:"
             " use the class in the _pb2_grpc module, for example InventoryServiceServicer.Reserve"
         )
-    file = _file_of(importlib.import_module(module_name.removesuffix("_grpc")))
+    file: FileDescriptor = importlib.import_module(module_name.removesuffix("_grpc")).DESCRIPTOR
     service = file.services_by_name.get(servicer.removesuffix("Servicer"))
     found = service.methods_by_name.get(name) if service is not None else None
     if found is None:
         raise DefinitionError(f"{file.name} has no method {qualified_name}: regenerate _pb2 and _pb2_grpc together")
     return found
-
-
-def _file_of(module: ModuleType) -> FileDescriptor:
-    return cast("FileDescriptor", module.DESCRIPTOR)
 
 
 def _check_message_type(given: object, wanted: Descriptor, what: str) -> None:

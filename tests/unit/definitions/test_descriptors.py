@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from amends.v1 import annotations_pb2
-from amends_coordinator.definitions.errors import DescriptorError
+from amends_coordinator.definitions.errors import DescriptorError, Violation
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.protobuf.descriptors import file_digest, services_of
 from amends_coordinator.definitions.protobuf.schema import Schema
-from amends_coordinator.definitions.validation.registration import Fault, InvalidDefinitionError, resolve
+from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition
 
 if TYPE_CHECKING:
@@ -101,6 +101,6 @@ def test_invalid_utf8_is_rejected() -> None:
         written.descriptors.CopyFrom(files)
         with pytest.raises(InvalidDefinitionError) as caught:
             resolve(written, announced=[files])
-        assert Fault("descriptors.file[0]", "the file contains invalid UTF-8; regenerate it with protoc") in (
+        assert Violation("descriptors.file[0]", "the file contains invalid UTF-8; regenerate it with protoc") in (
             caught.value.faults
         )

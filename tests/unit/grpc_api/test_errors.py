@@ -12,7 +12,7 @@ from google.rpc import error_details_pb2  # type: ignore[import-untyped]  # ship
 
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
-from amends_coordinator.definitions.errors import DescriptorError, Fault, InvalidDefinitionError, PayloadError
+from amends_coordinator.definitions.errors import DescriptorError, InvalidDefinitionError, PayloadError, Violation
 from amends_coordinator.engine.registry.errors import DescriptorConflictError, UnknownParticipantError
 from amends_coordinator.grpc_api.errors import (
     REFUSALS,
@@ -37,7 +37,7 @@ from amends_coordinator.ports.ledger import (
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-FAULTS = (Fault("steps[1].action.method", "no such method"), Fault("name", "is required"))
+FAULTS = (Violation("steps[1].action.method", "no such method"), Violation("name", "is required"))
 CASES = [
     (InvalidRequestError(FAULTS), "INVALID_ARGUMENT", "INVALID_REQUEST", "BadRequest"),
     (InvalidDefinitionError(FAULTS), "INVALID_ARGUMENT", "INVALID_DEFINITION", "BadRequest"),

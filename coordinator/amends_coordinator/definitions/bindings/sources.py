@@ -50,7 +50,6 @@ class Scope:
     readable: frozenset[str]
     afterwards: frozenset[str]
     own: str
-    is_call: bool
     knows_failure: bool
     awaits_response: bool
 
@@ -91,7 +90,7 @@ def source_shape(
         known = choices("SAGA_FIELD_", dict(pb.SagaField.items()))
         violations.add(f"{path}.saga", f"unknown SagaField {int(binding.saga)}; choose one of {known}")
         return None, None
-    if not scope.is_call and binding.saga != pb.SAGA_FIELD_SAGA_ID:
+    if not scope.own and binding.saga != pb.SAGA_FIELD_SAGA_ID:
         violations.add(f"{path}.saga", "the output has no idempotency key; only SAGA_FIELD_SAGA_ID is allowed")
         return None, None
     return STRING, None
@@ -170,11 +169,11 @@ def resolve_by_name(
     violations: ViolationList,
 ) -> None:
     """Bind each unfilled field to the first source (kind, step, type) that has a field of the same name and type."""
-    taken, taken_oneofs = _taken(template, target)
+    filled, left_empty = mentioned_fields(template, target)
     members: dict[str, list[tuple[str, SourceField]]] = {}
     for each in sorted(target.fields, key=lambda each: each.number):
         oneof = each.containing_oneof
-        if each.name in taken or (oneof is not None and oneof.name in taken_oneofs):
+        if each.name in left_empty or any(member.name in filled for member in (oneof.fields if oneof else [each])):
             continue
         found = _same_field(each, sources)
         if found is None:
@@ -192,17 +191,15 @@ def resolve_by_name(
             others.append((each.name, found))
 
 
-def _taken(template: pb.MessageTemplate, target: Descriptor) -> tuple[set[str], set[str]]:
-    """Return the top-level fields that the template mentions, and the oneofs that it fills."""
-    filled = {
-        binding.target.partition(".")[0] for binding in template.bindings if not binding.HasField("default_value")
-    }
+def mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple[set[str], set[str]]:
+    """Return the top-level fields that get a value, and those marked `default_value`."""
+    filled: set[str] = set()
+    left_empty: set[str] = set()
+    for binding in template.bindings:
+        (left_empty if binding.HasField("default_value") else filled).add(binding.target.partition(".")[0])
     if template.HasField("literals"):
-        literals = message_class(target).FromString(template.literals.value)
-        filled |= {each.name for each, _ in literals.ListFields()}
-    known = [target.fields_by_name[name] for name in filled if name in target.fields_by_name]
-    oneofs = {each.containing_oneof.name for each in known if each.containing_oneof is not None}
-    return filled | {binding.target.partition(".")[0] for binding in template.bindings}, oneofs
+        filled |= {each.name for each, _ in message_class(target).FromString(template.literals.value).ListFields()}
+    return filled, left_empty
 
 
 def _same_field(wanted: FieldDescriptor, sources: Sequence[tuple[str, str, Descriptor | None]]) -> SourceField | None:

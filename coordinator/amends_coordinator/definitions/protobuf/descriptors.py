@@ -78,12 +78,12 @@ def comparable_file(file: FileDescriptorProto) -> FileDescriptorProto:
 
 def file_digest(file: FileDescriptorProto) -> str:
     """Return a digest that is equal for generated code, protoc, reflection and JSON."""
-    return hashlib.sha256(_bytes(comparable_file(file))).hexdigest()
+    return hashlib.sha256(comparable_file(file).SerializeToString(deterministic=True)).hexdigest()
 
 
 def set_digest(files: FileDescriptorSet) -> str:
     """Return a digest of a descriptor set's exact content."""
-    return hashlib.sha256(_bytes(files)).hexdigest()
+    return hashlib.sha256(files.SerializeToString(deterministic=True)).hexdigest()
 
 
 def closure(names: Iterable[str], files: Mapping[str, FileDescriptorProto], *, skip: Container[str] = ()) -> list[str]:
@@ -191,10 +191,6 @@ def _isolated_file_class() -> type[Message]:
     for module in (descriptor_pb2, duration_pb2, annotations_pb2):
         pool.AddSerializedFile(module.DESCRIPTOR.serialized_pb)
     return message_class(pool.FindMessageTypeByName(FileDescriptorProto.DESCRIPTOR.full_name))
-
-
-def _bytes(message: Message) -> bytes:
-    return message.SerializeToString(deterministic=True)
 
 
 def message_class(descriptor: Descriptor) -> type[Message]:

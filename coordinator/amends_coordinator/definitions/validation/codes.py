@@ -6,7 +6,9 @@ The definition overrides the annotation code by code, whichever list names the c
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
+
+import grpc
 
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
@@ -15,27 +17,12 @@ from amends_coordinator.definitions.errors import choices
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from google.protobuf.internal.containers import RepeatedScalarFieldContainer
-
     from amends_coordinator.definitions.errors import ViolationList
 
-    Codes: TypeAlias = RepeatedScalarFieldContainer[annotations_pb2.StatusCode.ValueType]
 
 ACTION_CODE_FIELDS = ("added_rejected_codes", "removed_rejected_codes", "already_done_codes")
 
-
-LIBRARY_CODES = {
-    1: "CANCELLED",
-    2: "UNKNOWN",
-    4: "DEADLINE_EXCEEDED",
-    7: "PERMISSION_DENIED",
-    8: "RESOURCE_EXHAUSTED",
-    12: "UNIMPLEMENTED",
-    13: "INTERNAL",
-    14: "UNAVAILABLE",
-    16: "UNAUTHENTICATED",
-}
-"""Status codes that gRPC libraries can generate without the participant."""
+_GRPC_CODE_NAMES = {code.value[0]: code.name for code in grpc.StatusCode if code is not grpc.StatusCode.OK}
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,9 +51,6 @@ class CodeSets:
         )
 
 
-NO_OVERRIDES = CodeSets(frozenset(), frozenset(), frozenset())
-
-
 def fill_action_codes(
     step: pb.Step,
     options: annotations_pb2.StepOptions | None,
@@ -80,16 +64,13 @@ def fill_action_codes(
     Unless `may_look_up` is set, the annotation's `already_done_codes` are ignored.
     """
     call = step.action
-    annotated = CodeSets.of(options) if options is not None else NO_OVERRIDES
+    annotated = CodeSets.of(options or annotations_pb2.StepOptions())
     if not may_look_up:
         annotated = CodeSets(annotated.added, annotated.removed, frozenset())
     sets = CodeSets.of(call).before(annotated)
     _refuse_compensation_codes(call, path, violations)
-    for name, declared, found in zip(
-        ACTION_CODE_FIELDS, _lists(call), (sets.added, sets.removed, sets.done), strict=True
-    ):
-        del declared[:]
-        declared.extend(sorted(found))
+    for name, found in zip(ACTION_CODE_FIELDS, (sets.added, sets.removed, sets.done), strict=True):
+        getattr(call, name)[:] = sorted(found)
         _check_known(found, f"{path}.{name}", violations)
     _check_overlaps(sets, path, violations)
     for name, codes in ((ACTION_CODE_FIELDS[0], sets.added), (ACTION_CODE_FIELDS[2], sets.done)):
@@ -112,9 +93,7 @@ def fill_compensation_codes(
         else:
             call.nothing_to_undo_codes.codes.append(annotations_pb2.STATUS_CODE_NOT_FOUND)
     codes = call.nothing_to_undo_codes.codes
-    found = sorted(set(codes))
-    del codes[:]
-    codes.extend(found)
+    codes[:] = sorted(set(codes))
     _check_known(codes, f"{path}.nothing_to_undo_codes", violations)
     _check_barrier(codes, call, f"{path}.nothing_to_undo_codes", violations)
     if annotations_pb2.STATUS_CODE_ABORTED in codes and call.guarantee == annotations_pb2.GUARANTEE_KEY:
@@ -130,13 +109,9 @@ def check_lookup_codes(call: pb.Call, path: str, violations: ViolationList) -> N
     _refuse_compensation_codes(call, path, violations)
 
 
-def _lists(call: pb.Call) -> tuple[Codes, Codes, Codes]:
-    return call.added_rejected_codes, call.removed_rejected_codes, call.already_done_codes
-
-
 def _refuse_action_codes(call: pb.Call, path: str, violations: ViolationList) -> None:
-    for name, codes in zip(ACTION_CODE_FIELDS, _lists(call), strict=True):
-        if codes:
+    for name in ACTION_CODE_FIELDS:
+        if getattr(call, name):
             violations.add(f"{path}.{name}", "only allowed on an action")
 
 
@@ -150,7 +125,7 @@ def _check_known(codes: Iterable[int], path: str, violations: ViolationList) -> 
     for code in sorted(codes):
         if code == annotations_pb2.STATUS_CODE_UNSPECIFIED or code not in known:
             known_names = choices("STATUS_CODE_", dict(annotations_pb2.StatusCode.items()))
-            made = LIBRARY_CODES.get(int(code))
+            made = _GRPC_CODE_NAMES.get(int(code))
             what = f"{made} can come from gRPC itself, so it proves nothing" if made else f"unknown code {int(code)}"
             violations.add(path, f"{what}; choose one of {known_names}")
 

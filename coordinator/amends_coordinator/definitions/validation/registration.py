@@ -18,7 +18,12 @@ from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import check_chosen
 from amends_coordinator.definitions.bindings.sources import Scope, StepTypes, resolve_by_name
-from amends_coordinator.definitions.errors import DescriptorError, Fault, InvalidDefinitionError, ViolationList, quote
+from amends_coordinator.definitions.errors import (
+    DescriptorError,
+    InvalidDefinitionError,
+    ViolationList,
+    quote,
+)
 from amends_coordinator.definitions.protobuf.descriptors import (
     closure,
     file_digest,
@@ -58,7 +63,7 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.validation.durations import Budget
     from amends_coordinator.definitions.validation.step_order import StepOrder
 
-__all__ = ["Fault", "InvalidDefinitionError", "resolve"]
+__all__ = ["InvalidDefinitionError", "resolve"]
 
 DEFINITION_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 
@@ -254,7 +259,6 @@ class _Resolution:
             readable=readable,
             afterwards=frozenset(step.name for step in self._definition.on_compensated),
             own=own,
-            is_call=bool(own),
             knows_failure=knows_failure,
             awaits_response=awaits_response,
         )

@@ -118,8 +118,7 @@ def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], v
             direct = set(range(index)) - followed
         followed |= direct
         ancestors.append(frozenset(direct).union(*(ancestors[each] for each in direct)))
-        del step.after[:]
-        step.after.extend(steps[each].name for each in sorted(direct))
+        step.after[:] = [steps[each].name for each in sorted(direct)]
         step.after_none = index > 0 and not direct
     return StepGraph(path, steps, tuple(ancestors))
 

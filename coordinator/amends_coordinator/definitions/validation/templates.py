@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.message import DecodeError, EncodeError
 
 from amends_coordinator.definitions.bindings.moves import clearer
-from amends_coordinator.definitions.bindings.sources import source_shape
+from amends_coordinator.definitions.bindings.sources import mentioned_fields, source_shape
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import PathError, field_shape, find_path, is_repeated, mismatch
@@ -98,9 +98,7 @@ def canonicalize_request(call: pb.Call) -> None:
 
 def sort_bindings(template: pb.MessageTemplate) -> None:
     """Sort bindings by target. Targets are unique, so the order has no meaning."""
-    ordered = sorted(template.bindings, key=lambda binding: binding.target)
-    del template.bindings[:]
-    template.bindings.extend(ordered)
+    template.bindings.sort(key=lambda binding: binding.target)
 
 
 def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str, violations: ViolationList) -> None:
@@ -169,24 +167,13 @@ def check_filled(
     field or oneof must be filled or marked `default_value`, unless the call is `by_key`, or the author wrote a template
     and at least one field is filled. Failure bindings do not count: they do not identify the work to undo.
     """
-    filled, left_empty = _mentioned_fields(call.request, target)
+    filled, left_empty = mentioned_fields(call.request, target)
     failure_fields = {each.target for each in call.request.bindings if each.HasField("failure")}
     if call.by_key or (has_template and not filled <= failure_fields):
         return
     for name, choice in _choices(target):
         if not choice & (filled | left_empty):
             violations.add(path, _unfilled_message(name, choice, call, is_undo=path.endswith(".compensation.request")))
-
-
-def _mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple[set[str], set[str]]:
-    """Return the top-level fields that get a value, and those marked `default_value`."""
-    filled: set[str] = set()
-    left_empty: set[str] = set()
-    for binding in template.bindings:
-        (left_empty if binding.HasField("default_value") else filled).add(binding.target.partition(".")[0])
-    if template.HasField("literals"):
-        filled |= {each.name for each, _ in message_class(target).FromString(template.literals.value).ListFields()}
-    return filled, left_empty
 
 
 def _choices(target: Descriptor) -> Iterator[tuple[str, set[str]]]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.duration_pb2 import Duration
 
 from amends.v1 import registry_service_pb2 as pb
-from amends_coordinator.definitions.errors import DescriptorError, Fault
+from amends_coordinator.definitions.errors import DescriptorError, Violation
 from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.engine.registry.errors import (
     UnclearServicesError,
@@ -46,10 +46,10 @@ class RegistryService:
         except UndescribedServicesError as error:
             raise InvalidRequestError(tuple(_undescribed(request, error))) from error
         except UnusableConnectionError as error:
-            faults = tuple(Fault(f"connection.{path}", description) for path, description in error.faults.items())
+            faults = tuple(Violation(f"connection.{path}", description) for path, description in error.faults.items())
             raise InvalidRequestError(faults) from error
         except (DescriptorError, UnclearServicesError) as error:
-            raise InvalidRequestError((Fault("descriptors", str(error)),)) from error
+            raise InvalidRequestError((Violation("descriptors", str(error)),)) from error
         lease = Duration()
         lease.FromMicroseconds(self._registry.lease_us)
         return pb.RegisterParticipantResponse(participant=participant_message(announced), lease_timeout=lease)
@@ -105,9 +105,9 @@ class RegistryService:
         return announcement
 
 
-def _undescribed(request: pb.RegisterParticipantRequest, error: UndescribedServicesError) -> list[Fault]:
+def _undescribed(request: pb.RegisterParticipantRequest, error: UndescribedServicesError) -> list[Violation]:
     return [
-        Fault(f"services[{index}]", f"{service} is not in the descriptors; send the file that defines it")
+        Violation(f"services[{index}]", f"{service} is not in the descriptors; send the file that defines it")
         for index, service in enumerate(request.services)
         if service in error.services
     ]

@@ -17,7 +17,7 @@ import grpc
 
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1.saga_service_pb2 import StartSagaRequest
-from amends_coordinator.definitions.errors import Fault
+from amends_coordinator.definitions.errors import Violation
 from amends_coordinator.grpc_api.handlers import parsed
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import InvalidRequestError
@@ -143,7 +143,7 @@ class _Stream:
         start_id = message.start_id
         if start_id in self._in_flight or message.timeout_ms < 1:
             fault = f"start {start_id} is already in flight or has no timeout; send a new id and a timeout"
-            raise InvalidRequestError((Fault("starts", fault),))
+            raise InvalidRequestError((Violation("starts", fault),))
         # The fields are copied, because a reference to one would keep the whole frame in memory.
         trace = trace_context((("traceparent", message.traceparent), ("tracestate", message.tracestate)))
         work = self._run_start(start_id, message.request, message.timeout_ms / 1_000, trace)

@@ -52,10 +52,10 @@ def check(
 def checked(candidate: Candidate) -> Checked:
     """Validate and explain a candidate, which may have failed to build."""
     # Imported here and below, so that other commands start without loading the coordinator.
-    from amends_coordinator.definitions.errors import Fault
+    from amends_coordinator.definitions.errors import Violation
 
     if candidate.definition is None:
-        faults = (Fault("", candidate.fault),)
+        faults = (Violation("", candidate.fault),)
         return Checked(source=candidate.source, name=candidate.name, definition=None, faults=faults)
     return checked_definition(candidate.definition, candidate.source)
 

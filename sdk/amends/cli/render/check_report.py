@@ -16,7 +16,7 @@ from amends.cli.render.show import BACKWARD, BAD, GOOD, QUIET
 
 if TYPE_CHECKING:
     from amends.v1.saga_definition_pb2 import SagaDefinition
-    from amends_coordinator.definitions.errors import Fault
+    from amends_coordinator.definitions.errors import Violation
     from amends_coordinator.definitions.explain import CallExplanation, Explanation, StepExplanation
 
 LONGEST_SENTENCE = 1_000
@@ -31,7 +31,7 @@ class Checked:
     source: str
     name: str
     definition: SagaDefinition | None
-    faults: tuple[Fault, ...] = ()
+    faults: tuple[Violation, ...] = ()
     explanation: Explanation | None = None
 
     @property
@@ -40,7 +40,7 @@ class Checked:
         return self.explanation.version if self.explanation is not None else ""
 
     @property
-    def warnings(self) -> tuple[Fault, ...]:
+    def warnings(self) -> tuple[Violation, ...]:
         """The warnings about a valid definition."""
         return self.explanation.warnings if self.explanation is not None else ()
 
@@ -74,7 +74,7 @@ def as_json(checked: Checked) -> dict[str, Json]:
     return found
 
 
-def _listed(checked: Checked, faults: tuple[Fault, ...]) -> list[dict[str, str]]:
+def _listed(checked: Checked, faults: tuple[Violation, ...]) -> list[dict[str, str]]:
     return [{"path": each.path, "step": checked.step_at(each.path), "description": each.description} for each in faults]
 
 
@@ -141,7 +141,7 @@ def _labelled(label: str, text: str) -> Text:
     return Text.assemble("    ", (label.ljust(LABEL_WIDTH), QUIET), cut(text, LONGEST_SENTENCE))
 
 
-def _sentence(checked: Checked, fault: Fault, word: str, style: str) -> Text:
+def _sentence(checked: Checked, fault: Violation, word: str, style: str) -> Text:
     name = checked.step_at(fault.path)
     place = f"{fault.path} (step {cut(name)})" if name else fault.path
     where = f"{place}: " if place else ""
