@@ -1,7 +1,7 @@
-"""amends: write sagas over your own gRPC services, with types, and let the coordinator make amends when one fails.
+"""Typed sagas over your own gRPC services.
 
-Import from here; the modules below it may move. What a name needs is loaded when it is first asked for, so that the
-generated code below `amends.v1`, which the coordinator and every stub import, costs no more than itself.
+Import public names from this package; submodules may move. Names load lazily, so importing the generated code in
+`amends.v1` does not load the rest of the SDK.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from amends._client.client import SagaClient
     from amends._client.handle import SagaHandle
-    from amends._client.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
     from amends._definition.methods import Call, Method, method
     from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
     from amends._definition.saga import CompensationFailurePolicy, Saga
@@ -60,6 +59,7 @@ if TYPE_CHECKING:
         TryLater,
         current_step,
     )
+    from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
 
 __all__ = [
     "KEY_NAMESPACE",
@@ -125,7 +125,7 @@ HOMES = (
     "errors",
     "_definition.options",
     "keys",
-    "_client.results",
+    "results",
     "_definition.methods",
     "_definition.steps",
     "_definition.saga",
@@ -133,13 +133,12 @@ HOMES = (
     "_client.client",
     "participant",
 )
-"""The modules that the names come from, those that need little first."""
+"""The modules that define the public names, cheapest import first."""
 
-# Hidden from type checkers, which would take every misspelt name for one that this function answers.
+# Hidden from type checkers, which would otherwise accept every misspelt name.
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        """The value of one of the names above, asked for the first time."""
         if name in __all__:
             for home in HOMES:
                 module = import_module(f"amends.{home}")

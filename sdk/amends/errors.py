@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     import grpc
 
-    from amends._client.results import Committed, Compensated, CompensationFailed
+    from amends.results import Committed, Compensated, CompensationFailed
 
 
 class AmendsError(Exception):

@@ -1,4 +1,4 @@
-"""Finds amends' own protos, so that protoc can be told where `amends/v1/annotations.proto` is."""
+"""Locates the .proto files that ship with amends."""
 
 from __future__ import annotations
 
@@ -8,11 +8,7 @@ ANNOTATIONS = Path("amends", "v1", "annotations.proto")
 
 
 def include_directory() -> Path:
-    """The folder to hand to protoc with -I: inside an installed wheel, else in the checkout.
-
-    Raises:
-        FileNotFoundError: neither holds the protos; install amends again.
-    """
+    """Return the protoc include path, in an installed wheel or a checkout. Raise `FileNotFoundError` if missing."""
     package = Path(__file__).resolve().parent
     for folder in (package / "include", package.parent.parent / "proto"):
         if (folder / ANNOTATIONS).is_file():

@@ -1,4 +1,4 @@
-"""`import amends`: the names are there, and what they need is loaded only by those who use them."""
+"""Lazy loading of the names in `amends`."""
 
 from __future__ import annotations
 
@@ -21,15 +21,13 @@ sys.exit(f"loaded: {heavy}" if heavy else 0)
 
 
 def promised() -> dict[str, str]:
-    """The names that type checkers see, with the modules where they say these come from."""
     tree = ast.parse(Path(amends.__file__).read_text("utf-8"))
     block = next(node for node in tree.body if isinstance(node, ast.If))
     imports = [node for node in block.body if isinstance(node, ast.ImportFrom)]
     return {alias.name: node.module or "" for node in imports for alias in node.names}
 
 
-def test_the_names_are_what_type_checkers_see() -> None:
-    """Each name is the very object of the module that the checkers read it from; none is missing, none is more."""
+def test_exports_match_type_checker_imports() -> None:
     seen = promised()
     assert set(seen) == set(amends.__all__)
     for name, home in seen.items():
@@ -37,13 +35,12 @@ def test_the_names_are_what_type_checkers_see() -> None:
     assert set(amends.__all__) <= set(dir(amends))
 
 
-def test_a_name_that_is_not_there() -> None:
-    """An ordinary AttributeError, in which Python can propose the right name."""
+def test_unknown_name_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match="module 'amends' has no attribute 'Sagga'"):
-        _ = amends.Sagga  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownVariableType, reportUnknownMemberType] - the point of the test
+        _ = amends.Sagga
 
 
-def test_generated_code_costs_only_itself() -> None:
-    """Those who import only messages load nothing of the SDK, and no gRPC."""
+@pytest.mark.slow
+def test_generated_code_does_not_load_the_sdk() -> None:
     done = subprocess.run([sys.executable, "-c", LIGHT], check=False, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

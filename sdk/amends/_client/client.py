@@ -22,12 +22,12 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from amends._channel import check_target
 from amends._client.arguments import build_request, invalid_argument, saga_id_text, saga_states
 from amends._client.handle import OUTCOMES, SagaHandle, abort_saga, deadline_after, wait_for_outcome, watch_saga
-from amends._client.results import Committed, Compensated, CompensationFailed
 from amends._client.transport import Timeouts, Transport
 from amends._definition.options import check_duration, check_instant
 from amends._definition.saga import Saga
 from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError, WrongMessageError
 from amends.keys import new_saga_id
+from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import ListSagasRequest, RegisterSagaDefinitionRequest, StartSagaRequest
 

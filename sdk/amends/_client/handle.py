@@ -15,10 +15,10 @@ from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends import errors
 from amends._client.arguments import build_request
-from amends._client.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
 from amends._client.transport import PROBE_WAIT_S, Outage, Transport
 from amends._definition.options import check_duration
 from amends._formats import enum_word
+from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import AbortSagaRequest, WaitSagaRequest, WatchSagaRequest
 

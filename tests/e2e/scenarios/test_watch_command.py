@@ -111,7 +111,7 @@ async def test_pipe_gets_one_line_per_change(tmp_path: Path) -> None:
     assert told.count(["b", "action", "SUCCEEDED"]) == 1
     assert [each[0] for each in told].count("RUNNING") == 1
     assert told[-1][0] == "COMMITTED"
-    assert said.decode() == "the coordinator doesn't answer; reconnecting ...\n"
+    assert said.decode() == "the coordinator is unavailable; reconnecting ...\n"
     assert process.returncode == 0
 
 

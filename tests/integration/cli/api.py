@@ -1,4 +1,4 @@
-"""A saga service over real gRPC that answers from dictionaries: enough of the public API for the command line."""
+"""A fake coordinator API for CLI tests, served over real gRPC."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from google.protobuf.any_pb2 import Any
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 from google.protobuf.message import Message
-from google.rpc.error_details_pb2 import BadRequest, ErrorInfo  # type: ignore[import-untyped]  # has no py.typed
-from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]  # has no py.typed
+from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
+from google.rpc.status_pb2 import Status
 
 from amends.v1.operator_service_pb2 import (
     ListDeadLettersRequest,
@@ -52,11 +52,10 @@ Response = TypeVar("Response", bound=Message)
 
 
 class SagaApi:
-    """The service. Tests put sagas and definitions in, and read what was asked.
+    """Serves the sagas and definitions that a test adds, and records requests.
 
-    `changes` are what a stream tells of a saga, one after the other; None breaks it off. Then it ends, unless the saga
-    is in `goes_on`: its stream stays open for as long as somebody reads it.
-    `refusals` holds, by method name, what is answered instead.
+    `changes` holds the messages of a watch, where None breaks the stream. The stream of a saga in `stays_open` does not
+    end. `refusals` maps a method name to a hook that can abort the call.
     """
 
     def __init__(self) -> None:
@@ -64,11 +63,11 @@ class SagaApi:
         self.sagas: dict[str, Saga] = {}
         self.started: list[StartSagaRequest] = []
         self.changes: dict[str, list[Saga | None]] = {}
-        self.goes_on: set[str] = set()
+        self.stays_open: set[str] = set()
         self.watched: list[WatchSagaRequest] = []
         self.listed: list[ListSagasRequest] = []
         self.dead_letters = ListDeadLettersResponse()
-        self.verbs: list[Message] = []
+        self.operator_requests: list[Message] = []
         self.refusals: dict[str, Callable[[grpc.ServicerContext], None]] = {}
         self.waits_before_end = 0
         self.page_size = 1_000
@@ -167,7 +166,7 @@ class SagaApi:
                     context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
                 yield WatchSagaResponse(saga=change)
                 self.changes[request.saga_id] = self.changes[request.saga_id][1:]
-            if request.saga_id in self.goes_on:
+            if request.saga_id in self.stays_open:
                 left = Event()
                 if context.add_callback(left.set):
                     left.wait()
@@ -179,7 +178,7 @@ class SagaApi:
         )
 
     def _letters(self, request: ListDeadLettersRequest, _: grpc.ServicerContext) -> ListDeadLettersResponse:
-        self.verbs.append(request)
+        self.operator_requests.append(request)
         return self.dead_letters
 
     def _abort(self, request: AbortSagaRequest, _: grpc.ServicerContext) -> AbortSagaResponse:
@@ -198,7 +197,7 @@ class SagaApi:
         return TerminateSagaResponse(saga=self._done(request, request.saga_id))
 
     def _done(self, request: Message, saga_id: str) -> Saga:
-        self.verbs.append(request)
+        self.operator_requests.append(request)
         return self.sagas[saga_id]
 
 
@@ -209,11 +208,10 @@ def refuse(
     message: str,
     fields: dict[str, str] | None = None,
 ) -> None:
-    """Answer an error as a coordinator does: with its reason and the standard details."""
     status = Status(code=code.value[0], message=message)
     details: list[Message] = [ErrorInfo(reason=reason, domain="amends")]
     if fields:
-        faults = [BadRequest.FieldViolation(field=name, description=said) for name, said in fields.items()]
+        faults = [BadRequest.FieldViolation(field=name, description=text) for name, text in fields.items()]
         details.append(BadRequest(field_violations=faults))
     for detail in details:
         packed = Any()
@@ -224,7 +222,7 @@ def refuse(
 
 
 def order_definition() -> SagaDefinition:
-    """A definition that carries its types, imported files behind the files that import them."""
+    """A definition whose descriptor files precede their dependencies."""
     return SagaDefinition(
         name="order",
         version="0123456789abcdef",

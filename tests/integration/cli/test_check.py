@@ -239,9 +239,9 @@ def test_package_module_imports_by_name_or_path(folder: Path, runner: CliRunner)
         ("", None, "Name a file in it, or a module: path/to/module.py or package.module."),
         ("relative.py", "from . import base", "Name it as its program imports it: package.module"),
         ("misses.py", "\nfrom json import nothing", "misses.py:2 can't be imported: cannot import name 'nothing'"),
-        ("no.json", "{", "no.json is no JSON: "),
+        ("no.json", "{", "no.json is not valid JSON: "),
         ("list.json", "[]", "list.json must be a JSON object with the fields of amends.v1.SagaDefinition."),
-        ("odd.json", '{"steps": [{"nme": "a"}]}', "odd.json: steps.nme is no field of amends.v1.Step."),
+        ("odd.json", '{"steps": [{"nme": "a"}]}', "odd.json: field steps[0].nme of amends.v1.SagaDefinition: unkn"),
     ],
 )
 def test_unusable_target_exits_with_2(

@@ -1,4 +1,4 @@
-"""`amends deadletter list|retry|resolve` and `amends saga abort|run-now|terminate` against the public API."""
+"""The dead-letter commands, and `saga abort`, `run-now` and `terminate`."""
 
 from __future__ import annotations
 
@@ -41,13 +41,11 @@ SHIP = "shop.shipping.v1.ShippingService/Ship"
 
 @pytest.fixture(autouse=True)
 def _ada(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The account that runs the commands."""
     for module in (deadletter, saga_verbs):
         monkeypatch.setattr(module, "login_name", lambda: "ada")
 
 
 def test_dead_letters_are_counted_by_kind_and_listed(api: SagaApi, runner: CliRunner) -> None:
-    """An operator sees "412 of PaymentsService/Void, UNAVAILABLE" first, then each one with its id."""
     (letter,) = stuck_saga().dead_letters
     letter.method, letter.last_status_code = "shop.payments.v1.PaymentsService/Void", "UNAVAILABLE"
     group = DeadLetterGroup(
@@ -67,11 +65,10 @@ def test_dead_letters_are_counted_by_kind_and_listed(api: SagaApi, runner: CliRu
     assert lines[4].split()[:5] == [LETTER, "order-1043", "authorize", "compensation", "BUDGET_SPENT"]
     assert lines[4].endswith("UNAVAILABLE connection refused")
     assert done.stderr.startswith("these are the oldest 1; --limit shows more\nnext: `amends ")
-    assert api.verbs == [ListDeadLettersRequest(page_size=1)]
+    assert api.operator_requests == [ListDeadLettersRequest(page_size=1)]
 
 
-def test_what_is_settled_asks_for_nothing(api: SagaApi, runner: CliRunner) -> None:
-    """Only where something is open the list ends with what can be done about it."""
+def test_closed_dead_letters_get_no_advice(api: SagaApi, runner: CliRunner) -> None:
     (letter,) = stuck_saga().dead_letters
     letter.close_time.CopyFrom(at(0))
     api.dead_letters = ListDeadLettersResponse(dead_letters=[letter])
@@ -80,14 +77,13 @@ def test_what_is_settled_asks_for_nothing(api: SagaApi, runner: CliRunner) -> No
 
 
 def test_no_dead_letters(api: SagaApi, runner: CliRunner) -> None:
-    """Nothing to do is said, and is no error."""
     done = runner.invoke(app, ["deadletter", "list", "--saga", "order-7", "--closed", "--coordinator", api.address])
     assert (done.exit_code, done.stdout, done.stderr) == (0, "", "no dead letters\n")
-    assert api.verbs == [ListDeadLettersRequest(saga_id="order-7", closed_too=True, page_size=50)]
+    assert api.operator_requests == [ListDeadLettersRequest(saga_id="order-7", closed_too=True, page_size=50)]
 
 
 @pytest.mark.parametrize(
-    ("command", "request_sent", "said"),
+    ("command", "request_sent", "text"),
     [
         (
             ["deadletter", "retry", LETTER, "--reason", "it is back", "--force"],
@@ -121,19 +117,17 @@ def test_no_dead_letters(api: SagaApi, runner: CliRunner) -> None:
         ),
     ],
 )
-def test_what_is_sent_and_said(
-    api: SagaApi, runner: CliRunner, command: list[str], request_sent: Message, said: str
+def test_command_request_and_output(
+    api: SagaApi, runner: CliRunner, command: list[str], request_sent: Message, text: str
 ) -> None:
-    """Every command sends who runs it and why, and says how the saga stands."""
     api.sagas["order-1043"] = stuck_saga()
     done = runner.invoke(app, [*command, "--coordinator", api.address])
     assert (done.exit_code, done.stderr) == (0, "")
-    assert said in done.stdout
-    assert api.verbs == [request_sent]
+    assert text in done.stdout
+    assert api.operator_requests == [request_sent]
 
 
-def test_run_now_says_what_only_a_person_moves(api: SagaApi, runner: CliRunner) -> None:
-    """A saga that can't go on without a person isn't said to be due: what helps is said instead."""
+def test_run_now_without_scheduled_retries(api: SagaApi, runner: CliRunner) -> None:
     saga = stuck_saga()
     saga.state = saga.STATE_COMPENSATION_FAILED
     api.sagas["order-1043"] = saga
@@ -147,7 +141,7 @@ def test_run_now_says_what_only_a_person_moves(api: SagaApi, runner: CliRunner) 
 
 
 def parked_ship(api: SagaApi) -> str:
-    """A saga whose step "ship" is parked, and whose definition carries the method's types; the dead letter's id."""
+    """Add a saga with a parked action, and return the id of its dead letter."""
     file = FileDescriptorProto()
     SHIPPING.CopyToProto(file)
     api.definitions["order"].descriptors.file.append(file)
@@ -156,14 +150,13 @@ def parked_ship(api: SagaApi) -> str:
     return letter.dead_letter_id
 
 
-def test_a_response_is_sent_in_the_methods_type(api: SagaApi, runner: CliRunner, tmp_path: Path) -> None:
-    """JSON becomes the response of the parked action, by the saga's own definition."""
+def test_response_uses_the_method_type(api: SagaApi, runner: CliRunner, tmp_path: Path) -> None:
     letter = parked_ship(api)
     (tmp_path / "response.json").write_text('{"shipmentId": "s-9"}')
     command = ["deadletter", "resolve", letter, "happened", "--reason", "asked them", "--coordinator", api.address]
     done = runner.invoke(app, [*command, "--response", f"@{tmp_path / 'response.json'}"])
     assert (done.exit_code, done.stderr) == (0, "")
-    (request,) = api.verbs
+    (request,) = api.operator_requests
     assert isinstance(request, ResolveDeadLetterRequest)
     sent = ShipResponse()
     assert request.response.Unpack(sent)
@@ -177,8 +170,7 @@ def test_a_response_is_sent_in_the_methods_type(api: SagaApi, runner: CliRunner,
     )
 
 
-def test_a_refusal_is_a_sentence_with_what_to_do(api: SagaApi, runner: CliRunner) -> None:
-    """Errors say what went wrong and what to do now, without a traceback."""
+def test_rejection_includes_advice(api: SagaApi, runner: CliRunner) -> None:
     api.refusals["RetryDeadLetter"] = lambda context: refuse(
         context, grpc.StatusCode.FAILED_PRECONDITION, "KEY_EXPIRED", "the participant may have forgotten the key"
     )
@@ -190,8 +182,7 @@ def test_a_refusal_is_a_sentence_with_what_to_do(api: SagaApi, runner: CliRunner
     ]
 
 
-def test_a_reason_is_asked_for(runner: CliRunner) -> None:
-    """Nothing is done to a saga without saying why."""
+def test_reason_is_required(runner: CliRunner) -> None:
     done = runner.invoke(app, ["deadletter", "retry", LETTER])
     assert done.exit_code == 2
     assert "--reason" in done.stderr

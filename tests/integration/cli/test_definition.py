@@ -1,4 +1,4 @@
-"""`amends definition apply|list|get` against a real coordinator."""
+"""The definition commands, against a real coordinator."""
 
 from __future__ import annotations
 
@@ -43,7 +43,6 @@ other.pivot("do", Do(name="do"), guarantee=Guarantee.BARRIER, codes=Codes(added_
 
 @pytest.fixture
 async def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Run]:
-    """Runs a command at a coordinator of its own, in the folder that has its modules."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     process = coordinator(tmp_path)
@@ -57,13 +56,14 @@ async def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator
     await process.stop()
 
 
-async def test_applied_changed_and_applied_again(tmp_path: Path, run: Run) -> None:
-    """F19: the version applied last is the default, even if it was stored before."""
+@pytest.mark.slow
+async def test_last_applied_version_is_the_default(tmp_path: Path, run: Run) -> None:
+    """Guards F19."""
     (tmp_path / "one.py").write_text(MODULE.format(minutes=1))
     (tmp_path / "two.py").write_text(MODULE.format(minutes=2))
-    said = [(await run("apply", name)).stdout for name in ("one.py", "one.py", "two.py", "one.py")]
-    versions = [line.split()[1].rstrip(":") for line in said]
-    assert [line.partition(": ")[2] for line in said] == [
+    text = [(await run("apply", name)).stdout for name in ("one.py", "one.py", "two.py", "one.py")]
+    versions = [line.split()[1].rstrip(":") for line in text]
+    assert [line.partition(": ")[2] for line in text] == [
         "new\n",
         "unchanged\n",
         f"changed, new sagas begin with it (before: {versions[0]})\n",
@@ -81,8 +81,9 @@ async def test_applied_changed_and_applied_again(tmp_path: Path, run: Run) -> No
     assert (nothing.stdout, nothing.stderr) == ("", "no definition is called nobody\n")
 
 
-async def test_of_two_definitions_of_one_name_none_is_applied(tmp_path: Path, run: Run) -> None:
-    """F19: which one sagas begin with would hang on the order in which they stand, and on which is changed first."""
+@pytest.mark.slow
+async def test_conflicting_definitions_are_not_applied(tmp_path: Path, run: Run) -> None:
+    """Guards F19."""
     other = MODULE.format(minutes=2).replace("errand", "second").replace('"second"', '"errand"')
     (tmp_path / "both.py").write_text(MODULE.format(minutes=1) + other)
     refused = await run("apply", "both.py")
@@ -92,8 +93,8 @@ async def test_of_two_definitions_of_one_name_none_is_applied(tmp_path: Path, ru
     assert (await run("apply", "both.py:second")).stdout.endswith(": new\n")
 
 
-async def test_what_is_shown_can_be_applied(tmp_path: Path, run: Run) -> None:
-    """`get` shows what a definition does; its JSON is a definition file of the same version."""
+@pytest.mark.slow
+async def test_json_output_can_be_applied(tmp_path: Path, run: Run) -> None:
     (tmp_path / "one.py").write_text(MODULE.format(minutes=1))
     version = (await run("apply", "one.py")).stdout.split()[1].rstrip(":")
     report = (await run("get", "errand")).stdout
@@ -105,8 +106,8 @@ async def test_what_is_shown_can_be_applied(tmp_path: Path, run: Run) -> None:
     assert (missing.exit_code, "DEFINITION_NOT_FOUND" in missing.stderr) == (1, True)
 
 
-async def test_with_a_fault_in_one_none_is_registered(tmp_path: Path, run: Run) -> None:
-    """All targets are checked first; the faults are those of `amends check`."""
+@pytest.mark.slow
+async def test_one_invalid_definition_blocks_all(tmp_path: Path, run: Run) -> None:
     (tmp_path / "bad.py").write_text(FAULTY.format(minutes=1))
     done = await run("apply", "bad.py")
     assert (done.exit_code, done.stderr) == (1, "nothing was registered\n")

@@ -1,4 +1,4 @@
-"""`amends saga get --follow`: drawn anew on a terminal, told in lines in a pipe, and as JSON for scripts."""
+"""`amends saga get --follow` on a terminal, in a pipe and as JSON."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class Terminal:
-    """A command on a terminal of its own."""
+    """Runs a command on a pseudo-terminal."""
 
     def __init__(self, *arguments: str) -> None:
         self._here, there = pty.openpty()
@@ -69,21 +69,18 @@ class Terminal:
         self.text = ""
 
     def shows(self, words: str, *, times: int = 1) -> None:
-        """Read until these words have been drawn so often."""
         until = time.monotonic() + BOUND_S
         while self.text.count(words) < times:
             assert time.monotonic() < until, self.text
             self._read(1.0)
 
     def ended(self) -> int:
-        """Read to the end; the exit code."""
         until = time.monotonic() + BOUND_S
         while self._read(1.0):
             assert time.monotonic() < until, self.text
         return self.process.wait(BOUND_S)
 
     def _read(self, bound_s: float) -> bool:
-        """Whether there is more to come."""
         ready, _, _ = select.select([self._here], [], [], bound_s)
         if ready:
             try:
@@ -94,7 +91,6 @@ class Terminal:
         return True
 
     def close(self) -> None:
-        """Whatever happens, the process ends."""
         self.process.kill()
         self.process.wait()
         os.close(self._here)
@@ -102,7 +98,6 @@ class Terminal:
 
 @contextmanager
 def terminal(*arguments: str) -> Generator[Terminal]:
-    """A command on a terminal."""
     shown = Terminal(*arguments)
     try:
         yield shown
@@ -110,11 +105,11 @@ def terminal(*arguments: str) -> Generator[Terminal]:
         shown.close()
 
 
-def test_a_terminal_is_drawn_anew_until_ctrl_c(api: SagaApi) -> None:
-    """What goes on grows without news; over an outage it stays; Ctrl-C ends it, and the last drawing is left whole."""
+@pytest.mark.slow
+def test_terminal_is_redrawn_until_ctrl_c(api: SagaApi) -> None:
     begun = stuck_saga()
     begun.write_count = 1
-    api.changes[begun.saga_id], api.goes_on = [begun, None, None, begun], {begun.saga_id}
+    api.changes[begun.saga_id], api.stays_open = [begun, None, None, begun], {begun.saga_id}
     with terminal("saga", "get", begun.saga_id, "--follow", "--coordinator", api.address) as shown:
         shown.shows("reconnecting ...")
         shown.shows("Ctrl-C to stop", times=3)
@@ -130,12 +125,10 @@ def test_a_terminal_is_drawn_anew_until_ctrl_c(api: SagaApi) -> None:
 
 
 @pytest.mark.parametrize("command", [["get", "order-1043", "--follow"], ["watch", "order-1043"]])
-def test_ctrl_c_is_heard_while_nothing_happens(api: SagaApi, command: list[str]) -> None:
-    """The operating system may interrupt another thread than the one that waits for news, or just before it waits: that
-    wakes nobody, and a saga that waits for hours brings no news.
-    """
+@pytest.mark.slow
+def test_ctrl_c_on_another_thread_wakes_an_idle_watch(api: SagaApi, command: list[str]) -> None:
     begun = stuck_saga()
-    api.changes[begun.saga_id], api.goes_on = [begun], {begun.saga_id}
+    api.changes[begun.saga_id], api.stays_open = [begun], {begun.saga_id}
     arguments = ["saga", *command, "--coordinator", api.address]
     with subprocess.Popen(
         [sys.executable, "-c", PRESSED_IN_A_THREAD, *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -149,8 +142,8 @@ def test_ctrl_c_is_heard_while_nothing_happens(api: SagaApi, command: list[str])
     assert watching.returncode == 130
 
 
-def test_a_saga_that_ends_ends_it(api: SagaApi) -> None:
-    """The exit code says whether it committed."""
+@pytest.mark.slow
+def test_follow_ends_with_the_saga(api: SagaApi) -> None:
     end = committed_saga()
     api.changes[end.saga_id] = changes(end)
     with terminal("saga", "get", end.saga_id, "--follow", "--coordinator", api.address) as shown:
@@ -158,8 +151,7 @@ def test_a_saga_that_ends_ends_it(api: SagaApi) -> None:
     assert "COMMITTED" in shown.text.rpartition(CLEARED_LINE)[2]
 
 
-def test_a_pipe_gets_what_changes(api: SagaApi, runner: CliRunner) -> None:
-    """The same lines as `amends saga watch`, over a restart."""
+def test_piped_follow_matches_watch(api: SagaApi, runner: CliRunner) -> None:
     end = committed_saga()
     first, second, last = changes(end)
     api.changes[end.saga_id] = [first, None, None, second, last]
@@ -171,10 +163,7 @@ def test_a_pipe_gets_what_changes(api: SagaApi, runner: CliRunner) -> None:
 
 
 @pytest.mark.parametrize(("state", "code"), [(Saga.STATE_COMMITTED, 0), (Saga.STATE_COMPENSATED, 1)])
-def test_a_script_gets_a_line_of_json_for_each_change(
-    api: SagaApi, runner: CliRunner, state: Saga.State.ValueType, code: int
-) -> None:
-    """Nothing else is on standard output, also over a restart, and every payload has its type."""
+def test_json_line_per_change(api: SagaApi, runner: CliRunner, state: Saga.State.ValueType, code: int) -> None:
     end = committed_saga()
     end.state = state
     end.input.Pack(PlaceOrder(sku="teapot"))
@@ -187,8 +176,9 @@ def test_a_script_gets_a_line_of_json_for_each_change(
     assert (done.exit_code, done.stderr) == (code, "the coordinator is unavailable; reconnecting ...\n" * 2)
 
 
-async def test_it_is_followed_over_a_restart_of_the_coordinator(tmp_path: Path) -> None:
-    """F05, L1: killed and started again, the saga goes on, and so does the drawing; at the end it names both nodes."""
+@pytest.mark.slow
+async def test_follow_survives_a_coordinator_kill(tmp_path: Path) -> None:
+    """Guards F05, L1."""
     script(tmp_path, "{}")
     with ExitStack() as coordinators:
         first = coordinators.enter_context(dev(tmp_path, "--keep"))

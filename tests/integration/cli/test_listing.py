@@ -1,4 +1,4 @@
-"""`amends saga list` against a coordinator's public API over real gRPC."""
+"""`amends saga list`."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from tests.integration.cli.api import SagaApi
 from tests.support.cli.sagas import committed_saga, stuck_saga
 
 
-def test_list_is_one_line_for_each(api: SagaApi, runner: CliRunner) -> None:
-    """Every saga on a line of its own, whatever the terminal's width."""
+def test_one_line_per_saga(api: SagaApi, runner: CliRunner) -> None:
     api.sagas = {saga.saga_id: saga for saga in (stuck_saga(), committed_saga())}
     done = runner.invoke(app, ["saga", "list", "--coordinator", api.address])
     assert done.exit_code == 0, done.stderr
@@ -42,7 +41,6 @@ def test_list_is_one_line_for_each(api: SagaApi, runner: CliRunner) -> None:
 
 
 def test_list_filters_and_pages(api: SagaApi, runner: CliRunner) -> None:
-    """States go to the coordinator; pages are read until the limit, and more than that is mentioned."""
     api.page_size = 2
     for number in range(6):
         api.sagas[f"s{number}"] = Saga(saga_id=f"s{number}", state=Saga.STATE_COMPENSATED)
@@ -56,21 +54,18 @@ def test_list_filters_and_pages(api: SagaApi, runner: CliRunner) -> None:
     assert all(list(request.states) == [Saga.STATE_COMPENSATED] for request in api.listed)
 
 
-def test_list_of_nothing(api: SagaApi, runner: CliRunner) -> None:
-    """Nothing found is no error, and nothing on standard output."""
+def test_empty_list(api: SagaApi, runner: CliRunner) -> None:
     done = runner.invoke(app, ["saga", "list", "--coordinator", api.address])
     assert (done.exit_code, done.stdout, done.stderr) == (0, "", "no sagas\n")
 
 
-def test_list_of_an_unknown_state_is_refused(api: SagaApi, runner: CliRunner) -> None:
-    """The states that there are, are named."""
+def test_unknown_state_is_rejected(api: SagaApi, runner: CliRunner) -> None:
     done = runner.invoke(app, ["saga", "list", "--state", "stuck", "--coordinator", api.address])
     assert done.exit_code == 2
     assert "compensation_failed" in done.stderr
 
 
 def test_every_filter_is_sent(api: SagaApi, runner: CliRunner) -> None:
-    """Each option is a field of the request, on every page; what isn't given isn't sent."""
     options = (
         "--state running --state compensating --definition order --definition-version 0123456789abcdef --label a=b=c "
         "--label d= --attention --unproven --owed --participant bank --since 2026-11-30 --until 2026-11-30T08:30+01:00 "
@@ -102,16 +97,14 @@ def test_every_filter_is_sent(api: SagaApi, runner: CliRunner) -> None:
 @pytest.mark.parametrize(
     "option", ["--since", "--until", "--updated-since", "--updated-until", "--stalled-for", "--label"]
 )
-def test_what_cannot_be_read_is_named_and_not_sent(api: SagaApi, runner: CliRunner, option: str) -> None:
-    """A sentence with the option and an example of what may be written."""
+def test_invalid_filter_is_named(api: SagaApi, runner: CliRunner, option: str) -> None:
     done = runner.invoke(app, ["saga", "list", option, "soon", "--coordinator", api.address])
     assert (done.exit_code, done.stdout) == (1, "")
     assert done.stderr.startswith(f"Invalid {option} 'soon': expected ")
     assert not api.listed
 
 
-def test_stalled_sagas_say_since_when(api: SagaApi, runner: CliRunner) -> None:
-    """Whoever looks for what doesn't get on is told since when it doesn't."""
+def test_stalled_sagas_show_last_progress(api: SagaApi, runner: CliRunner) -> None:
     saga = stuck_saga()
     saga.progress_time.FromJsonString("2026-11-30T01:00:00Z")
     api.sagas = {saga.saga_id: saga}
@@ -119,8 +112,7 @@ def test_stalled_sagas_say_since_when(api: SagaApi, runner: CliRunner) -> None:
     assert done.stdout.splitlines()[1].endswith("attention required, no progress since 2026-11-30 01:00:00Z")
 
 
-def test_list_as_json_is_a_line_for_each(api: SagaApi, runner: CliRunner) -> None:
-    """For other programs: payloads by the definition's types, one saga on each line, no more than the limit."""
+def test_json_line_per_saga(api: SagaApi, runner: CliRunner) -> None:
     for number in range(3):
         saga = Saga(saga_id=f"s{number}", definition_name="order", definition_version="0123456789abcdef", step_count=2)
         saga.input.CopyFrom(Any())

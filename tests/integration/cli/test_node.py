@@ -1,4 +1,4 @@
-"""`amends serve` and `amends migrate`: a real coordinator process, its settings, and what is said when it can't run."""
+"""`amends serve` and `amends migrate`."""
 
 from __future__ import annotations
 
@@ -20,13 +20,11 @@ WITHOUT = "import sys; sys.modules[{module!r}] = None; from amends.cli import ma
 
 
 def amends(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run a command that ends by itself, as a process."""
     return subprocess.run([*AMENDS, *arguments], check=False, capture_output=True, text=True, timeout=60)
 
 
 @contextmanager
 def serving(*arguments: str) -> Generator[tuple[subprocess.Popen[str], str]]:
-    """A coordinator on a free port, and its address; whatever happens, its process ends."""
     with subprocess.Popen(
         [*AMENDS, "serve", "--port", "0", *arguments],
         stdout=subprocess.PIPE,
@@ -44,8 +42,8 @@ def serving(*arguments: str) -> Generator[tuple[subprocess.Popen[str], str]]:
 
 
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGINT])
-def test_serve_until_told_to_stop(tmp_path: Path, runner: CliRunner, stop: signal.Signals) -> None:
-    """One command is a whole coordinator; the other commands find it; SIGTERM and Ctrl-C end it with exit 0."""
+@pytest.mark.slow
+def test_serve_stops_on_signal(tmp_path: Path, runner: CliRunner, stop: signal.Signals) -> None:
     with serving("--ledger-url", f"sqlite:///{tmp_path / 'ledger.db'}") as (process, address):
         listed = runner.invoke(app, ["saga", "list", "--coordinator", address])
         assert (listed.exit_code, listed.stderr) == (0, "no sagas\n")
@@ -57,8 +55,8 @@ def test_serve_until_told_to_stop(tmp_path: Path, runner: CliRunner, stop: signa
         assert process.wait(timeout=30) == 0
 
 
-def test_serve_on_a_port_that_is_taken(tmp_path: Path) -> None:
-    """A clear error, not a second listener."""
+@pytest.mark.slow
+def test_serve_on_a_port_in_use(tmp_path: Path) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         port = str(listener.getsockname()[1])
         done = amends("serve", "--port", port, "--ledger-url", f"sqlite:///{tmp_path / 'ledger.db'}")
@@ -70,16 +68,15 @@ def test_serve_on_a_port_that_is_taken(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "named"), [(["--port", "99999"], "AMENDS_PORT"), (["--host", "192.0.2.1"], "AMENDS_INSECURE")]
 )
-def test_serve_with_settings_that_cannot_be(runner: CliRunner, arguments: list[str], named: str) -> None:
-    """A sentence that names the setting, and exit 1."""
+def test_serve_with_invalid_settings(runner: CliRunner, arguments: list[str], named: str) -> None:
     done = runner.invoke(app, ["serve", *arguments])
     assert (done.exit_code, done.stdout) == (1, "")
     assert named in done.stderr
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_serve_without_a_usable_ledger() -> None:
-    """A plain error, and never the ledger's password."""
     done = amends("serve", "--ledger-url", "mysql://ada:secret@localhost/x")
     assert done.returncode == 1
     assert done.stderr.startswith("amends: ")
@@ -88,7 +85,6 @@ def test_serve_without_a_usable_ledger() -> None:
 
 
 def test_migrate_is_safe_to_repeat(runner: CliRunner, tmp_path: Path) -> None:
-    """The tables are made once; the second time there is nothing to do, and both end well."""
     for _ in range(2):
         done = runner.invoke(app, ["migrate", "--ledger-url", f"sqlite:///{tmp_path / 'ledger.db'}"])
         assert done.exit_code == 0, done.stderr
@@ -99,8 +95,7 @@ def test_migrate_is_safe_to_repeat(runner: CliRunner, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "url", ["nonsense:secret", "sqlite:///no/such/folder/ledger.db", "mysql://ada:secret@localhost/x"]
 )
-def test_migrate_what_cannot_be_migrated(runner: CliRunner, url: str) -> None:
-    """One plain error without the password."""
+def test_migrate_with_invalid_url(runner: CliRunner, url: str) -> None:
     done = runner.invoke(app, ["migrate", "--ledger-url", url])
     assert (done.exit_code, done.stdout) == (1, "")
     assert done.stderr.startswith("Cannot migrate the ledger: ")
@@ -111,8 +106,8 @@ def test_migrate_what_cannot_be_migrated(runner: CliRunner, url: str) -> None:
     ("command", "module"),
     [("serve", "sqlalchemy"), ("serve", "structlog"), ("serve", "pydantic_settings"), ("migrate", "sqlalchemy")],
 )
+@pytest.mark.slow
 def test_without_the_coordinator_extra(command: str, module: str) -> None:
-    """The commands that run a coordinator say what to install."""
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT.format(module=module), command], check=False, capture_output=True, text=True
     )

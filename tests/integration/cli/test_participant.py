@@ -1,4 +1,4 @@
-"""`amends participant add|list|remove` against a real coordinator and a service that knows nothing of us."""
+"""The participant commands, against a real coordinator."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 async def address(tmp_path: Path) -> AsyncGenerator[str]:
-    """Where a coordinator with an empty directory of secrets answers."""
     (tmp_path / "secrets").mkdir()
     process = coordinator(tmp_path, AMENDS_SECRETS_DIR=str(tmp_path / "secrets"))
     await process.start()
@@ -41,7 +40,6 @@ async def address(tmp_path: Path) -> AsyncGenerator[str]:
 
 @pytest.fixture
 def run(address: str) -> Run:
-    """Runs a command at it."""
 
     async def command(*arguments: str) -> Result:
         at = ("--coordinator", address)
@@ -51,9 +49,7 @@ def run(address: str) -> Run:
 
 
 def announce_and_leave(address: str, *, leave: bool) -> None:
-    """A participant that announces itself; with `leave` its only process goes. Without asyncio, because gRPC can't have
-    two event loops in one process.
-    """
+    """Register an instance. This is synchronous because gRPC cannot use two event loops in one process."""
     with grpc.insecure_channel(address) as channel:
         register = channel.unary_unary(
             "/amends.v1.RegistryService/RegisterParticipant",
@@ -70,8 +66,8 @@ def announce_and_leave(address: str, *, leave: bool) -> None:
             deregister(pb.DeregisterParticipantRequest(name="steps", instance_id="i-1"))
 
 
-async def test_added_listed_and_removed(tmp_path: Path, address: str, run: Run) -> None:
-    """Added by its reflection; listed beside one that announces itself; removed, and removing again is harmless."""
+@pytest.mark.slow
+async def test_add_list_and_remove(tmp_path: Path, address: str, run: Run) -> None:
     async with acme(tmp_path) as company:
         where = company.process.address
         added = await run("add", "acme", "--target", where, "--header", "x-tenant=quiet", "--capacity", "4")
@@ -93,17 +89,15 @@ async def test_added_listed_and_removed(tmp_path: Path, address: str, run: Run) 
     assert "no live instances" in (await run("list")).stdout
 
 
-async def test_refused_and_added_by_a_descriptor_file(tmp_path: Path, run: Run) -> None:
-    """A fault is a sentence, no traceback, no secret, and adds nobody. What protoc made describes a participant; nobody
-    is asked, so it may be down.
-    """
+@pytest.mark.slow
+async def test_add_validates_options_and_accepts_descriptors(tmp_path: Path, run: Run) -> None:
     (tmp_path / "empty").write_bytes(FileDescriptorSet().SerializeToString())
     proto, junk = tmp_path / "plain.proto", tmp_path / "junk"
     proto.write_text(
         'syntax = "proto3";\npackage plain;\nservice Tills { rpc Pay(Paid) returns (Paid); }\nmessage Paid {}\n'
     )
     junk.write_text("no descriptors\n")
-    for arguments, said in (
+    for arguments, text in (
         (("--target", "127.0.0.1:1"), "127.0.0.1:1 failed the reflection request (UNAVAILABLE"),
         (("--target", "there"), "connection.target: 'there' is not HOST:PORT"),
         (("--target", "a:1", "--header", "s3cret"), "--header: expected KEY=VALUE"),
@@ -119,7 +113,7 @@ async def test_refused_and_added_by_a_descriptor_file(tmp_path: Path, run: Run) 
     ):
         done = await run("add", "acme", *arguments)
         assert done.exit_code != 0
-        assert said in done.stderr
+        assert text in done.stderr
         assert "s3cret" not in done.output
     listed = await run("list")
     assert (listed.exit_code, listed.stderr) == (0, "no participants\n")

@@ -1,4 +1,4 @@
-"""`amends migrate` and `amends serve` with a ledger on PostgreSQL, as real processes."""
+"""`amends migrate` and `amends serve` as processes on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -26,22 +26,20 @@ LONGEST_NAME = "n" * 64
 
 
 def with_password(url: str) -> str:
-    """The URL with a password in it, which the server doesn't ask for."""
+    """Add a password that the server ignores."""
     return url.replace("postgres@", f"postgres:{PASSWORD}@")
 
 
 def amends(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run a command that ends by itself, as a process."""
     return subprocess.run([*AMENDS, *arguments], check=False, capture_output=True, text=True, timeout=60)
 
 
 @contextmanager
 def serving(url: str, log: Path, **settings: str) -> Generator[tuple[subprocess.Popen[bytes], str]]:
-    """A coordinator on a free port, and its address; whatever happens, its process ends. All it says goes to `log`."""
     environment = {**os.environ, **QUICK, **settings, "AMENDS_LEDGER_URL": url}
     with (
-        log.open("wb") as said,
-        subprocess.Popen([*AMENDS, "serve", "--port", "0"], stdout=said, stderr=said, env=environment) as process,
+        log.open("wb") as text,
+        subprocess.Popen([*AMENDS, "serve", "--port", "0"], stdout=text, stderr=text, env=environment) as process,
     ):
         try:
             eventually_blocking(
@@ -56,22 +54,18 @@ def serving(url: str, log: Path, **settings: str) -> Generator[tuple[subprocess.
 
 
 def listed(runner: CliRunner, address: str) -> tuple[int, str]:
-    """The exit code of `amends saga list`, and what it complains about."""
     result = runner.invoke(app, ["saga", "list", "--coordinator", address])
     return result.exit_code, result.stderr
 
 
 def nodes(url: str) -> list[tuple[str, bool]]:
-    """The incarnations in the ledger, oldest first."""
     with psycopg.connect(url) as connection:
         found = connection.execute("SELECT node_id, fenced FROM node ORDER BY started_time").fetchall()
     return [(str(node_id), bool(fenced)) for node_id, fenced in found]
 
 
+@pytest.mark.slow
 def test_migrate_then_serve(postgres_database: str, runner: CliRunner, tmp_path: Path) -> None:
-    """Two commands are a whole coordinator on PostgreSQL, on a host with a long name too; it ends with exit 0, the next
-    one begins at once, and nothing that either says has the password in it.
-    """
     url = with_password(postgres_database)
     for _ in range(2):
         done = runner.invoke(app, ["migrate", "--ledger-url", url])
@@ -89,8 +83,8 @@ def test_migrate_then_serve(postgres_database: str, runner: CliRunner, tmp_path:
     assert [fenced for _, fenced in nodes(postgres_database)] == [True, True]
 
 
-def test_serve_does_not_make_tables_by_itself(postgres_database: str) -> None:
-    """A database that exists is never changed without being asked to: the sentence says who does that."""
+@pytest.mark.slow
+def test_serve_does_not_create_tables(postgres_database: str) -> None:
     done = amends("serve", "--port", "0", "--ledger-url", with_password(postgres_database))
     assert done.returncode == 1
     assert "run `amends migrate`" in done.stderr
@@ -98,16 +92,17 @@ def test_serve_does_not_make_tables_by_itself(postgres_database: str) -> None:
 
 
 @pytest.mark.parametrize("command", [["serve", "--port", "0"], ["migrate"]])
-def test_a_server_that_is_not_there(command: list[str]) -> None:
-    """One plain sentence, exit 1, and not the password."""
+@pytest.mark.slow
+def test_unreachable_database(command: list[str]) -> None:
     done = amends(*command, "--ledger-url", f"postgresql://ada:{PASSWORD}@127.0.0.1:1/ledger")
     assert (done.returncode, "Traceback" in done.stderr) == (1, False)
     assert "the ledger at postgresql://127.0.0.1:1/ledger can't be used" in done.stderr
     assert PASSWORD not in done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_a_second_coordinator_is_refused(postgres_ledger: str, tmp_path: Path) -> None:
-    """S7: one process per ledger; the second is told who has it."""
+    """Guards S7."""
     with serving(with_password(postgres_ledger), tmp_path / "first.log"):
         done = amends("serve", "--port", "0", "--ledger-url", with_password(postgres_ledger))
     assert done.returncode == 1
@@ -115,8 +110,9 @@ def test_a_second_coordinator_is_refused(postgres_ledger: str, tmp_path: Path) -
     assert PASSWORD not in done.stdout + done.stderr
 
 
-def test_a_lock_that_somebody_else_has_for_a_while(postgres_ledger: str, runner: CliRunner, tmp_path: Path) -> None:
-    """S7, L1: a coordinator whose lock went to somebody else asks for it again until it gets it, and then goes on."""
+@pytest.mark.slow
+def test_coordinator_reacquires_a_lost_lock(postgres_ledger: str, runner: CliRunner, tmp_path: Path) -> None:
+    """Guards S7, L1."""
     with (
         serving(with_password(postgres_ledger), tmp_path / "coordinator.log") as (process, address),
         psycopg.connect(postgres_ledger, autocommit=True) as somebody,
@@ -151,12 +147,11 @@ def test_a_lock_that_somebody_else_has_for_a_while(postgres_ledger: str, runner:
 
 
 @pytest.mark.crash
-def test_the_database_goes_and_comes_back(
+@pytest.mark.slow
+def test_coordinator_survives_a_database_restart(
     postgres: PostgresServer, postgres_ledger: str, runner: CliRunner, tmp_path: Path
 ) -> None:
-    """L1: while the server is away requests are told to come again; when it is back the coordinator goes on by itself,
-    at the same address, as a new incarnation.
-    """
+    """Guards L1."""
     log = tmp_path / "coordinator.log"
     with serving(with_password(postgres_ledger), log) as (process, address):
         (first,) = nodes(postgres_ledger)

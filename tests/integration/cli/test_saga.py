@@ -1,4 +1,4 @@
-"""`amends saga start|get` against a coordinator's public API over real gRPC."""
+"""`amends saga start` and `amends saga get`."""
 
 from __future__ import annotations
 
@@ -24,14 +24,12 @@ ORDER = '{"customerId": "ada", "sku": "teapot", "quantity": 2, "total": {"curren
 
 
 def packed(payload: PlaceOrder | OrderPlaced) -> Any:
-    """The payload as a saga holds it."""
     into = Any()
     into.Pack(payload)
     return into
 
 
-def test_start_sends_the_input_in_the_definitions_type(api: SagaApi, runner: CliRunner) -> None:
-    """JSON becomes the message that the definition's own descriptors describe, nested fields included."""
+def test_start_converts_json_to_the_input_type(api: SagaApi, runner: CliRunner) -> None:
     done = runner.invoke(
         app,
         [
@@ -60,15 +58,14 @@ def test_start_sends_the_input_in_the_definitions_type(api: SagaApi, runner: Cli
     assert (request.saga_id, request.definition_version) == ("order-7", "0123456789abcdef")
 
 
-def test_start_again_shows_the_saga_that_exists(api: SagaApi, runner: CliRunner) -> None:
-    """One saga per id (S9): the second start says so."""
+def test_repeated_start_shows_the_existing_saga(api: SagaApi, runner: CliRunner) -> None:
+    """Guards S9."""
     command = ["saga", "start", "order", "--id", "order-7", "--input", ORDER, "--coordinator", api.address]
     runner.invoke(app, command)
     assert runner.invoke(app, command).stdout == "saga order-7 already exists: RUNNING\n"
 
 
 def test_input_from_a_file_and_from_a_pipe(api: SagaApi, runner: CliRunner, tmp_path: Path) -> None:
-    """@FILE and @- read the JSON from elsewhere."""
     (tmp_path / "order.json").write_text(ORDER, "utf-8")
     command = ["saga", "start", "order", "--coordinator", api.address, "--input"]
     assert runner.invoke(app, [*command, f"@{tmp_path / 'order.json'}"]).exit_code == 0
@@ -78,7 +75,6 @@ def test_input_from_a_file_and_from_a_pipe(api: SagaApi, runner: CliRunner, tmp_
 
 @pytest.mark.parametrize(("saga", "exit_code"), [(committed_saga(), 0), (stuck_saga(), 1)])
 def test_start_and_wait(api: SagaApi, runner: CliRunner, saga: Saga, exit_code: int) -> None:
-    """--wait asks until the saga has ended, shows it, and succeeds only if it committed."""
     saga.state = Saga.STATE_COMMITTED if exit_code == 0 else Saga.STATE_COMPENSATION_FAILED
     api.sagas[saga.saga_id] = saga
     api.waits_before_end = 2
@@ -93,8 +89,7 @@ def test_start_and_wait(api: SagaApi, runner: CliRunner, saga: Saga, exit_code: 
     assert not done.stderr
 
 
-def test_a_wait_tells_once_what_holds_the_saga_up(api: SagaApi, runner: CliRunner, monkeypatch) -> None:
-    """Who waits for a service that isn't running learns which one it is."""
+def test_wait_reports_a_blocked_step_once(api: SagaApi, runner: CliRunner, monkeypatch) -> None:
     saga = committed_saga()
     saga.intents.add(step="ship", state=Intent.STATE_PENDING, last_error="nobody serves it", attempt_count=6)
     api.sagas[saga.saga_id] = saga
@@ -108,7 +103,7 @@ def test_a_wait_tells_once_what_holds_the_saga_up(api: SagaApi, runner: CliRunne
 
 
 @pytest.mark.parametrize(
-    ("payload", "said"),
+    ("payload", "text"),
     [
         ("{", "--input is not valid JSON: "),
         ("[1]", "--input: shop.orders.v1.PlaceOrder: expected an object, got [1]."),
@@ -122,17 +117,16 @@ def test_a_wait_tells_once_what_holds_the_saga_up(api: SagaApi, runner: CliRunne
         ("@does-not-exist.json", "Cannot read --input from 'does-not-exist.json': No such file or directory\n"),
     ],
 )
-def test_bad_input_is_named_and_not_sent(api: SagaApi, runner: CliRunner, payload: str, said: str) -> None:
-    """Input that doesn't fit: at most two lines with the field's path, exit 1, no saga begun."""
+def test_bad_input_is_named_and_not_sent(api: SagaApi, runner: CliRunner, payload: str, text: str) -> None:
     done = runner.invoke(app, ["saga", "start", "order", "--input", payload, "--coordinator", api.address])
     assert (done.exit_code, done.stdout) == (1, "")
-    assert done.stderr.startswith(said)
+    assert done.stderr.startswith(text)
     assert done.stderr.count("\n") <= 2
     assert not api.started
 
 
-def test_an_empty_id_is_not_a_new_one(api: SagaApi, runner: CliRunner) -> None:
-    """S9: `--id "$ORDER"` with nothing in ORDER starts no saga under an id that nobody can say again."""
+def test_empty_id_is_rejected(api: SagaApi, runner: CliRunner) -> None:
+    """Guards S9."""
     done = runner.invoke(
         app, ["saga", "start", "order", "--input", ORDER, "--id", ""], env={"AMENDS_COORDINATOR": api.address}
     )
@@ -141,8 +135,7 @@ def test_an_empty_id_is_not_a_new_one(api: SagaApi, runner: CliRunner) -> None:
     assert api.started == []
 
 
-def test_input_that_is_no_text(api: SagaApi, runner: CliRunner, tmp_path: Path) -> None:
-    """A file of other bytes is refused in words."""
+def test_non_utf8_input(api: SagaApi, runner: CliRunner, tmp_path: Path) -> None:
     (tmp_path / "order.json").write_bytes(b'{"sku": "th\xe9"}')
     command = ["saga", "start", "order", "--input", f"@{tmp_path / 'order.json'}", "--coordinator", api.address]
     done = runner.invoke(app, command)
@@ -151,7 +144,6 @@ def test_input_that_is_no_text(api: SagaApi, runner: CliRunner, tmp_path: Path) 
 
 @pytest.mark.parametrize("labels", [["nothing"], ["=x"], ["a=1", "a=2"]])
 def test_bad_labels(api: SagaApi, runner: CliRunner, labels: list[str]) -> None:
-    """A label that is none, or is given twice, is refused before anything is sent."""
     options = [option for label in labels for option in ("--label", label)]
     done = runner.invoke(app, ["saga", "start", "order", "--input", ORDER, *options, "--coordinator", api.address])
     assert (done.exit_code, done.stderr.startswith("Invalid --label ")) == (1, True)
@@ -159,7 +151,6 @@ def test_bad_labels(api: SagaApi, runner: CliRunner, labels: list[str]) -> None:
 
 
 def test_unknown_definition(api: SagaApi, runner: CliRunner) -> None:
-    """The coordinator's reason and what to do now."""
     done = runner.invoke(app, ["saga", "start", "ordr", "--input", "{}", "--coordinator", api.address])
     assert done.exit_code == 1
     assert done.stderr == (
@@ -169,7 +160,6 @@ def test_unknown_definition(api: SagaApi, runner: CliRunner) -> None:
 
 
 def test_definition_with_broken_types(api: SagaApi, runner: CliRunner) -> None:
-    """Descriptors that don't fit together, or lack the input type, are said to."""
     api.definitions["order"].descriptors.file.pop()
     broken = runner.invoke(app, ["saga", "start", "order", "--input", "{}", "--coordinator", api.address])
     api.definitions["order"] = SagaDefinition(name="order", input_type="a.B")
@@ -179,8 +169,7 @@ def test_definition_with_broken_types(api: SagaApi, runner: CliRunner) -> None:
     assert lacking.stderr.startswith("Definition 'order' has no descriptor for a.B.\n")
 
 
-def test_every_field_that_a_coordinator_refuses_is_listed(api: SagaApi, runner: CliRunner) -> None:
-    """`BadRequest` details become a line each, unless the message says the same."""
+def test_field_violations_are_listed(api: SagaApi, runner: CliRunner) -> None:
     fields = {"saga_id": "has a space", "labels": "too many"}
     api.refusals["StartSaga"] = lambda context: refuse(
         context, grpc.StatusCode.INVALID_ARGUMENT, "INVALID_REQUEST", "2 fields are malformed", fields
@@ -209,7 +198,7 @@ def test_interrupted_start_names_the_id_to_retry_with(api, runner, options, saga
 
 @pytest.mark.parametrize("rpc", ["StartSaga", "WaitSaga"])
 def test_wait_survives_an_outage(api, runner, rpc):
-    """S11: the exit code reflects the saga's outcome, not the connection's."""
+    """Guards S11."""
     failures = [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL]
     api.refusals[rpc] = lambda context: failures and context.abort(failures.pop(), "connection reset")
     api.sagas["a1"] = committed_saga()
@@ -240,15 +229,13 @@ def test_unprintable_arguments_are_escaped(api, runner, command, text):
 
 
 def test_get_prints_the_tree(api: SagaApi, runner: CliRunner) -> None:
-    """`GetSaga` is the inspection tool."""
     api.sagas["order-1043"] = stuck_saga()
     done = runner.invoke(app, ["saga", "get", "order-1043", "--coordinator", api.address])
     assert done.exit_code == 0, done.stderr
     assert "├── authorize  compensation  PARKED    shop.payments.v1.PaymentsService/Void\n" in done.stdout
 
 
-def test_get_draws_the_times_below_the_tree(api: SagaApi, runner: CliRunner) -> None:
-    """A line per attempt, in a pipe as well; 100 columns there, whatever the terminal has."""
+def test_get_draws_the_timeline(api: SagaApi, runner: CliRunner) -> None:
     api.sagas["order-1044"] = killed_saga()
     done = runner.invoke(app, ["saga", "get", "order-1044", "--coordinator", api.address], env={"COLUMNS": "200"})
     tree, _, bars = done.stdout.partition("\n\n")
@@ -257,8 +244,7 @@ def test_get_draws_the_times_below_the_tree(api: SagaApi, runner: CliRunner) -> 
     assert bars.splitlines()[-2].split() == ["node", "|01890a5d-ac96-1", "|01890a5d-ac96-2"]
 
 
-def test_a_saga_without_rows_has_no_bars(api: SagaApi, runner: CliRunner) -> None:
-    """Where retention has emptied it, or nothing was called yet, there is only what is known."""
+def test_saga_without_intents_has_no_timeline(api: SagaApi, runner: CliRunner) -> None:
     api.sagas["order-7"] = Saga(saga_id="order-7", definition_name="order", state=Saga.STATE_COMMITTED, purged=True)
     done = runner.invoke(app, ["saga", "get", "order-7", "--coordinator", api.address])
     assert done.stdout.splitlines() == [
@@ -268,7 +254,6 @@ def test_a_saga_without_rows_has_no_bars(api: SagaApi, runner: CliRunner) -> Non
 
 
 def test_get_unknown_saga(api: SagaApi, runner: CliRunner) -> None:
-    """What, where, and what to do now."""
     done = runner.invoke(app, ["saga", "get", "nope", "--coordinator", api.address])
     assert (done.exit_code, done.stdout) == (1, "")
     assert done.stderr == (
@@ -277,8 +262,7 @@ def test_get_unknown_saga(api: SagaApi, runner: CliRunner) -> None:
     )
 
 
-def test_get_as_json_shows_payloads_by_the_definitions_types(api: SagaApi, runner: CliRunner) -> None:
-    """Payloads are JSON where the definition is to be had, and bytes where it isn't or they don't parse."""
+def test_json_output_decodes_payloads(api: SagaApi, runner: CliRunner) -> None:
     saga = committed_saga()
     saga.input.CopyFrom(packed(PlaceOrder(sku="teapot", total=Money(minor_units=1250))))
     saga.output.CopyFrom(packed(OrderPlaced(order_id="o1")))
@@ -306,18 +290,17 @@ def test_get_as_json_shows_payloads_by_the_definitions_types(api: SagaApi, runne
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
-def test_json_is_json_whatever_a_payload_says(api: SagaApi, runner: CliRunner, encoding: str) -> None:
-    """Nothing but JSON in any locale, the same in every run; what a terminal would obey is escaped."""
+def test_json_output_is_stable_and_escaped(api: SagaApi, runner: CliRunner, encoding: str) -> None:
     saga = committed_saga()
-    said = "Zoë\x9b2J\u202e\u2028😀\x7f"
-    saga.input.CopyFrom(packed(PlaceOrder(customer_id=said)))
+    text = "Zoë\x9b2J\u202e\u2028😀\x7f"
+    saga.input.CopyFrom(packed(PlaceOrder(customer_id=text)))
     api.sagas[saga.saga_id] = saga
     runner.charset = encoding
     command = ["saga", "get", saga.saga_id, "--json", "--coordinator", api.address]
     first, again = runner.invoke(app, command), runner.invoke(app, command)
     assert (first.stdout, first.stderr) == (again.stdout, "")
     shown = json.loads(first.stdout)
-    assert shown["input"]["customerId"] == said
+    assert shown["input"]["customerId"] == text
     assert list(shown["labels"]) == ["channel", "region"]
     assert not set(first.stdout) & {"\x9b", "\u202e", "\u2028", "\x7f"}
     assert ("Zoë" in first.stdout) is (encoding == "utf-8")

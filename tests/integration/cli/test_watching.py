@@ -1,4 +1,4 @@
-"""`amends saga watch` against a coordinator's public API over real gRPC."""
+"""`amends saga watch`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from tests.support.cli.sagas import at, committed_saga, stuck_saga
 
 
 def changes(end: Saga) -> list[Saga | None]:
-    """A saga as it is, after its first step, and at its end."""
     first = Saga(saga_id=end.saga_id, definition_name="order", state=Saga.STATE_RUNNING, write_count=1)
     first.create_time.CopyFrom(at(0))
     first.update_time.CopyFrom(at(0))
@@ -40,7 +39,6 @@ def changes(end: Saga) -> list[Saga | None]:
 
 
 def test_a_pipe_gets_a_line_for_each_change(api: SagaApi, runner: CliRunner) -> None:
-    """Each call and each state once, with its time; the exit code says whether it committed."""
     end = committed_saga()
     api.changes[end.saga_id] = changes(end)
     done = runner.invoke(app, ["saga", "watch", end.saga_id, "--coordinator", api.address])
@@ -55,8 +53,7 @@ def test_a_pipe_gets_a_line_for_each_change(api: SagaApi, runner: CliRunner) -> 
     ]
 
 
-def test_a_stream_that_breaks_goes_on(api: SagaApi, runner: CliRunner) -> None:
-    """Over a restart nothing is said twice, and standard output has nothing but the changes."""
+def test_watch_resumes_without_duplicates(api: SagaApi, runner: CliRunner) -> None:
     end = committed_saga()
     first, second, last = changes(end)
     api.changes[end.saga_id] = [first, None, None, second, None, None, last]
@@ -66,8 +63,7 @@ def test_a_stream_that_breaks_goes_on(api: SagaApi, runner: CliRunner) -> None:
     assert len(api.watched) == 5
 
 
-def test_only_a_saga_that_committed_is_a_success(api: SagaApi, runner: CliRunner) -> None:
-    """For scripts: exit code 1 where it was rolled back; dead letters have lines of their own."""
+def test_rollback_exits_with_1(api: SagaApi, runner: CliRunner) -> None:
     end = stuck_saga()
     end.state = Saga.STATE_COMPENSATED
     end.end_time.CopyFrom(at(2_000))
@@ -87,36 +83,33 @@ def test_only_a_saga_that_committed_is_a_success(api: SagaApi, runner: CliRunner
         (grpc.StatusCode.UNAVAILABLE, "STOPPING", "Try again when the coordinator has restarted."),
     ],
 )
-def test_what_is_refused_at_once_is_told(
+def test_initial_error_is_not_retried(
     api: SagaApi, runner: CliRunner, code: grpc.StatusCode, reason: str, advice: str
 ) -> None:
-    """Only a stream that told something is opened again."""
     api.refusals["WatchSaga"] = lambda context: refuse(context, code, reason, "no")
     done = runner.invoke(app, ["saga", "watch", "s", "--coordinator", api.address])
     assert (done.exit_code, done.stdout) == (1, "")
     assert advice in done.stderr
 
 
-def test_one_saga_or_a_list(api: SagaApi, runner: CliRunner) -> None:
-    """An id and a filter contradict each other."""
+def test_id_conflicts_with_filters(api: SagaApi, runner: CliRunner) -> None:
     done = runner.invoke(app, ["saga", "watch", "s", "--attention", "--coordinator", api.address])
     assert (done.exit_code, done.stdout) == (1, "")
     assert done.stderr.startswith("Give either a saga id or filters")
 
 
-def test_a_watched_list_tells_of_what_is_new_and_of_what_changes(
+def test_list_watch_prints_changes_and_survives_an_outage(
     api: SagaApi, runner: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each look sends the filters; a saga has a line when it appears and when it was written; outages are survived."""
     monkeypatch.setattr(watch, "POLL_INTERVAL_S", 0.001)
     api.sagas["s1"] = Saga(saga_id="s1", state=Saga.STATE_RUNNING, step_count=2, write_count=1)
 
-    looks = 0
+    checks = 0
 
-    def look(context: grpc.ServicerContext) -> None:
-        nonlocal looks
-        looks += 1
-        match looks:
+    def check(context: grpc.ServicerContext) -> None:
+        nonlocal checks
+        checks += 1
+        match checks:
             case 2 | 3:
                 context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
             case 4:
@@ -127,7 +120,7 @@ def test_a_watched_list_tells_of_what_is_new_and_of_what_changes(
             case _:
                 pass
 
-    api.refusals["ListSagas"] = look
+    api.refusals["ListSagas"] = check
     done = runner.invoke(app, ["saga", "watch", "--state", "running", "--coordinator", api.address])
     assert done.stdout.splitlines() == [
         "s1  (client-driven)  RUNNING  0/2",

@@ -1,4 +1,4 @@
-"""Where a client looks for its coordinator: what can be an address, and who answers there."""
+"""Coordinator address validation."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from amends._channel import is_local
     "target",
     ["localhost", "", "localhost:", "localhost:0", "localhost:70700", "http://localhost:7070", "::1", "a b:1", None],
 )
-def test_what_can_be_no_address_is_refused_at_once(target: str) -> None:
-    """Errors: a forgotten port is found where it is forgotten, not by a wait for port 443."""
+def test_malformed_address_is_rejected(target: str) -> None:
     with pytest.raises(InvalidAddressError, match=r"Invalid coordinator address .*: expected HOST:PORT"):
         SagaClient(target)
 
@@ -26,13 +25,11 @@ def test_what_can_be_no_address_is_refused_at_once(target: str) -> None:
         *("unix:/run/amends", "unix:///run/amends", "dns:///amends:7070", "dns:amends", "ipv4:10.0.0.7:70,10.0.0.8:70"),
     ],
 )
-def test_every_form_of_an_address_is_taken(target: str) -> None:
-    """Promise: whatever gRPC can resolve is an address."""
+def test_valid_address_forms(target: str) -> None:
     assert SagaClient(target).target == target
 
 
-async def test_a_server_that_is_no_coordinator_is_called_so() -> None:
-    """Errors: another server at the address is told apart from a coordinator that can't do it yet."""
+async def test_other_grpc_server_is_not_a_coordinator() -> None:
     server = grpc.aio.server()
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

@@ -1,4 +1,4 @@
-"""`SagaClient.list` against a real gRPC server: what it sends, and how it goes from page to page."""
+"""Filters and pagination of `SagaClient.list`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ from google.protobuf.json_format import MessageToDict
 
 from amends import DefinitionError, SagaClient
 from amends.v1 import saga_pb2
-from tests.support.client.coordinator import TellingCoordinator
+from tests.support.client.coordinator import FakeCoordinator
 
 State = saga_pb2.Saga
 
 
-async def test_sagas_are_listed_page_by_page(client: SagaClient, coordinator: TellingCoordinator) -> None:
-    """A list of any length is fetched as it is read, filtered by state where asked."""
+async def test_pagination(client: SagaClient, coordinator: FakeCoordinator) -> None:
     for number in range(5):
         state = State.STATE_COMMITTED if number == 2 else State.STATE_RUNNING
         coordinator.sagas[f"trip-{number}"] = saga_pb2.Saga(saga_id=f"trip-{number}", state=state)
@@ -27,8 +26,7 @@ async def test_sagas_are_listed_page_by_page(client: SagaClient, coordinator: Te
         assert saga.saga_id == "trip-2"
 
 
-async def test_every_filter_of_a_list_is_sent(client: SagaClient, coordinator: TellingCoordinator) -> None:
-    """Each argument is a field of the request; a time that doesn't say its zone is refused."""
+async def test_every_filter_is_sent(client: SagaClient, coordinator: FakeCoordinator) -> None:
     noon = datetime(2026, 11, 30, 12, tzinfo=timezone(timedelta(hours=1)))
     listed = client.list(
         states=[State.STATE_RUNNING],
@@ -46,7 +44,7 @@ async def test_every_filter_of_a_list_is_sent(client: SagaClient, coordinator: T
         stalled_for=timedelta(minutes=5),
     )
     assert [saga async for saga in listed] == []
-    sent = MessageToDict(coordinator.asked[0].request)
+    sent = MessageToDict(coordinator.received[0].request)
     assert sent == {
         "states": ["STATE_RUNNING"],
         "definitionName": "trip",

@@ -4,6 +4,7 @@ import asyncio
 import sys
 from contextlib import AsyncExitStack
 from datetime import timedelta
+from subprocess import PIPE
 
 import grpc
 import pytest
@@ -14,6 +15,7 @@ from amends.v1.saga_pb2 import Saga
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.client.coordinator import Refusal, serving
 from tests.support.nginx import nginx
+from tests.support.processes import spawn_async
 from tests.support.scenarios import processes
 from tests.support.scenarios.frames import Wire, wire_server
 from tests.support.scenarios.sagas import steps
@@ -41,8 +43,7 @@ async def test_idle_timeouts_and_a_kill_behind_nginx(tmp_path, error_page):
         hasty = await stack.enter_async_context(SagaClient(proxy.address, unavailable_timeout=timedelta(seconds=1)))
         handle = await hasty.start(SAGA, ScenarioInput(), saga_id="waited")
         command = f"-m amends.cli saga start {SAGA.name} --input {{}} --wait --coordinator {proxy.address}"
-        cli = await asyncio.create_subprocess_exec(sys.executable, *command.split(), stdout=asyncio.subprocess.PIPE)
-        stack.callback(lambda: cli.returncode is None and cli.kill())
+        cli = await stack.enter_async_context(spawn_async(sys.executable, *command.split(), stdout=PIPE))
         assert b"RUNNING" in await cli.stdout.readline()
         results = asyncio.gather(hasty.run(SAGA, ScenarioInput()), handle.wait(), collect(client.watch("waited")))
 
@@ -70,7 +71,7 @@ async def test_idle_watch_is_not_an_outage(coordinator, caplog):
         with nginx(address, location="grpc_read_timeout 400ms;") as proxy:
             async with SagaClient(proxy.address, unavailable_timeout=timedelta(milliseconds=500)) as client:
                 watched = asyncio.create_task(collect(client.watch("s")))
-                await eventually(lambda: len(coordinator.asked) >= 4, what="three reconnects")
+                await eventually(lambda: len(coordinator.received) >= 4, what="three reconnects")
                 await coordinator.end(Saga(saga_id="s", write_count=2, state=Saga.STATE_COMMITTED))
                 assert [saga.write_count for saga in await watched] == [1, 2]
     assert "trying again" not in caplog.text

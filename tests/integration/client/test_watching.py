@@ -1,4 +1,4 @@
-"""`SagaClient.watch` against a real gRPC server: it goes on where a stream broke off, for as long as it may."""
+"""`SagaClient.watch` and its reconnects."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from amends import (
 )
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as api
-from tests.support.client.coordinator import Refusal, TellingCoordinator, error_info, serving
+from tests.support.client.coordinator import FakeCoordinator, Refusal, error_info, serving
 from tests.support.waiting import eventually
 from tests.unit.sdk_initiator.travel import whole_saga
 
@@ -26,24 +26,20 @@ State = saga_pb2.Saga
 
 
 @pytest.fixture(autouse=True)
-async def trip(coordinator: TellingCoordinator) -> None:
-    """The coordinator knows one saga, which has been written once."""
+async def trip(coordinator: FakeCoordinator) -> None:
     coordinator.sagas["trip-1"] = written(1)
 
 
 def written(count: int, state: State.State.ValueType = State.STATE_RUNNING) -> State:
-    """The saga of these tests after so many writes."""
     return State(saga_id="trip-1", state=state, write_count=count)
 
 
-def known(coordinator: TellingCoordinator) -> list[int]:
-    """What each stream was asked to begin after."""
-    requests = [asked.request for asked in coordinator.asked]
+def known(coordinator: FakeCoordinator) -> list[int]:
+    requests = [received.request for received in coordinator.received]
     return [each.known_write_count for each in requests if isinstance(each, api.WatchSagaRequest)]
 
 
-async def test_every_change_comes_and_the_end_ends_it(client: SagaClient, coordinator: TellingCoordinator) -> None:
-    """The saga as it is, then each change, by client and by handle."""
+async def test_watch_yields_changes_until_the_end(client: SagaClient, coordinator: FakeCoordinator) -> None:
     by_client, by_handle = client.watch("trip-1"), client.handle(whole_saga(), "trip-1").watch()
     for watch in (by_client, by_handle):
         assert (await anext(watch)).write_count == 1
@@ -52,8 +48,7 @@ async def test_every_change_comes_and_the_end_ends_it(client: SagaClient, coordi
         assert [saga.write_count async for saga in watch] == [2]
 
 
-async def test_a_stream_that_breaks_goes_on_where_it_was(coordinator: TellingCoordinator) -> None:
-    """Over restarts nothing is missed and nothing is told twice: what is known goes with the next request."""
+async def test_watch_resumes_after_a_restart(coordinator: FakeCoordinator) -> None:
     async with AsyncExitStack() as stack:
         async with serving(coordinator) as address:
             client = await stack.enter_async_context(SagaClient(address, unavailable_timeout=timedelta(seconds=30)))
@@ -70,8 +65,7 @@ async def test_a_stream_that_breaks_goes_on_where_it_was(coordinator: TellingCoo
     assert known(coordinator) == [0] * 4
 
 
-async def test_it_gives_up_when_nobody_answers_for_long(coordinator: TellingCoordinator) -> None:
-    """`unavailable_timeout` bounds how long a broken stream is opened again."""
+async def test_explicit_unavailable_timeout_bounds_reconnects(coordinator: FakeCoordinator) -> None:
     away = Refusal(grpc.StatusCode.UNAVAILABLE, details=[error_info("LEDGER_UNAVAILABLE")])
     coordinator.refusals.extend([away, away])
     async with AsyncExitStack() as stack:
@@ -90,22 +84,20 @@ async def test_it_gives_up_when_nobody_answers_for_long(coordinator: TellingCoor
         ("TOO_MANY_WATCHERS", grpc.StatusCode.RESOURCE_EXHAUSTED, CoordinatorError),
     ],
 )
-async def test_a_refusal_is_told(
+async def test_permanent_error_is_raised(
     client: SagaClient,
-    coordinator: TellingCoordinator,
+    coordinator: FakeCoordinator,
     reason: str,
     code: grpc.StatusCode,
     raised: type[CoordinatorError],
 ) -> None:
-    """What won't get better by asking again is raised with its reason."""
     coordinator.refusals.append(Refusal(code, details=[error_info(reason)]))
     with pytest.raises(raised) as caught:
         await anext(client.watch("trip-1"))
     assert caught.value.reason == reason
 
 
-async def test_whoever_leaves_ends_the_stream(client: SagaClient, coordinator: TellingCoordinator) -> None:
-    """Breaking off a loop, a cancelled task and a closed client leave nothing open at the coordinator."""
+async def test_leaving_a_watch_cancels_the_stream(client: SagaClient, coordinator: FakeCoordinator) -> None:
     async with aclosing(client.watch("trip-1")) as watch:
         await anext(watch)
         assert coordinator.watching == 1

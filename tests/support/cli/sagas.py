@@ -1,4 +1,4 @@
-"""Sagas to draw: built field by field, with fixed times."""
+"""Sample sagas with fixed times."""
 
 from __future__ import annotations
 
@@ -25,12 +25,10 @@ BEGIN_S = 1_796_000_000
 
 
 def at(offset_ms: int) -> Timestamp:
-    """The instant that many milliseconds after the sagas of these tests began."""
     return Timestamp(seconds=BEGIN_S + offset_ms // 1_000, nanos=offset_ms % 1_000 * 1_000_000)
 
 
 def attempt(number: int, offset_ms: int, took_ms: int | None, code: str, outcome: Outcome.ValueType) -> Attempt:
-    """One attempt; `took_ms` is None while its outcome is not recorded."""
     made = Attempt(number=number, node=NODE, start_time=at(offset_ms), status_code=code, outcome=outcome)
     if took_ms is not None:
         made.end_time.CopyFrom(at(offset_ms + took_ms))
@@ -38,7 +36,7 @@ def attempt(number: int, offset_ms: int, took_ms: int | None, code: str, outcome
 
 
 def committed_saga() -> Saga:
-    """Two steps that went through; the second needed three attempts."""
+    """Two successful steps. The second took three attempts."""
     return Saga(
         saga_id="order-1042",
         definition_name="order",
@@ -73,7 +71,7 @@ def committed_saga() -> Saga:
 
 
 def stuck_saga() -> Saga:
-    """Rolls back; a compensation was tried 40 times and parked, another is still going on."""
+    """A rollback with one compensation parked after 40 attempts and another in flight."""
     tries = [attempt(number, 1_000 * number, 50, "UNAVAILABLE", OUTCOME_UNKNOWN) for number in (1, 2, 39, 40)]
     return Saga(
         saga_id="order-1043",
@@ -128,7 +126,7 @@ def stuck_saga() -> Saga:
 
 
 def killed_saga() -> Saga:
-    """Its coordinator was killed during the second call; the next one asked what became of it, and undid the rest."""
+    """The coordinator was killed during the second call. The next one ran the lookup and rolled back."""
     nodes = [f"{NODE}-{number}" for number in (1, 2)]
     rows = (
         ("reserve", DIRECTION_ACTION, Intent.STATE_SUCCEEDED, nodes[0], attempt(1, 2, 20, "OK", OUTCOME_SUCCEEDED)),
@@ -154,7 +152,7 @@ def killed_saga() -> Saga:
 
 
 def long_saga(gap_ms: int = 7 * 3_600_000) -> Saga:
-    """A compensation that was tried 140 times in bursts of calls of a few milliseconds, hours apart, by 40 nodes."""
+    """A compensation with 140 short attempts by 40 nodes, in bursts that are hours apart."""
     saga = Saga(saga_id="order-1045", definition_name="order", state=Saga.STATE_COMPENSATING, create_time=at(0))
     saga.intents.add(
         step="reserve",

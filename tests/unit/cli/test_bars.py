@@ -1,4 +1,4 @@
-"""A saga's times as bars: word for word, in every width, without colours and without anything but ASCII."""
+"""Rendering of timeline bars."""
 
 from __future__ import annotations
 
@@ -61,17 +61,14 @@ node          |01890a5d-ac96-1           |01890a5d-ac96-2
 
 
 def drawn(saga: Saga, width: int = 80, now_ms: int = 0, glyphs: Glyphs = UNICODE) -> Drawing:
-    """The saga's bars as they are that many milliseconds after it began."""
     return draw(timeline(saga, micros(at(now_ms))), width, glyphs)
 
 
 def plain(lines: list[Text]) -> str:
-    """The lines without colours."""
     return "".join(f"{line.plain.rstrip()}\n" for line in lines)
 
 
 def with_calls(*calls: Intent) -> Saga:
-    """A saga that running, with these rows."""
     return Saga(saga_id="s", state=Saga.STATE_RUNNING, create_time=at(0), intents=calls)
 
 
@@ -85,21 +82,18 @@ def with_calls(*calls: Intent) -> Saga:
     ids=["committed", "stuck", "killed"],
 )
 def test_plain_rendering(saga: Saga, width: int, now_ms: int, glyphs: Glyphs, expected: str) -> None:
-    """Direction, outcome, waits, nodes and dead letters are all there without a colour; what ended doesn't grow."""
     assert plain(drawn(saga, width, now_ms, glyphs).lines()) == expected
 
 
 @pytest.mark.parametrize("width", [*range(80, 201, 15), 200])
 @pytest.mark.parametrize("saga", [committed_saga(), stuck_saga(), killed_saga(), long_saga(), long_saga(gap_ms=90_000)])
 def test_no_line_is_wider_than_the_terminal(saga: Saga, width: int) -> None:
-    """From 80 to 200 columns everything fits, and the width is used."""
     lines = drawn(saga, width, now_ms=60_000).lines()
     assert max(line.cell_len for line in lines) <= width
     assert lines[0].cell_len > width / 2
 
 
 def test_direction_and_outcome_have_colours() -> None:
-    """The bar's colour is its direction's, its end's the outcome's; they repeat the shade, the letter and the words."""
     lanes = drawn(stuck_saga(), now_ms=42_500).lanes
     styles = [{line.plain[span.start : span.end]: span.style for span in line.spans} for line in lanes]
     assert (styles[0]["x"], styles[0]["rejected"], styles[0][" → "]) == ("bold red", "bold red", "cyan")
@@ -110,7 +104,6 @@ def test_direction_and_outcome_have_colours() -> None:
 
 
 def test_hundreds_of_attempts_take_few_lines() -> None:
-    """140 attempts over seven hours: the first, the last and those between them, whose calls are still to be seen."""
     shown = drawn(long_saga(), now_ms=7 * 3_600_000 + 3_000)
     assert [re.split(r" {2,}", line.plain)[0].rpartition(" ")[2] for line in shown.lanes] == [
         "#1",
@@ -128,8 +121,7 @@ def test_hundreds_of_attempts_take_few_lines() -> None:
     assert "and 15 more between" in plain(shown.lines())
 
 
-def test_what_goes_on_grows_and_what_ended_does_not() -> None:
-    """An open call reaches to the present; a clock that is behind the coordinator's draws nothing backwards."""
+def test_only_running_calls_grow() -> None:
     assert plain(drawn(killed_saga(), now_ms=0).lines()) == plain(drawn(killed_saga(), now_ms=10**9).lines())
     running = with_calls(
         Intent(step="a", direction=DIRECTION_ACTION, attempts=[attempt(1, 10, 990, "OK", OUTCOME_SUCCEEDED)]),
@@ -141,8 +133,7 @@ def test_what_goes_on_grows_and_what_ended_does_not() -> None:
     assert "0 ms  running" in drawn(running, now_ms=-50_000).lanes[1].plain
 
 
-def test_a_call_that_waits_before_its_first_attempt() -> None:
-    """A row without an attempt says since when it waits; one that waits for nothing says how it stands."""
+def test_wait_before_first_attempt() -> None:
     waits = Intent(step="a", direction=DIRECTION_ACTION, state=Intent.STATE_PENDING, create_time=at(500))
     parked = Intent(step="b", direction=DIRECTION_ACTION, state=Intent.STATE_PARKED)
     lanes = drawn(with_calls(waits, parked), now_ms=1_000).lanes
@@ -155,8 +146,7 @@ def test_a_call_that_waits_before_its_first_attempt() -> None:
     assert drawn(with_calls(waits), now_ms=1_000).lanes[0].plain.endswith("next 2026-12-02 00:53:20Z")
 
 
-def test_every_end_has_a_letter() -> None:
-    """What did not succeed is told apart by letters alone."""
+def test_every_failure_has_a_letter() -> None:
     outcomes = (OUTCOME_REJECTED_SEALED, OUTCOME_NOT_SENT, OUTCOME_WIRING_FAULT)
     tries = [attempt(number, 100 * number, 50, "", outcome) for number, outcome in enumerate(outcomes, 1)]
     shown = drawn(with_calls(Intent(step="a", direction=DIRECTION_ACTION, attempts=tries)), now_ms=400)
@@ -164,8 +154,7 @@ def test_every_end_has_a_letter() -> None:
     assert "x rejected  o not sent  w wiring fault" in shown.footer[0].plain
 
 
-def test_dead_letters_of_the_saga_and_closed_ones() -> None:
-    """One that is about the saga as a whole has a line as well, and one that is closed ends."""
+def test_saga_level_and_closed_dead_letters() -> None:
     saga = with_calls(
         Intent(step="a", direction=DIRECTION_ACTION, attempts=[attempt(1, 0, 90, "OK", OUTCOME_SUCCEEDED)])
     )
@@ -175,8 +164,7 @@ def test_dead_letters_of_the_saga_and_closed_ones() -> None:
     assert re.search(r" !╌+ +300 ms  closed TIMED_OUT$", line)
 
 
-def test_a_dead_letter_that_outlives_its_saga_goes_on() -> None:
-    """A report that came late waits for a person, although the saga has ended."""
+def test_open_dead_letter_extends_a_finished_saga() -> None:
     saga = killed_saga()
     saga.dead_letters.add(step="pay", direction=DIRECTION_ACTION, reason=DeadLetter.REASON_LATE_REPORT)
     saga.dead_letters[0].open_time.CopyFrom(at(1_300))
@@ -184,15 +172,13 @@ def test_a_dead_letter_that_outlives_its_saga_goes_on() -> None:
     assert re.search(r" !╌+[╌┊]+ +8\.00 s  open LATE_REPORT$", line)
 
 
-def test_attempts_of_which_nothing_is_kept() -> None:
-    """They are counted on one line, and no attempt is made up."""
+def test_omitted_attempts_are_counted() -> None:
     intent = Intent(step="a", direction=DIRECTION_ACTION, state=Intent.STATE_SUCCEEDED, attempts_left_out={"": 2})
     (line,) = drawn(with_calls(intent), now_ms=1_000).lanes
     assert (line.plain.startswith("a → #1-2  "), line.plain.endswith("2 attempts")) == (True, True)
 
 
-def test_the_name_of_a_node_that_came_late_stands_before_its_time() -> None:
-    """A name that would not fit behind the moment ends at it."""
+def test_late_node_label_extends_left() -> None:
     saga = killed_saga()
     saga.intents[-1].attempts[0].node = "n" * 36
     (line,) = [line.plain for line in drawn(saga).footer if "nnn" in line.plain]
@@ -200,8 +186,7 @@ def test_the_name_of_a_node_that_came_late_stands_before_its_time() -> None:
     assert len(line) <= 80
 
 
-def test_long_names_are_shortened_and_hostile_ones_are_printed() -> None:
-    """The bars keep their room; a node's name can't draw."""
+def test_names_are_truncated_and_escaped() -> None:
     saga = killed_saga()
     saga.intents[0].step = "reserve_the_seat_at_the_very_front_of_the_theatre"
     saga.intents[0].attempts[0].node = "\x1b[2J"
@@ -212,8 +197,7 @@ def test_long_names_are_shortened_and_hostile_ones_are_printed() -> None:
     assert "|\\x1b[2J" in text
 
 
-def test_too_many_lines_for_a_screen() -> None:
-    """The newest lanes are drawn, under the axis, and the number of the others is told."""
+def test_oldest_lanes_are_dropped_to_fit() -> None:
     shown = drawn(stuck_saga(), now_ms=42_500)
     lines = plain(shown.lines(8)).splitlines()
     assert len(lines) == 8

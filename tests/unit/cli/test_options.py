@@ -1,4 +1,4 @@
-"""Durations and instants as people write them."""
+"""Parsing of option values."""
 
 from __future__ import annotations
 
@@ -28,14 +28,12 @@ NOW = datetime(2026, 11, 30, 12, tzinfo=UTC)
     ],
 )
 def test_durations(text: str, span: timedelta) -> None:
-    """A number with its unit, or several."""
     assert read_duration("--stalled-for", text) == span
     assert read_instant("--since", text, NOW) == NOW - span
 
 
 @pytest.mark.parametrize("text", ["", "5", "m", "5M", "-5m", "5m!", "1e3s", "5mm", "0s", "999999999d", "2026-11-30"])
-def test_what_is_no_duration(text: str) -> None:
-    """It is said what may be written, with an example."""
+def test_invalid_durations(text: str) -> None:
     with pytest.raises(CommandError, match=r"--stalled-for .*: expected a positive duration"):
         read_duration("--stalled-for", text)
 
@@ -53,7 +51,6 @@ def test_what_is_no_duration(text: str) -> None:
     ],
 )
 def test_instants(text: str, instant: datetime) -> None:
-    """UTC unless it says otherwise; what lists print can be copied."""
     assert read_instant("--since", text, NOW) == instant
 
 
@@ -61,8 +58,7 @@ def test_instants(text: str, instant: datetime) -> None:
     "text",
     ["yesterday", "30.11.2026", "2026-13-01", "12:00", "1701010112345", "0001-01-01T00:00+01:00", "999999999d", "-2h"],
 )
-def test_what_is_no_instant(text: str) -> None:
-    """It is said what may be written, with an example."""
+def test_invalid_instants(text: str) -> None:
     with pytest.raises(CommandError, match=r"--since .*: expected a time"):
         read_instant("--since", text, NOW)
 

@@ -1,4 +1,4 @@
-"""How far a saga is, in a list on a terminal and in a pipe."""
+"""Rendering of saga lists."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ PIPE = Console(file=io.StringIO(), force_terminal=False)
 
 
 def terminal(encoding: str) -> Console:
-    """A terminal that knows the characters of this encoding."""
     return Console(file=io.TextIOWrapper(io.BytesIO(), encoding=encoding), force_terminal=True)
 
 
@@ -41,18 +40,16 @@ def terminal(encoding: str) -> Console:
         (Saga(state=Saga.STATE_RUNNING), "-", "-"),
         (Saga(state=Saga.STATE_COMMITTED, step_count=2, succeeded_step_count=2), "-", "-"),
         (Saga(state=Saga.STATE_COMPENSATED, step_count=2, succeeded_step_count=1), "-", "-"),
-        (Saga(state=99, step_count=2), "-", "-"),  # type: ignore[arg-type]  # of a newer coordinator
+        (Saga(state=99, step_count=2), "-", "-"),
     ],
 )
 def test_progress(saga: Saga, bar: str, words: str) -> None:
-    """Forward by the steps that succeeded, backward by what is still to be undone; a pipe gets the words."""
     assert progress(saga, terminal("utf-8")).plain == bar
     assert progress(saga, PIPE).plain == words
     assert progress(saga, terminal("ascii")).plain == bar.replace("█", "#").replace("░", ".")
 
 
-def test_the_list_in_the_docs_is_what_is_printed() -> None:
-    """docs/operating.md shows what a terminal shows."""
+def test_docs_example_matches_output() -> None:
     running = Saga(saga_id="order-1044", definition_name="order", step_count=5, succeeded_step_count=2)
     running.state = Saga.STATE_RUNNING
     running.create_time.CopyFrom(at(0))
@@ -72,8 +69,7 @@ def test_the_list_in_the_docs_is_what_is_printed() -> None:
         (20, "SAGA STATE"),
     ],
 )
-def test_what_needs_a_person_is_seen_in_a_narrow_terminal(width: int, titles: str) -> None:
-    """Where a line is cut off, its end is what an operator looks for: columns that tell less go first."""
+def test_narrow_terminal_keeps_the_attention_note(width: int, titles: str) -> None:
     saga = stuck_saga()
     saga.saga_id, saga.compensations_owed = "01a2306b-c913-72fa-b058-1979f1748dc0", 1
     saga.state = Saga.STATE_COMPENSATION_FAILED
@@ -83,8 +79,7 @@ def test_what_needs_a_person_is_seen_in_a_narrow_terminal(width: int, titles: st
     assert len(line) <= max(width, 77)
 
 
-def test_a_line_for_itself() -> None:
-    """What isn't there takes no place."""
+def test_single_line_omits_empty_cells() -> None:
     assert saga_line(stuck_saga(), PIPE).plain == (
         "order-1043  order  COMPENSATING  2 to undo  2026-11-30 00:53:20Z  attention required"
     )

@@ -1,4 +1,4 @@
-"""How a saga is drawn: the plain rendering word for word, and what colours and hostile values do to it."""
+"""Rendering of the saga tree."""
 
 from __future__ import annotations
 
@@ -47,14 +47,12 @@ order-1043/authorize/compensation/1
 
 
 def drawn(saga: Saga) -> str:
-    """What `amends saga get ID | cat` would print."""
     target = io.StringIO()
     console(target).print(saga_tree(saga))
     return target.getvalue()
 
 
 def coloured(saga: Saga) -> str:
-    """What a wide terminal with colours would be sent."""
     target = io.StringIO()
     Console(file=target, force_terminal=True, color_system="standard", width=200, highlight=False).print(
         saga_tree(saga)
@@ -64,26 +62,23 @@ def coloured(saga: Saga) -> str:
 
 @pytest.mark.parametrize(("saga", "expected"), [(committed_saga(), COMMITTED), (stuck_saga(), STUCK)])
 def test_plain_rendering(saga: Saga, expected: str) -> None:
-    """A saga is told whole and truthfully (S3, S4 as people see them): every row, attempt, count and dead letter."""
+    """Guards S3, S4."""
     assert drawn(saga) == expected
 
 
 def test_states_are_coloured_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Colours repeat what the words say."""
     monkeypatch.delenv("NO_COLOR", raising=False)
     assert "\x1b[32mCOMMITTED" in coloured(committed_saga())
     assert "\x1b[1;31mPARKED" in coloured(stuck_saga())
 
 
 def test_no_color_is_obeyed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With NO_COLOR a terminal is sent the same words in no colour."""
     monkeypatch.setenv("NO_COLOR", "1")
     assert "\x1b[32m" not in coloured(committed_saga())
     assert "\x1b[1;31m" not in coloured(stuck_saga())
 
 
-def test_a_participants_text_cannot_draw(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Control characters and markup of others are printed, never carried out."""
+def test_participant_text_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
     saga = stuck_saga()
     saga.failure.message = "\x1b[2J\x07[red]gone\r\n\x00"
@@ -93,13 +88,11 @@ def test_a_participants_text_cannot_draw(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_unknown_enum_values_are_numbers() -> None:
-    """A newer coordinator's states don't break an older command line."""
     saga = Saga.FromString(Saga(saga_id="x").SerializeToString() + b"\x20\x63")
     assert drawn(saga) == "x  (client-driven)  99\n"
 
 
-def test_attempts_that_are_all_left_out_are_counted() -> None:
-    """Counts are shown even where no attempt is kept in full."""
+def test_omitted_attempts_are_counted() -> None:
     saga = Saga(saga_id="x", create_time=at(0), end_time=at(5))
     saga.intents.append(Intent(step="a", attempts_left_out={"": 2}))
     assert "... 2 more: 2 without an answer" in drawn(saga)
@@ -117,19 +110,16 @@ def test_attempts_that_are_all_left_out_are_counted() -> None:
     ],
 )
 def test_durations(span_us: int, words: str) -> None:
-    """Each size has its unit."""
     assert duration(span_us) == words
 
 
 def test_long_values_are_cut() -> None:
-    """No value floods the terminal, also not one whose characters are escaped."""
     assert cut("x" * 160) == "x" * 160
     assert cut("x" * 161) == "x" * 157 + "..."
     assert len(cut("\x00" * 1_000)) == 160
 
 
-def test_what_a_person_found_is_shown_with_the_name() -> None:
-    """A resolved call says who resolved it and how."""
+def test_resolution_names_the_operator() -> None:
     saga = stuck_saga()
     saga.intents[1].state = Intent.STATE_RESOLVED
     saga.intents[1].resolution = RESOLUTION_UNDONE_BY_HAND
@@ -139,8 +129,8 @@ def test_what_a_person_found_is_shown_with_the_name() -> None:
     assert "resolved by ada: undone by hand" in tree
 
 
-def test_a_saga_that_retention_has_emptied(monkeypatch: pytest.MonkeyPatch) -> None:
-    """F05: what is left of it says how it ended, and why nothing more is to be seen."""
+def test_purged_saga(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Guards F05."""
     monkeypatch.setenv("NO_COLOR", "1")
     saga = Saga(saga_id="order-1", definition_name="order", state=Saga.STATE_COMPENSATED, purged=True)
     saga.failure.reason = "CARD_DECLINED"

@@ -12,7 +12,7 @@ from uuid import uuid4
 import typer
 
 from amends.cli.errors import CommandError
-from amends.cli.render.events import Commentary
+from amends.cli.render.events import EventPrinter
 
 DEV_LEDGER = ".amends-dev.db"
 
@@ -68,10 +68,10 @@ def dev(
         with coordinator_extra():
             from amends_coordinator import bootstrap
         with dev_ledger(keep=keep, url=ledger_url) as ledger:
-            printer = Commentary(ledger=ledger.description)
+            printer = EventPrinter(ledger=ledger.description)
             code = bootstrap.main(
                 ready=printer.ready,
-                tell=printer.tell,
+                tell=printer.print_event,
                 port=port,
                 ledger_url=ledger.url,
                 ledger_name=ledger.name,

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import grpc
 
-from amends._client.results import Compensated
 from amends.participant._dispatch.wire import error_reason
+from amends.results import Compensated
 from amends.testing._matrix.promises import Seen, broken
 from amends.testing._matrix.report import Result, check_text, letter_text, state_text
 from amends.testing._matrix.script import Script

@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from enum import StrEnum
 from typing import Any, Protocol, TypeAlias
 
-from amends._client.results import Committed, Compensated, CompensationFailed
+from amends.results import Committed, Compensated, CompensationFailed
 
 End: TypeAlias = Committed[Any] | Compensated | CompensationFailed
 """How a saga ended. `Any`: the output is of the saga's own type, which a world's author knows."""

@@ -53,8 +53,8 @@ if TYPE_CHECKING:
     from typing import Self
 
     from amends._client.client import SagaClient
-    from amends._client.results import Committed, Compensated, CompensationFailed
     from amends._definition.saga import Saga
+    from amends.results import Committed, Compensated, CompensationFailed
     from amends.testing._runtime.seam import Fault
 
 In = TypeVar("In", bound=Message)

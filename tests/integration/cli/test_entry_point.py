@@ -1,4 +1,4 @@
-"""The entrance `amends.cli:main` as a process: extras that are missing, and what is loaded only when it is needed."""
+"""The entry point: missing extras, lazy imports and help."""
 
 from __future__ import annotations
 
@@ -29,35 +29,32 @@ sys.exit(f"{early} {unasked}" if early or unasked else 0)
 
 
 def python(program: str) -> subprocess.CompletedProcess[str]:
-    """Run a program in a process of its own."""
     return subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True)
 
 
 @pytest.mark.parametrize("module", ["typer", "rich"])
+@pytest.mark.slow
 def test_without_the_cli_extra(module: str) -> None:
-    """Plain amends has the script but not its libraries: one sentence and exit 1."""
     done = python(WITHOUT.format(module=module, argv=["amends", "version"]))
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr == 'The amends command needs the cli extra. In a checkout, run: pip install ".[cli]"\n'
 
 
-def test_little_is_loaded() -> None:
-    """The entrance loads neither typer nor rich, and a small command not the coordinator."""
+@pytest.mark.slow
+def test_imports_are_lazy() -> None:
     done = python(LOADED)
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("amends ")
 
 
 @pytest.mark.parametrize("group", [[], ["saga"], ["definition"], ["participant"], ["deadletter"]])
-def test_a_list_of_commands_cuts_nothing_off(runner: CliRunner, group: list[str]) -> None:
-    """What each command does is told whole, in 80 columns."""
+def test_command_summaries_fit_80_columns(runner: CliRunner, group: list[str]) -> None:
     done = runner.invoke(app, [*group, "--help"], env={"COLUMNS": "80"})
     assert done.exit_code == 0
     assert "..." not in done.stdout.partition("Commands:")[2]
 
 
-def test_the_version_is_told_as_programs_do(runner: CliRunner) -> None:
-    """`--version`, where most people look for it, says what `version` says."""
-    asked = runner.invoke(app, ["--version"])
-    assert (asked.exit_code, asked.stdout) == (0, runner.invoke(app, ["version"]).stdout)
-    assert asked.stdout.startswith("amends")
+def test_version_flag(runner: CliRunner) -> None:
+    received = runner.invoke(app, ["--version"])
+    assert (received.exit_code, received.stdout) == (0, runner.invoke(app, ["version"]).stdout)
+    assert received.stdout.startswith("amends")

@@ -1,0 +1,87 @@
+"""The event lines of `amends dev`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from amends.cli.render.events import EventPrinter
+from amends_coordinator.bootstrap import happenings as feed
+from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
+
+if TYPE_CHECKING:
+    import pytest
+
+FORGOT = feed.CallEnded(
+    saga_id="t-1",
+    step="hold",
+    direction=Direction.ACTION,
+    method="a.B/Hold",
+    state=IntentState.PENDING,
+    outcome=Outcome.UNKNOWN,
+    attempt=1,
+    took_us=4_000,
+    status_code="INTERNAL",
+    said="returned \x1b[31mNone",
+    in_doubt=True,
+    again_in_us=50_000,
+)
+NO_PROOF = "not conclusive: an earlier attempt may have succeeded"
+CAME = feed.ParticipantCame(participant="theatre", address="127.0.0.1:1", services=("a.B",))
+
+
+def test_address_precedes_startup_events(capsys: pytest.CaptureFixture[str]) -> None:
+    printer = EventPrinter(ledger="kept")
+    printer.print_event(CAME)
+    printer.ready("127.0.0.1:7070")
+    assert capsys.readouterr().out.splitlines() == [
+        "listening on 127.0.0.1:7070; kept; Ctrl-C to stop",
+        "+ theatre  at 127.0.0.1:1 serves a.B",
+    ]
+
+
+def test_repeated_error_is_abbreviated(capsys: pytest.CaptureFixture[str]) -> None:
+    printer = EventPrinter(ledger="kept")
+    printer.ready("127.0.0.1:7070")
+    printer.print_event(FORGOT)
+    printer.print_event(replace(FORGOT, attempt=2))
+    printer.print_event(replace(FORGOT, attempt=3, outcome=Outcome.REJECTED, status_code="NOT_FOUND", said="no"))
+    ended = feed.SagaMoved(
+        saga_id="t-1",
+        state=SagaState.COMMITTED,
+        took_us=9_000,
+        unproven=True,
+        failed_step=None,
+        failure_reason="",
+        failure_message="",
+    )
+    printer.print_event(ended)
+    printer.print_event(FORGOT)
+    _, *lines = capsys.readouterr().out.splitlines()
+    first = "t-1  hold → Hold  unknown  4 ms  INTERNAL  returned \\x1b[31mNone  retry in 50 ms"
+    assert lines == [
+        first,
+        "t-1  hold → Hold  unknown  4 ms  attempt 2  same error  retry in 50 ms",
+        f"t-1  hold → Hold  rejected  4 ms  attempt 3  NOT_FOUND  no  {NO_PROOF}  retry in 50 ms",
+        "t-1  COMMITTED in 9 ms  unproven: it rests on an assumption",
+        first,
+    ]
+
+
+def test_repair_commands_include_the_address(capsys: pytest.CaptureFixture[str]) -> None:
+    letter = feed.DeadLetterOpened(
+        saga_id="t-1",
+        step=None,
+        direction=None,
+        dead_letter_id="t-1/1",
+        reason=DeadLetterReason.DRIVER_FAILED,
+        said="",
+    )
+    printer = EventPrinter(ledger="kept")
+    printer.ready("127.0.0.1:7071")
+    printer.print_event(letter)
+    _, *lines = capsys.readouterr().out.splitlines()
+    assert lines == [
+        "t-1  dead letter  the saga  DRIVER_FAILED",
+        "    amends deadletter retry t-1/1 --reason 'fixed' --coordinator 127.0.0.1:7071",
+    ]
