@@ -1,10 +1,10 @@
 # Alerts for Prometheus. Each has a runbook of the same name in docs/guides/alerts.md.
 #
-# One `job` is one ledger: give each its own job name. Every node of a ledger measures the whole ledger, so what stands
-# in it (gauges) is taken with `max`, and what nodes did (counters) with `sum`.
+# Use one `job` per ledger. Every node reports gauges for the whole ledger, so gauges are aggregated with `max`
+# and counters with `sum`.
 #
-# severity: `page` wakes somebody, because sagas stand still or money may be in the wrong place; `ticket` can wait until
-# morning. Thresholds that depend on your settings say so beside them.
+# Severity `page` means that sagas are blocked or money may be misplaced. `ticket` can wait until morning.
+# A comment marks each threshold that depends on your settings.
 groups:
   - name: amends
     rules:
@@ -13,10 +13,8 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $value }} sagas could be neither finished nor undone"
-          description: >-
-            A compensation was refused, or its budget is spent: half of an operation stands, and only a person can go
-            on. The alert ends when they are settled.
+          summary: "{{ $value }} sagas could not be compensated"
+          description: Their effects are partly applied until an operator retries or resolves their dead letters.
           runbook: docs/guides/alerts.md#amendscompensationfailed
 
       - alert: AmendsDeadLetterOpen
@@ -25,17 +23,17 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $value }} dead letters are open"
-          description: Something in a saga needs a person's decision; everything else goes on.
+          description: A saga needs an operator's decision. Other sagas are not affected.
           runbook: docs/guides/alerts.md#amendsdeadletteropen
 
-      # Half of the time after which participants forget keys: `older_than` of `barrier.purge`, 60 days in the docs.
+      # Half of the participants' key retention (`older_than` of `barrier.purge`), assumed to be 60 days.
       - alert: AmendsDeadLetterOld
         expr: max by (job) (amends_dead_letter_oldest_age_seconds) > 30 * 86400
         labels:
           severity: page
         annotations:
           summary: "a dead letter has been open for {{ $value | humanizeDuration }}"
-          description: Its participant will soon forget the key, and then a retry can't be answered truthfully any more.
+          description: The participant will soon purge the idempotency key. After that, a retry is unsafe.
           runbook: docs/guides/alerts.md#amendsdeadletterold
 
       - alert: AmendsCompensatingForLong
@@ -44,7 +42,7 @@ groups:
           severity: page
         annotations:
           summary: "a saga has been rolling back for {{ $value | humanizeDuration }}"
-          description: What its steps did still stands. A participant doesn't answer its compensations.
+          description: A participant is not completing compensations, so the saga's effects remain.
           runbook: docs/guides/alerts.md#amendscompensatingforlong
 
       - alert: AmendsSagaUnproven
@@ -55,7 +53,7 @@ groups:
           severity: ticket
         annotations:
           summary: "sagas of {{ $labels.definition }} ended on an assumption"
-          description: A participant gave no proof of what became of a call, and the saga's end takes it to be harmless.
+          description: A participant gave no proof of a call's result, so the saga's outcome is assumed.
           runbook: docs/guides/alerts.md#amendssagaunproven
 
       - alert: AmendsStartsFailing
@@ -72,7 +70,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $value | humanizePercentage }} of starts fail"
-          description: The coordinator can't store new sagas. Their clients are told so; nothing of them was begun.
+          description: The coordinator cannot store new sagas. Clients receive errors.
           runbook: docs/guides/alerts.md#amendsstartsfailing
 
       - alert: AmendsStartsRefused
@@ -89,7 +87,7 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $value | humanizePercentage }} of starts are refused: {{ $labels.reason }}"
-          description: A client asks for what can't be started. The coordinator is well.
+          description: A client is sending invalid start requests. The coordinator is healthy.
           runbook: docs/guides/alerts.md#amendsstartsrefused
 
       - alert: AmendsDueLag
@@ -99,7 +97,7 @@ groups:
           severity: page
         annotations:
           summary: "a saga that is due has waited for {{ $value | humanizeDuration }}"
-          description: There is more to do than the nodes, or one of the participants, can take.
+          description: The coordinator or a participant is overloaded.
           runbook: docs/guides/alerts.md#amendsduelag
 
       # Three times AMENDS_SWEEP_INTERVAL_S, which is 1 by default.
@@ -109,8 +107,8 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} has made no pass for {{ $value | humanizeDuration }}"
-          description: On this node nothing that is due is found, and no other node is noticed to be dead.
+          summary: "{{ $labels.instance }} has not completed a sweep for {{ $value | humanizeDuration }}"
+          description: This node is not picking up due sagas or detecting dead nodes.
           runbook: docs/guides/alerts.md#amendssweeperstuck
 
       - alert: AmendsLedgerUnavailable
@@ -120,7 +118,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.instance }} can't reach the ledger"
-          description: Sagas hold still and starts are refused; all goes on by itself when the database is back.
+          description: Sagas are paused and starts fail. Both resume when the database is back.
           runbook: docs/guides/alerts.md#amendsledgerunavailable
 
       - alert: AmendsLedgerSlow
@@ -131,8 +129,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "one write of the ledger in a hundred takes more than {{ $value | humanizeDuration }}"
-          description: Every step of every saga waits for two of these.
+          summary: "p99 ledger write latency is {{ $value | humanizeDuration }}"
+          description: Every saga step waits for two ledger writes.
           runbook: docs/guides/alerts.md#amendsledgerslow
 
       - alert: AmendsNodeFenced
@@ -140,8 +138,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} was shut out of the ledger"
-          description: It seemed dead to the others, or lost the ledger's lock; its sagas went on elsewhere or anew.
+          summary: "{{ $labels.instance }} was fenced from the ledger"
+          description: The node lost its lease or the ledger lock. Another incarnation takes over its sagas.
           runbook: docs/guides/alerts.md#amendsnodefenced
 
       - alert: AmendsDriverFailed
@@ -149,17 +147,17 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: the coordinator itself failed while it drove a saga
-          description: It is repeated with pauses that grow; a saga on which it goes on failing gets a dead letter.
+          summary: internal error while running a saga
+          description: The saga is retried with backoff and gets a dead letter if the error persists.
           runbook: docs/guides/alerts.md#amendsdriverfailed
 
-      # Knows of no job that has never been seen. If you have several ledgers, one such rule for each, with its job.
+      # This cannot detect one missing job among several. With several ledgers, add a rule per job.
       - alert: AmendsSilent
         expr: absent(amends_sweeper_last_pass_age_seconds)
         for: 2m
         labels:
           severity: page
         annotations:
-          summary: no coordinator tells how it is
-          description: Either none runs or none is scraped. No other alert of this file can fire until this one ends.
+          summary: no coordinator reports metrics
+          description: No coordinator is running or being scraped, so no other amends alert can fire.
           runbook: docs/guides/alerts.md#amendssilent

@@ -1,7 +1,7 @@
-# What each alert of alerts.yaml does, told to Prometheus's own judge: promtool test rules deploy/alerts_test.yaml
+# Unit tests for alerts.yaml. Run: promtool test rules deploy/alerts_test.yaml
 #
-# Each test is a history of metrics, one value every 15 s, and what is said at some moments of it; a moment with no
-# `exp_alerts` says that the alert is silent then.
+# Each test has series with one sample every 15 s and the alerts expected at given times. An entry without
+# `exp_alerts` expects no alert.
 rule_files:
   - alerts.yaml
 evaluation_interval: 15s
@@ -24,10 +24,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: shop}
             exp_annotations:
-              summary: 2 sagas could be neither finished nor undone
-              description: >-
-                A compensation was refused, or its budget is spent: half of an operation stands, and only a person can go
-                on. The alert ends when they are settled.
+              summary: 2 sagas could not be compensated
+              description: Their effects are partly applied until an operator retries or resolves their dead letters.
               runbook: docs/guides/alerts.md#amendscompensationfailed
       - alertname: AmendsCompensationFailed
         eval_time: 3m
@@ -48,7 +46,7 @@ tests:
           - exp_labels: {severity: ticket, job: shop}
             exp_annotations:
               summary: 1 dead letters are open
-              description: Something in a saga needs a person's decision; everything else goes on.
+              description: A saga needs an operator's decision. Other sagas are not affected.
               runbook: docs/guides/alerts.md#amendsdeadletteropen
       - alertname: AmendsDeadLetterOld
         eval_time: 30s
@@ -58,8 +56,7 @@ tests:
           - exp_labels: {severity: page, job: shop}
             exp_annotations:
               summary: a dead letter has been open for 30d 6h 0m 0s
-              description: >-
-                Its participant will soon forget the key, and then a retry can't be answered truthfully any more.
+              description: The participant will soon purge the idempotency key. After that, a retry is unsafe.
               runbook: docs/guides/alerts.md#amendsdeadletterold
       - alertname: AmendsDeadLetterOpen
         eval_time: 75s
@@ -78,12 +75,12 @@ tests:
           - exp_labels: {severity: page, job: shop}
             exp_annotations:
               summary: a saga has been rolling back for 16m 0s
-              description: What its steps did still stands. A participant doesn't answer its compensations.
+              description: A participant is not completing compensations, so the saga's effects remain.
               runbook: docs/guides/alerts.md#amendscompensatingforlong
       - alertname: AmendsCompensatingForLong
         eval_time: 22m
 
-  - name: the first unproven end of a definition is seen although its series begins with it; a restart is no new one
+  - name: the first unproven saga fires although its series is new; a restart does not
     interval: 1m
     input_series:
       - series: amends_saga_unproven_total{job="shop", instance="n-1", definition="order"}
@@ -99,13 +96,12 @@ tests:
           - exp_labels: {severity: ticket, job: shop, definition: order}
             exp_annotations:
               summary: sagas of order ended on an assumption
-              description: >-
-                A participant gave no proof of what became of a call, and the saga's end takes it to be harmless.
+              description: A participant gave no proof of a call's result, so the saga's outcome is assumed.
               runbook: docs/guides/alerts.md#amendssagaunproven
       - alertname: AmendsSagaUnproven
         eval_time: 140m
 
-  - name: starts that the ledger can't take
+  - name: starts fail because the ledger is unavailable
     interval: 15s
     input_series:
       - series: amends_saga_started_total{job="shop", instance="n-1", definition="order"}
@@ -127,12 +123,12 @@ tests:
           - exp_labels: {severity: page, job: shop}
             exp_annotations:
               summary: 90.91% of starts fail
-              description: The coordinator can't store new sagas. Their clients are told so; nothing of them was begun.
+              description: The coordinator cannot store new sagas. Clients receive errors.
               runbook: docs/guides/alerts.md#amendsstartsfailing
       - alertname: AmendsStartsRefused
         eval_time: 15m
 
-  - name: starts that fail from the first one on, so that none was ever counted as started
+  - name: every start is refused, so the started counter does not exist
     interval: 15s
     input_series:
       - series: >-
@@ -148,12 +144,12 @@ tests:
           - exp_labels: {severity: ticket, job: shop, reason: definition_not_found}
             exp_annotations:
               summary: "100% of starts are refused: definition_not_found"
-              description: A client asks for what can't be started. The coordinator is well.
+              description: A client is sending invalid start requests. The coordinator is healthy.
               runbook: docs/guides/alerts.md#amendsstartsrefused
       - alertname: AmendsStartsFailing
         eval_time: 12m
 
-  - name: what is due waits
+  - name: due sagas are delayed
     interval: 15s
     input_series:
       - series: amends_due_lag_seconds{job="shop", instance="n-1"}
@@ -167,12 +163,12 @@ tests:
           - exp_labels: {severity: page, job: shop}
             exp_annotations:
               summary: a saga that is due has waited for 31s
-              description: There is more to do than the nodes, or one of the participants, can take.
+              description: The coordinator or a participant is overloaded.
               runbook: docs/guides/alerts.md#amendsduelag
       - alertname: AmendsDueLag
         eval_time: 4m
 
-  - name: one of two sweepers stands still
+  - name: one of two sweepers is stuck
     interval: 15s
     input_series:
       - series: amends_sweeper_last_pass_age_seconds{job="shop", instance="n-1"}
@@ -187,11 +183,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: shop, instance: n-2}
             exp_annotations:
-              summary: n-2 has made no pass for 1m 0s
-              description: On this node nothing that is due is found, and no other node is noticed to be dead.
+              summary: n-2 has not completed a sweep for 1m 0s
+              description: This node is not picking up due sagas or detecting dead nodes.
               runbook: docs/guides/alerts.md#amendssweeperstuck
 
-  - name: the ledger is away, and comes back
+  - name: ledger outage and recovery
     interval: 15s
     input_series:
       - series: amends_ledger_unavailable_total{job="shop", instance="n-1"}
@@ -205,12 +201,12 @@ tests:
           - exp_labels: {severity: page, job: shop, instance: n-1}
             exp_annotations:
               summary: n-1 can't reach the ledger
-              description: Sagas hold still and starts are refused; all goes on by itself when the database is back.
+              description: Sagas are paused and starts fail. Both resume when the database is back.
               runbook: docs/guides/alerts.md#amendsledgerunavailable
       - alertname: AmendsLedgerUnavailable
         eval_time: 5m
 
-  - name: two in a hundred writes take half a second
+  - name: 2% of writes take half a second
     interval: 1m
     input_series:
       - series: amends_ledger_batch_duration_seconds_bucket{job="shop", instance="n-1", le="0.25"}
@@ -227,11 +223,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: shop}
             exp_annotations:
-              summary: one write of the ledger in a hundred takes more than 375ms
-              description: Every step of every saga waits for two of these.
+              summary: p99 ledger write latency is 375ms
+              description: Every saga step waits for two ledger writes.
               runbook: docs/guides/alerts.md#amendsledgerslow
 
-  - name: a node that was shut out, and a driver that failed, once
+  - name: one fenced node and one driver failure
     interval: 15s
     input_series:
       - series: amends_node_fenced_total{job="shop", instance="n-1"}
@@ -248,8 +244,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: shop, instance: n-1}
             exp_annotations:
-              summary: n-1 was shut out of the ledger
-              description: It seemed dead to the others, or lost the ledger's lock; its sagas went on elsewhere or anew.
+              summary: n-1 was fenced from the ledger
+              description: The node lost its lease or the ledger lock. Another incarnation takes over its sagas.
               runbook: docs/guides/alerts.md#amendsnodefenced
       - alertname: AmendsNodeFenced
         eval_time: 20m
@@ -260,12 +256,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: shop}
             exp_annotations:
-              summary: the coordinator itself failed while it drove a saga
-              description: >-
-                It is repeated with pauses that grow; a saga on which it goes on failing gets a dead letter.
+              summary: internal error while running a saga
+              description: The saga is retried with backoff and gets a dead letter if the error persists.
               runbook: docs/guides/alerts.md#amendsdriverfailed
 
-  - name: nobody tells anything any more
+  - name: no coordinator reports metrics
     interval: 15s
     input_series:
       - series: amends_sweeper_last_pass_age_seconds{job="shop", instance="n-1"}
@@ -278,6 +273,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: no coordinator tells how it is
-              description: Either none runs or none is scraped. No other alert of this file can fire until this one ends.
+              summary: no coordinator reports metrics
+              description: No coordinator is running or being scraped, so no other amends alert can fire.
               runbook: docs/guides/alerts.md#amendssilent

@@ -1,8 +1,8 @@
-# An OpenTelemetry Collector between coordinators, participants and where telemetry is kept: takes OTLP, hands traces to
-# Jaeger (or anything that takes OTLP), and shows metrics to Prometheus. Coordinators: AMENDS_OTLP_ENDPOINT=http://collector:4317
+# An OpenTelemetry Collector that receives OTLP, forwards traces to Jaeger and exposes metrics to Prometheus.
+# On coordinators, set AMENDS_OTLP_ENDPOINT=http://collector:4317
 #
-# Jaeger's own program is such a collector, too, with its store in it. Without Jaeger, Tempo or a vendor's endpoint stands
-# in place of `otlp/traces`.
+# The Jaeger binary can also run this file. For Tempo or a hosted backend, change the endpoint of the
+# `otlp/traces` exporter.
 receivers:
   otlp:
     protocols:
@@ -12,7 +12,7 @@ receivers:
         endpoint: 0.0.0.0:4318
 
 processors:
-  # Refuses what it has no room for, instead of being ended by the kernel; coordinators drop what is refused and go on.
+  # Refuses data before memory runs out. Coordinators drop refused data and continue.
   memory_limiter:
     check_interval: 1s
     limit_mib: 400

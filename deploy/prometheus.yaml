@@ -1,4 +1,4 @@
-# A Prometheus for amends: takes the coordinators' own pages, or a collector's, and judges alerts.yaml.
+# Scrapes coordinators, directly or through a collector, and evaluates alerts.yaml.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -7,13 +7,13 @@ rule_files:
   - alerts.yaml
 
 scrape_configs:
-  # One job for each ledger, with all of its nodes. Each node has AMENDS_PROMETHEUS_PORT=9464; the page is on AMENDS_HOST.
+  # One job per ledger, listing all its nodes. Set AMENDS_PROMETHEUS_PORT=9464; the endpoint listens on AMENDS_HOST.
   - job_name: amends
     static_configs:
       - targets: ["localhost:9464"]
 
-  # Where coordinators send to a collector (collector.yaml) instead, its page has the metrics of all of them, and the
-  # labels job and instance that they have there are kept.
+  # If coordinators export to a collector (collector.yaml), scrape the collector instead and keep its `job` and
+  # `instance` labels.
   # - job_name: collector
   #   honor_labels: true
   #   static_configs:

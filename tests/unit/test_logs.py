@@ -1,4 +1,4 @@
-"""Logs: one line for an end, a dead letter and a fault, none for a transition at info, never a payload."""
+"""Log lines by level. Payloads never appear."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ SECRET = "4111-1111-1111-1111"
 
 @pytest.fixture
 def saga() -> Saga:
-    """A saga whose payloads must not show."""
     stored = failed_saga(compiled_errand())
     secret = SECRET.encode()
     intents = tuple(replace(each, request=secret, response=secret) for each in stored.saga.intents)
@@ -36,7 +35,6 @@ def saga() -> Saga:
 
 @pytest.fixture
 def out() -> Iterator[io.StringIO]:
-    """Where lines go; the process's logging is put back afterwards."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield io.StringIO()
@@ -45,8 +43,7 @@ def out() -> Iterator[io.StringIO]:
     root.setLevel(level)
 
 
-def tell_everything(telemetry: LogTelemetry, saga: Saga) -> None:
-    """Everything that the engine may tell."""
+def emit_all_events(telemetry: LogTelemetry, saga: Saga) -> None:
     telemetry.saga_started(saga)
     telemetry.intent_moved(saga, saga.intents[0])
     telemetry.saga_moved(replace(saga, state=SagaState.COMPENSATING))
@@ -61,14 +58,12 @@ def tell_everything(telemetry: LogTelemetry, saga: Saga) -> None:
 
 
 def lines(out: io.StringIO) -> list[dict[str, object]]:
-    """The lines that were written, as values."""
     return [json.loads(line) for line in out.getvalue().splitlines()]
 
 
-def test_info_tells_ends_and_dead_letters_only(saga: Saga, out: io.StringIO) -> None:
-    """One line per end, dead letter and fault; transitions are for debug."""
+def test_info_logs_outcomes_and_dead_letters_only(saga: Saga, out: io.StringIO) -> None:
     configure(level="info", form="json", stream=out)
-    tell_everything(LogTelemetry(), saga)
+    emit_all_events(LogTelemetry(), saga)
     told = [(line["event"], line["level"]) for line in lines(out)]
     assert told == [
         ("dead letter opened", "info"),
@@ -82,16 +77,14 @@ def test_info_tells_ends_and_dead_letters_only(saga: Saga, out: io.StringIO) -> 
 
 
 @pytest.mark.parametrize("form", ["json", "console"])
-def test_debug_tells_transitions_and_never_a_payload(saga: Saga, out: io.StringIO, form: str) -> None:
-    """Payloads are never logged, whatever the level and the form, tracebacks included."""
+def test_debug_logs_transitions_without_payloads(saga: Saga, out: io.StringIO, form: str) -> None:
     configure(level="debug", form=form, stream=out)
-    tell_everything(LogTelemetry(), saga)
+    emit_all_events(LogTelemetry(), saga)
     assert "intent moved" in out.getvalue()
     assert SECRET not in out.getvalue()
 
 
-def test_an_outage_is_told_once(out: io.StringIO) -> None:
-    """An outage of the ledger is one line at its beginning and one at its end, not one for each pass."""
+def test_outage_is_logged_once(out: io.StringIO) -> None:
     configure(level="info", form="json", stream=out)
     telemetry = LogTelemetry()
     for _ in range(5):
@@ -102,29 +95,24 @@ def test_an_outage_is_told_once(out: io.StringIO) -> None:
     assert telemetry.failed_passes == 5
 
 
-def test_libraries_speak_in_the_same_form(out: io.StringIO) -> None:
-    """A library's warning is a line like ours; its info and debug lines stay out."""
+def test_library_warnings_use_the_same_format(out: io.StringIO) -> None:
     configure(level="debug", form="json", stream=out)
     logging.getLogger("somebody").info("quiet")
     logging.getLogger("somebody").warning("loud %s", "enough")
     assert [(line["event"], line["level"]) for line in lines(out)] == [("loud enough", "warning")]
 
 
-class Full(io.StringIO):
-    """A disk that is full: what is written fails at once, or when it is flushed."""
-
+class FullDisk(io.StringIO):
     def write(self, text: str) -> int:
-        """See the class."""
         raise OSError(errno.ENOSPC, "No space left on device")
 
     def flush(self) -> None:
-        """See the class."""
         raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def test_a_line_that_cannot_be_written_is_dropped(saga: Saga, out: io.StringIO) -> None:
-    """L2: a full disk below the log, or a reader that has gone, stops no saga."""
-    configure(level="debug", form="json", stream=Full())
-    tell_everything(LogTelemetry(), saga)
+def test_unwritable_line_is_dropped(saga: Saga, out: io.StringIO) -> None:
+    """Covers L2."""
+    configure(level="debug", form="json", stream=FullDisk())
+    emit_all_events(LogTelemetry(), saga)
     logging.getLogger("somebody").warning("loud")
     assert not out.getvalue()

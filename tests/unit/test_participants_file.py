@@ -1,4 +1,4 @@
-"""The participants' file: what it declares, and a sentence for each thing that is wrong with it."""
+"""Parsing and validation of the participants file."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ target = "127.0.0.1:7300"
 
 
 def faults_of(folder: Path, text: str) -> list[str]:
-    """The sentences about a file, without its name in front."""
+    """Return the error messages for a file, without the file name."""
     file = folder / "participants.toml"
     file.write_text(text)
     with pytest.raises(SettingsError) as caught:
@@ -38,8 +38,7 @@ def faults_of(folder: Path, text: str) -> list[str]:
     return [sentence.removeprefix(str(file)) for sentence in caught.value.faults]
 
 
-def test_everything_that_can_be_said(tmp_path: Path) -> None:
-    """All keys, and the two that are enough where the target describes itself."""
+def test_all_keys_are_parsed(tmp_path: Path) -> None:
     (tmp_path / "bank.binpb").write_bytes(files_of(charges_pb2.DESCRIPTOR).SerializeToString())
     (tmp_path / "participants.toml").write_text(WHOLE)
     bank, post = read_participants(str(tmp_path / "participants.toml"), payload_limit_bytes=LIMIT_BYTES)
@@ -58,15 +57,13 @@ def test_everything_that_can_be_said(tmp_path: Path) -> None:
     assert post.connection == StaticConnection(target="127.0.0.1:7300")
 
 
-def test_no_file_and_an_empty_one(tmp_path: Path) -> None:
-    """Neither declares anybody."""
+def test_unset_or_empty_file_declares_nothing(tmp_path: Path) -> None:
     (tmp_path / "empty.toml").touch()
     for name in ("", str(tmp_path / "empty.toml")):
         assert read_participants(name, payload_limit_bytes=LIMIT_BYTES) == []
 
 
-def test_every_fault_names_table_and_key(tmp_path: Path) -> None:
-    """All at once, and what was written is not repeated where it may be a secret."""
+def test_errors_name_table_and_key_but_no_values(tmp_path: Path) -> None:
     said = faults_of(
         tmp_path,
         """
@@ -122,8 +119,7 @@ def test_every_fault_names_table_and_key(tmp_path: Path) -> None:
         ("[participants.bank]\ntarget = 'a:1'\ndescriptors = 'large'", "large has more than 32768 bytes"),
     ],
 )
-def test_one_fault(tmp_path: Path, text: str, said: str) -> None:
-    """Each with what to do about it."""
+def test_error_messages(tmp_path: Path, text: str, said: str) -> None:
     (tmp_path / "text").write_text("no descriptors")
     (tmp_path / "large").write_bytes(bytes(LIMIT_BYTES + 1))
     (fault,) = faults_of(tmp_path, text)
@@ -138,7 +134,6 @@ def test_file_saved_on_windows(tmp_path, encoding):
     assert bank.connection.headers == (("x-tenant", "Shop"),)
 
 
-def test_no_such_file(tmp_path: Path) -> None:
-    """The sentence names the setting."""
+def test_missing_file_names_the_setting(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"AMENDS_PARTICIPANTS_FILE\) can't be read"):
         read_participants(str(tmp_path / "gone.toml"), payload_limit_bytes=LIMIT_BYTES)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import grpc
+import requests
 import structlog
 from opentelemetry.exporter.otlp.proto.grpc import metric_exporter as grpc_metrics
 from opentelemetry.exporter.otlp.proto.grpc import trace_exporter as grpc_traces
@@ -127,7 +128,11 @@ def _otlp_exporters(target: OtlpTarget | None, grpc_class: Any, http_class: Any)
         raise ExportError(f"{target.variable} is not a valid URL: expected http(s)://HOST:PORT") from None
     if target.http:
         encoding = Compression.Gzip if target.gzip else Compression.NoCompression
-        return [http_class(target.endpoint, timeout=target.timeout_s, compression=encoding)]
+        session = None
+        if is_loopback(url.hostname):  # a proxy cannot reach this machine's loopback
+            session = requests.Session()
+            session.trust_env = False
+        return [http_class(target.endpoint, session=session, timeout=target.timeout_s, compression=encoding)]
     exporter = grpc_class(
         target.endpoint,
         insecure=target.insecure,

@@ -1,4 +1,4 @@
-# For Grafana's folder provisioning/dashboards: shows amends.json, which lies where `path` says.
+# Copy to Grafana's provisioning/dashboards directory. Put amends.json in `path`.
 apiVersion: 1
 providers:
   - name: amends

@@ -1,4 +1,4 @@
-# For Grafana's folder provisioning/datasources: where Prometheus and Jaeger are.
+# Copy to Grafana's provisioning/datasources directory and adjust the URLs.
 apiVersion: 1
 datasources:
   - name: Prometheus

@@ -1,4 +1,4 @@
-"""One API over real gRPC on a free loopback port, on the ledger in memory."""
+"""Serves the API over real gRPC, with a fake engine and an in-memory ledger."""
 
 from __future__ import annotations
 
@@ -46,12 +46,11 @@ LEASE_US = 30_000_000
 
 
 class FaultyLedger(MemoryLedger):
-    """The ledger in memory, which raises what a test plants."""
+    """An in-memory ledger whose `load` raises `fault` when it is set."""
 
     fault: Exception | None = None
 
     async def load(self, saga_id: SagaId) -> StoredSaga | None:
-        """Raise the planted fault, or answer."""
         if self.fault is not None:
             raise self.fault
         return await super().load(saga_id)
@@ -59,7 +58,7 @@ class FaultyLedger(MemoryLedger):
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """An API that answers, and everything behind and before it."""
+    """A running API with its dependencies and client stubs."""
 
     api: ApiServer
     port: int
@@ -73,12 +72,10 @@ class Served:
     operator: operator_service_pb2_grpc.OperatorServiceStub
 
     async def register(self, name: str = "errand") -> str:
-        """Register the definition of the samples; its version."""
         request = saga_service_pb2.RegisterSagaDefinitionRequest(definition=errand(name=name))
         return (await self.sagas.RegisterSagaDefinition(request)).definition.version
 
     async def announce(self) -> registry_service_pb2.RegisterParticipantResponse:
-        """Announce a participant that serves the definition's step."""
         request = registry_service_pb2.RegisterParticipantRequest(
             name="steps",
             services=[SERVICE],
@@ -91,7 +88,6 @@ class Served:
 def start_request(
     saga_id: str = "s-1", *, name: str = "errand", version: str = "", payload: Message | None = None
 ) -> saga_service_pb2.StartSagaRequest:
-    """A request to start a saga with a good input, unless another one is given."""
     request = saga_service_pb2.StartSagaRequest(saga_id=saga_id, definition_name=name, definition_version=version)
     request.input.Pack(payload if payload is not None else scenario_pb2.DoRequest(name="a", amount=10))
     return request
@@ -99,7 +95,7 @@ def start_request(
 
 @pytest.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Served]:
-    """The API, started, and stopped at the end; the test's folder is its directory of secrets."""
+    """A running API whose secrets directory is `tmp_path`."""
     ledger, clock, catalog, node = FaultyLedger(), ManualClock(), Catalog(ledger_name="staging"), NodeId("n-1")
     await ledger.open(node, plans=catalog.plan)
     registry = Registry(ledger=ledger, clock=clock, telemetry=Telemetry(), lease_us=LEASE_US)

@@ -1,4 +1,4 @@
-"""A real, tiny implementation of the driving port: it stores what is started, and sagas move when the test says so."""
+"""A fake engine that stores started sagas and advances them only when a test asks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class TinyDriving:
-    """Starts sagas that stay as they are until `end`. `open_door` cleared holds starts back before they are stored."""
+    """Sagas stay RUNNING until `end`. Clearing `open_door` blocks starts before they are stored."""
 
     def __init__(self, *, ledger: Ledger, catalog: Catalog, clock: Clock, ids: Ids, node: NodeId) -> None:
         self._ledger = ledger
@@ -44,12 +44,11 @@ class TinyDriving:
         self.refusal: Exception | None = None
 
     async def start(self, request: StartRequest) -> Started:
-        """See the port."""
         if self.stopping:
             raise StoppingError("stopping")
-        return await asyncio.shield(self._carry_through(request))
+        return await asyncio.shield(self._store(request))
 
-    async def _carry_through(self, request: StartRequest) -> Started:
+    async def _store(self, request: StartRequest) -> Started:
         self.arrived.set()
         await self.open_door.wait()
         now = self._clock.now()
@@ -74,11 +73,10 @@ class TinyDriving:
         return await self._ledger.start(new)
 
     async def wait(self, saga_id: SagaId, *, timeout_s: float) -> StoredSaga | None:
-        """See the port."""
         self.waiting += 1
         try:
             async with asyncio.timeout(timeout_s), self._moved:
-                while not await self._over(saga_id):
+                while not await self._finished(saga_id):
                     await self._moved.wait()
         except TimeoutError:
             pass
@@ -87,7 +85,6 @@ class TinyDriving:
         return await self._ledger.load(saga_id)
 
     async def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[StoredSaga]:
-        """See the port."""
         self.watching += 1
         try:
             while True:
@@ -110,7 +107,7 @@ class TinyDriving:
             self.watching -= 1
 
     async def grow(self, saga_id: str, *, size: int) -> None:
-        """Let a saga change: its failure is told in so many characters."""
+        """Write a new version of a saga with a failure message of the given length."""
         stored = await self._ledger.load(SagaId(saga_id))
         assert stored is not None
         now = self._clock.now()
@@ -121,13 +118,13 @@ class TinyDriving:
             self._moved.notify_all()
 
     async def refuse_watchers(self, error: Exception) -> None:
-        """Let every stream end with this error, and each that begins."""
+        """End current and future watch streams with an error."""
         async with self._moved:
             self.refusal = error
             self._moved.notify_all()
 
     async def end(self, saga_id: str) -> None:
-        """Let a saga commit."""
+        """Commit a saga."""
         stored = await self._ledger.load(SagaId(saga_id))
         assert stored is not None
         now = self._clock.now()
@@ -136,6 +133,6 @@ class TinyDriving:
             await self._ledger.append(Write(saga=ended, seen_version=stored.version))
             self._moved.notify_all()
 
-    async def _over(self, saga_id: SagaId) -> bool:
+    async def _finished(self, saga_id: SagaId) -> bool:
         stored = await self._ledger.load(saga_id)
         return stored is None or stored.saga.state is not SagaState.RUNNING

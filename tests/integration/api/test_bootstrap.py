@@ -1,4 +1,4 @@
-"""A wired coordinator in this process: health follows the ledger, a node shut out ends, what was begun is ended."""
+"""Lifecycle of an in-process coordinator: health, fencing and shutdown."""
 
 from __future__ import annotations
 
@@ -9,9 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 import pytest
-
-# grpcio-health-checking ships no types.
-from grpc_health.v1 import health_pb2, health_pb2_grpc  # type: ignore[import-untyped]  # ships no types
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 from structlog.testing import capture_logs
 
 from amends.v1 import saga_service_pb2 as pb
@@ -35,29 +33,26 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
 
 BOUND_S = 20
-HEALTHY, SICK = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 class BreakableLedger(MemoryLedger):
-    """The ledger in memory; its writes raise what a test plants."""
+    """An in-memory ledger whose writes raise `fault` when it is set."""
 
     fault: LedgerError | None = None
 
     async def heartbeat(self, now: Instant) -> None:
-        """Raise the planted fault, or beat."""
         if self.fault is not None:
             raise self.fault
         await super().heartbeat(now)
 
     async def start(self, new: NewSaga) -> Started:
-        """Raise the planted fault, or start."""
         if self.fault is not None:
             raise self.fault
         return await super().start(new)
 
 
 def settings(**given: object) -> Settings:
-    """Quick sweeps, a free port, a ledger in memory."""
     quick: dict[str, object] = {
         "ledger_url": "memory:",
         "port": 0,
@@ -70,7 +65,6 @@ def settings(**given: object) -> Settings:
 
 @asynccontextmanager
 async def running(ledger: MemoryLedger) -> AsyncGenerator[tuple[grpc.aio.Channel, asyncio.Task[None]]]:
-    """A coordinator that answers and sweeps; its channel and the task that runs it."""
     coordinator = Coordinator(settings(), ledger=ledger)
     port = await coordinator.start()
     task = asyncio.create_task(coordinator.run())
@@ -82,8 +76,7 @@ async def running(ledger: MemoryLedger) -> AsyncGenerator[tuple[grpc.aio.Channel
 
 
 async def health_becomes(channel: grpc.aio.Channel, wanted: int) -> None:
-    """Watch health until it is as wanted."""
-    stub: Any = health_pb2_grpc.HealthStub(channel)  # Any: untyped, see the imports
+    stub: Any = health_pb2_grpc.HealthStub(channel)
     watch: Any = stub.Watch(health_pb2.HealthCheckRequest())
     async with asyncio.timeout(BOUND_S):
         while (await watch.read()).status != wanted:
@@ -91,8 +84,8 @@ async def health_becomes(channel: grpc.aio.Channel, wanted: int) -> None:
     watch.cancel()
 
 
-async def test_what_fails_beside_the_engine_is_told_and_sagas_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """L2: a task that ends by itself does not wait for the end of the process to be heard of."""
+async def test_background_task_failure_is_logged_and_not_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Covers L2."""
 
     async def fail(_: DeclaredParticipants) -> None:
         raise ValueError("planted")
@@ -101,27 +94,26 @@ async def test_what_fails_beside_the_engine_is_told_and_sagas_go_on(monkeypatch:
     with capture_logs() as logged:
         async with running(MemoryLedger()) as (channel, task):
             await eventually(lambda: any(line["event"] == names.TASK_FAILED for line in logged), what="it is told")
-            await health_becomes(channel, HEALTHY)
+            await health_becomes(channel, SERVING)
             assert not task.done()
 
 
 async def test_health_follows_the_ledger() -> None:
-    """Database down: starts answer UNAVAILABLE and health says so; everything goes on by itself when it is back."""
     ledger = BreakableLedger()
     async with running(ledger) as (channel, _):
         stub = saga_service_pb2_grpc.SagaServiceStub(channel)
         await stub.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()))
-        await health_becomes(channel, HEALTHY)
+        await health_becomes(channel, SERVING)
         ledger.fault = LedgerUnavailableError("disk full")
-        await health_becomes(channel, SICK)
+        await health_becomes(channel, NOT_SERVING)
         assert (await refused(stub.StartSaga(start_request()))).reason == "LEDGER_UNAVAILABLE"
         ledger.fault = None
-        await health_becomes(channel, HEALTHY)
+        await health_becomes(channel, SERVING)
         assert (await stub.StartSaga(start_request())).started
 
 
-async def test_a_node_that_is_shut_out_ends() -> None:
-    """S7: a fenced incarnation doesn't go on."""
+async def test_fenced_node_stops() -> None:
+    """Covers S7."""
     ledger = BreakableLedger()
     async with running(ledger) as (_, task):
         ledger.fault = NodeFencedError("shut out")
@@ -129,8 +121,8 @@ async def test_a_node_that_is_shut_out_ends() -> None:
         assert isinstance(task.exception(), NodeFencedError)
 
 
-async def test_the_next_incarnation_begins_where_one_was_shut_out(tmp_path: Path) -> None:
-    """S7, L1: the process drops what it holds, and goes on at the same address as a new incarnation."""
+async def test_new_incarnation_replaces_a_fenced_one_on_the_same_port(tmp_path: Path) -> None:
+    """Covers S7, L1."""
     file = tmp_path / "ledger.db"
     stopping, ready = asyncio.Event(), asyncio.Queue[str]()
     serving = asyncio.create_task(
@@ -144,7 +136,7 @@ async def test_the_next_incarnation_begins_where_one_was_shut_out(tmp_path: Path
             what="a new incarnation beside the one that was shut out",
         )
     async with grpc.aio.insecure_channel(address) as channel:
-        await health_becomes(channel, HEALTHY)
+        await health_becomes(channel, SERVING)
         stub = saga_service_pb2_grpc.SagaServiceStub(channel)
         await stub.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()))
         assert (await stub.StartSaga(start_request())).started
@@ -153,8 +145,7 @@ async def test_the_next_incarnation_begins_where_one_was_shut_out(tmp_path: Path
     await asyncio.wait_for(serving, BOUND_S)
 
 
-async def test_serve_tells_its_address_and_stops() -> None:
-    """In one process: ready once requests are answered, over once it is told to stop."""
+async def test_serve_reports_its_address_and_stops() -> None:
     stopping, ready = asyncio.Event(), asyncio.Queue[str]()
     serving = asyncio.create_task(serve(settings(), ready=ready.put_nowait, stopping=stopping))
     address = await ready.get()
@@ -165,8 +156,7 @@ async def test_serve_tells_its_address_and_stops() -> None:
     await asyncio.wait_for(serving, BOUND_S)
 
 
-async def test_serve_ends_when_it_is_cancelled() -> None:
-    """Cancelling is a way to stop, too: nothing is left running, and the port is free again."""
+async def test_cancelling_serve_releases_the_port() -> None:
     ready = asyncio.Queue[str]()
     serving = asyncio.create_task(serve(settings(), ready=ready.put_nowait))
     port = int((await ready.get()).rpartition(":")[2])

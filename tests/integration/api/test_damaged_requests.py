@@ -1,4 +1,4 @@
-"""Damaged requests: whatever bytes a client sends, it gets an answer or a refusal with a reason, never a fault."""
+"""Fuzzes request bytes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ SEED = 20261130
 
 
 def good_requests() -> dict[str, Message]:
-    """One good request for each method that takes more than an id."""
     start = start_request("")
     start.labels["shop"] = "one"
     return {
@@ -42,7 +41,7 @@ def good_requests() -> dict[str, Message]:
 
 
 def damaged(data: bytes, chance: random.Random) -> bytes:
-    """The bytes with a few of them changed, cut out or put in."""
+    """Change, delete or insert a few bytes."""
     changed = bytearray(data)
     for _ in range(chance.randint(1, 4)):
         place = chance.randrange(len(changed) + 1)
@@ -57,12 +56,12 @@ def damaged(data: bytes, chance: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("method", sorted(good_requests()))
-async def test_damaged_requests_are_answered_or_refused(served: Served, method: str) -> None:
-    """Any bytes end in an answer or in a refusal that says why; no traceback, no INTERNAL, no UNKNOWN (L2)."""
+async def test_corrupt_requests_never_cause_internal_errors(served: Served, method: str) -> None:
+    """Covers L2."""
     await served.register()
     good = good_requests()[method].SerializeToString()
     chance = random.Random(f"{SEED}{method}")
-    channel: Any = served.channel  # Any: bytes in, bytes out, which grpcio's stubs can't say
+    channel: Any = served.channel
     call = channel.unary_unary(f"/{method}")
     for number in range(ROUNDS):
         request = damaged(good, chance)

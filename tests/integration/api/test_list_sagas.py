@@ -1,4 +1,4 @@
-"""`ListSagas` over real gRPC: what its filters say, which requests are refused, and how pages end."""
+"""`ListSagas`: filters, validation and pagination."""
 
 from __future__ import annotations
 
@@ -27,12 +27,11 @@ SECOND_US = 1_000_000
 
 
 async def listed(served: Served, request: pb.ListSagasRequest) -> list[str]:
-    """The ids on the first page."""
     return [saga.saga_id for saga in (await served.sagas.ListSagas(request)).sagas]
 
 
 async def start(served: Served, saga_id: str, *, name: str = "errand", team: str = "") -> None:
-    """Start a saga a second after the one before."""
+    """Start a saga one second after the previous one."""
     served.clock.advance(SECOND_US)
     request = start_request(saga_id, name=name)
     if team:
@@ -41,14 +40,12 @@ async def start(served: Served, saga_id: str, *, name: str = "errand", team: str
 
 
 def moment(served: Served, after_s: float = 0) -> Timestamp:
-    """The clock's time, or one after it."""
     stamp = Timestamp()
     stamp.FromDatetime(datetime.fromtimestamp(served.clock.now() / 1e6, UTC) + timedelta(seconds=after_s))
     return stamp
 
 
 async def test_filters_reach_the_ledger(served: Served) -> None:
-    """Promise: what a request says of definition, labels, times and progress is what chooses."""
     version = await served.register()
     await served.register("other")
     await start(served, "s-1", team="shop")
@@ -72,15 +69,11 @@ async def test_filters_reach_the_ledger(served: Served) -> None:
 
 
 async def register(served: Served, definition: SagaDefinition) -> None:
-    """Register a definition a second after the one before."""
     served.clock.advance(SECOND_US)
     await served.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=definition))
 
 
-async def test_a_participant_finds_what_it_serves(served: Served) -> None:
-    """Promise: a saga is found by the participant that its definition names, or that serves its step's service; one
-    that is not there, or gone, is found by name all the same.
-    """
+async def test_participant_filter_matches_by_name_or_service(served: Served) -> None:
     named = errand(name="named")
     named.steps[0].participant = "solo"
     await register(served, named)
@@ -101,8 +94,7 @@ async def test_a_participant_finds_what_it_serves(served: Served) -> None:
     assert await listed(served, by_solo) == ["s-3", "s-1"]
 
 
-async def test_a_list_tells_how_far_each_saga_is(served: Served) -> None:
-    """Promise: steps, those that are done, when it got on and how often it was written are in lists, too."""
+async def test_list_includes_progress_fields(served: Served) -> None:
     await served.register()
     await start(served, "s-1")
     begun = moment(served)
@@ -115,8 +107,7 @@ async def test_a_list_tells_how_far_each_saga_is(served: Served) -> None:
     assert ended.progress_time == begun
 
 
-async def test_every_fault_of_a_filter_is_told(served: Served) -> None:
-    """Promise: what can let no saga through, or is none, is refused with its path, all at once."""
+async def test_invalid_filters_are_reported_together(served: Served) -> None:
     request = pb.ListSagasRequest(
         definition_version="0123456789abcdef",
         labels={"Team": "a", "team": "x" * 257},
@@ -141,8 +132,7 @@ async def test_every_fault_of_a_filter_is_told(served: Served) -> None:
     ]
 
 
-async def test_a_token_belongs_to_its_filters(served: Served) -> None:
-    """Promise: a page token of a list with other filters is refused; the size of pages may change."""
+async def test_page_token_is_tied_to_its_filters(served: Served) -> None:
     await served.register()
     for number in range(3):
         await start(served, f"s-{number}")
@@ -155,8 +145,7 @@ async def test_a_token_belongs_to_its_filters(served: Served) -> None:
     assert (refusal.code, refusal.paths) == (grpc.StatusCode.INVALID_ARGUMENT, ("page_token",))
 
 
-async def test_a_page_fits_into_a_message(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Promise: sagas with big inputs come in more pages, because clients take 4 MiB at once."""
+async def test_large_sagas_shorten_the_page(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(saga_list, "PAGE_LIMIT_BYTES", 40_000)
     monkeypatch.setattr(saga_list, "SAGA_BATCH", 3)
     await served.register()

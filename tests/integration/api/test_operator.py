@@ -1,4 +1,4 @@
-"""`OperatorService` and `AbortSaga` over real gRPC: what is malformed, who asked, lists page by page."""
+"""`OperatorService` and `AbortSaga`: validation, audit and pagination."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Code = grpc.StatusCode
 
 
 async def failing(served: Served, saga_id: str = "s-1") -> str:
-    """A saga with an open dead letter; its id."""
+    """Create a saga with an open dead letter and return the letter's id."""
     await served.register()
     await served.sagas.StartSaga(start_request(saga_id))
     found = await served.ledger.put_dead_letter(
@@ -34,8 +34,7 @@ async def failing(served: Served, saga_id: str = "s-1") -> str:
     return found
 
 
-async def test_every_malformed_field_is_named(served: Served) -> None:
-    """Malformed requests are refused with every field's path; nothing is looked up."""
+async def test_every_invalid_field_is_reported(served: Served) -> None:
     long, huge = "x" * 600, AnyMessage(type_url="a.b/c.D", value=bytes(PAYLOAD_LIMIT_BYTES + 1))
     resolving = pb.ResolveDeadLetterRequest(dead_letter_id="x" * 300, reason=long, claimed_actor=long, response=huge)
     refusal = await refused(served.operator.ResolveDeadLetter(resolving))
@@ -59,8 +58,7 @@ async def test_every_malformed_field_is_named(served: Served) -> None:
     assert aborting.paths == ("reason",)
 
 
-async def test_who_asked_is_kept(served: Served) -> None:
-    """The audit has where the request came from, and beside it who it says it is: its field, else its metadata."""
+async def test_audit_records_peer_and_claimed_actor(served: Served) -> None:
     letter = await failing(served)
     metadata = (("amends-actor", "ada"),)
     await served.operator.RetryDeadLetter(
@@ -80,8 +78,7 @@ async def test_who_asked_is_kept(served: Served) -> None:
     assert (retried.dead_letter_id, retried.details_json) == (letter, '{"forced": false}')
 
 
-async def test_lists_come_page_by_page(served: Served) -> None:
-    """Dead letters oldest first, the counts with the first page; the audit newest first."""
+async def test_dead_letters_and_audit_entries_are_paginated(served: Served) -> None:
     letters: list[str] = []
     for number in range(3):
         letters.append(await failing(served, f"s-{number}"))
@@ -102,8 +99,7 @@ async def test_lists_come_page_by_page(served: Served) -> None:
     assert [each.saga_id for each in (*newest.audit_entries, *rest.audit_entries)] == ["s-2", "s-1", "s-0"]
 
 
-async def test_what_the_coordinator_failed_on_can_only_be_retried(served: Served) -> None:
-    """A dead letter of the whole saga is retried; there is nothing that a person could have found."""
+async def test_saga_level_dead_letter_can_be_retried_but_not_resolved(served: Served) -> None:
     letter = await failing(served)
     resolving = pb.ResolveDeadLetterRequest(
         dead_letter_id=letter, resolution=saga_pb2.RESOLUTION_HAPPENED, reason="I think so"
@@ -125,10 +121,7 @@ async def test_what_the_coordinator_failed_on_can_only_be_retried(served: Served
         (ZeroDivisionError, Code.INTERNAL, "COORDINATOR_FAULT"),
     ],
 )
-async def test_faults_tell_nothing_of_the_inside(
-    served: Served, fault: type[Exception], code: Code, reason: str
-) -> None:
-    """Errors carry their reason; no driver's text leaves."""
+async def test_errors_hide_driver_messages(served: Served, fault: type[Exception], code: Code, reason: str) -> None:
     letter = await failing(served)
     served.ledger.fault = fault("secret")
     refusal = await refused(

@@ -1,4 +1,4 @@
-"""The coordinator as a process: its one line, its exit codes, a sentence instead of a traceback."""
+"""The coordinator as a process: output, exit codes and startup errors."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import pytest
 from google.protobuf.duration_pb2 import Duration
-
-# grpcio-health-checking ships no types.
-from grpc_health.v1 import health_pb2, health_pb2_grpc  # type: ignore[import-untyped]  # ships no types
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from amends.v1 import saga_pb2, saga_service_pb2_grpc
 from amends.v1 import saga_service_pb2 as pb
@@ -34,7 +32,6 @@ BOUND_S = 20
 
 @contextmanager
 def process(folder: Path, **settings: str) -> Generator[subprocess.Popen[str]]:
-    """A coordinator on a free port with its ledger in `folder`; killed at the end if it still runs."""
     started = subprocess.Popen(
         [sys.executable, "-m", "amends_coordinator"],
         cwd=folder,
@@ -52,7 +49,6 @@ def process(folder: Path, **settings: str) -> Generator[subprocess.Popen[str]]:
 
 
 def port_of(running: subprocess.Popen[str]) -> int:
-    """The port, once the process is ready."""
     assert running.stdout is not None
     line = running.stdout.readline()
     if not line.startswith(READY):
@@ -60,8 +56,8 @@ def port_of(running: subprocess.Popen[str]) -> int:
     return int(line.removeprefix(READY))
 
 
-def complaint(running: subprocess.Popen[str]) -> list[str]:
-    """The lines that a process which could not start left; its exit code is 1 and there is no traceback."""
+def startup_errors(running: subprocess.Popen[str]) -> list[str]:
+    """Return the error lines of a failed start, after checking for exit code 1 and no traceback."""
     out, err = running.communicate(timeout=BOUND_S)
     assert (running.returncode, out) == (1, "")
     assert "Traceback" not in err
@@ -69,10 +65,7 @@ def complaint(running: subprocess.Popen[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_ends_cleanly(tmp_path: Path, number: signal.Signals) -> None:
-    """SIGTERM and Ctrl-C end the process with 0; stdout has exactly one line; the ledger was made by itself. What was
-    misspelt in its environment stands in its log.
-    """
+def test_signals_exit_with_code_zero(tmp_path: Path, number: signal.Signals) -> None:
     with process(tmp_path, AMENDS_PROT="1") as running:
         port_of(running)
         running.send_signal(number)
@@ -84,8 +77,8 @@ def test_ends_cleanly(tmp_path: Path, number: signal.Signals) -> None:
     assert (tmp_path / "amends.db").exists()
 
 
-async def test_answers_and_keeps(tmp_path: Path) -> None:
-    """What a client was told is durable (S11): definition and saga are there after a kill -9 and a restart (F14)."""
+async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
+    """Covers S11, F14."""
     with process(tmp_path) as first:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port_of(first)}") as channel:
             stub = saga_service_pb2_grpc.SagaServiceStub(channel)
@@ -105,36 +98,32 @@ async def test_answers_and_keeps(tmp_path: Path) -> None:
 
 
 async def test_health_is_serving(tmp_path: Path) -> None:
-    """A process that is ready says so; a ledger in memory leaves no file."""
     with process(tmp_path, AMENDS_LEDGER_URL="memory:") as running:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port_of(running)}") as channel:
-            stub: Any = health_pb2_grpc.HealthStub(channel)  # Any: untyped, see the imports
+            stub: Any = health_pb2_grpc.HealthStub(channel)
             answer: Any = await stub.Check(health_pb2.HealthCheckRequest(), timeout=BOUND_S)
             assert answer.status == health_pb2.HealthCheckResponse.SERVING
     assert not (tmp_path / "amends.db").exists()
 
 
-def test_a_taken_port(tmp_path: Path) -> None:
-    """A port already taken: one sentence, exit code 1, no traceback, and the other's ledger is left alone."""
+def test_port_in_use_is_reported(tmp_path: Path) -> None:
     with process(tmp_path) as first:
         port = port_of(first)
         (tmp_path / "other").mkdir()
         with process(tmp_path / "other", AMENDS_PORT=str(port)) as second:
-            (line,) = complaint(second)
+            (line,) = startup_errors(second)
     assert line.startswith(f"amends: port {port} on 127.0.0.1 is already taken; ")
 
 
-def test_a_ledger_in_use(tmp_path: Path) -> None:
-    """One process per ledger: the second one says who has it."""
+def test_ledger_in_use_names_its_holder(tmp_path: Path) -> None:
     with process(tmp_path) as first:
         port_of(first)
         with process(tmp_path) as second:
-            (line,) = complaint(second)
+            (line,) = startup_errors(second)
     assert str(first.pid) in line
 
 
-def test_an_unknown_schema(tmp_path: Path) -> None:
-    """A schema that this release doesn't know is refused with one sentence, and not touched."""
+def test_unknown_schema_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path / 'amends.db'}"
     assert "has the schema of this release" in migrate(url)
     assert "has the schema of this release" in migrate(url)
@@ -142,22 +131,20 @@ def test_an_unknown_schema(tmp_path: Path) -> None:
         database.execute("UPDATE amends_version SET version_num = '9999'")
     database.close()
     with process(tmp_path) as running:
-        (line,) = complaint(running)
+        (line,) = startup_errors(running)
     assert "9999" in line
 
 
-def test_wrong_settings(tmp_path: Path) -> None:
-    """One sentence for each fault; the password never shows."""
+def test_invalid_settings_are_reported_without_the_password(tmp_path: Path) -> None:
     wrong = {"AMENDS_PORT": "many", "AMENDS_LOG_LEVEL": "loud"}
     with process(tmp_path, **wrong) as running:
-        assert len(complaint(running)) == 2
+        assert len(startup_errors(running)) == 2
     with process(tmp_path, AMENDS_LEDGER_URL="mysql://me:hunter2@db/x") as running:
-        (line,) = complaint(running)
+        (line,) = startup_errors(running)
     assert "hunter2" not in line
 
 
-def test_other_machines_are_kept_out(tmp_path: Path) -> None:
-    """Without TLS only loopback, unless it is accepted."""
+def test_non_loopback_host_requires_insecure(tmp_path: Path) -> None:
     with process(tmp_path, AMENDS_HOST="0.0.0.0") as running:  # noqa: S104  # refused: that is the test
-        (line,) = complaint(running)
+        (line,) = startup_errors(running)
     assert "AMENDS_INSECURE=true" in line

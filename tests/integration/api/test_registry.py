@@ -1,4 +1,4 @@
-"""`RegistryService` over real gRPC: announcing, renewing, withdrawing, listing."""
+"""`RegistryService`: registering, renewing, deregistering and listing instances."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ if TYPE_CHECKING:
 Code = grpc.StatusCode
 
 
-async def test_announced_renewed_listed_withdrawn(served: Served) -> None:
-    """An announcement holds for its lease and is renewed by repeating it; withdrawing takes it out at once."""
+async def test_register_renew_list_deregister(served: Served) -> None:
     answer = await served.announce()
     assert answer.lease_timeout.ToMicroseconds() == LEASE_US
     assert answer.participant.instances[0].lease_end_time.ToMicroseconds() == NOW + LEASE_US
@@ -36,8 +35,7 @@ async def test_announced_renewed_listed_withdrawn(served: Served) -> None:
     assert not listed[0].instances
 
 
-async def test_bad_announcement_names_every_fault(served: Served) -> None:
-    """Every fault with its path, and nothing is announced."""
+async def test_invalid_registration_reports_every_field(served: Served) -> None:
     request = pb.RegisterParticipantRequest(
         name="Steps", services=["a/b"], instance=pb.ParticipantInstance(address="unix:x", capacity=-1)
     )
@@ -54,14 +52,12 @@ async def test_bad_announcement_names_every_fault(served: Served) -> None:
 
 
 def announcement(name: str = "other") -> pb.RegisterParticipantRequest:
-    """A good announcement of another participant, without descriptors."""
     return pb.RegisterParticipantRequest(
         name=name, services=[SERVICE], instance=pb.ParticipantInstance(instance_id="i-1", address="127.0.0.1:2")
     )
 
 
-async def test_contradiction_is_a_failed_precondition(served: Served) -> None:
-    """Two participants may not announce one service with different descriptors; the same ones are welcome."""
+async def test_descriptor_conflict_is_failed_precondition(served: Served) -> None:
     await served.announce()
     request = announcement()
     request.descriptors.CopyFrom(other_file())
@@ -71,8 +67,7 @@ async def test_contradiction_is_a_failed_precondition(served: Served) -> None:
     await served.registry.RegisterParticipant(request)
 
 
-async def test_missing_descriptors(served: Served) -> None:
-    """A renewal of somebody unknown says so, so that the participant sends its descriptors; holes are named."""
+async def test_missing_descriptors_are_reported(served: Served) -> None:
     unknown = await refused(served.registry.RegisterParticipant(announcement()))
     assert (unknown.code, unknown.reason, unknown.resource) == (Code.NOT_FOUND, "PARTICIPANT_NOT_FOUND", "other")
     request = announcement()
@@ -87,8 +82,7 @@ async def test_missing_descriptors(served: Served) -> None:
     assert (broken.reason, broken.paths) == ("INVALID_REQUEST", ("descriptors",))
 
 
-async def test_descriptors_have_a_limit(served: Served) -> None:
-    """Descriptors are a payload like any other."""
+async def test_descriptors_obey_the_payload_limit(served: Served) -> None:
     request = announcement()
     request.descriptors.CopyFrom(scenario_files())
     request.descriptors.file[0].source_code_info.location.add(leading_comments="x" * PAYLOAD_LIMIT_BYTES)
@@ -96,8 +90,7 @@ async def test_descriptors_have_a_limit(served: Served) -> None:
     assert refusal.paths == ("descriptors",)
 
 
-async def test_pages_by_name(served: Served) -> None:
-    """Lists are by name, page by page."""
+async def test_participants_are_paginated_by_name(served: Served) -> None:
     for name in ("c", "a", "b"):
         request = announcement(name)
         request.descriptors.CopyFrom(scenario_files())

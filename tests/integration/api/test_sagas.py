@@ -1,4 +1,4 @@
-"""`SagaService` over real gRPC: definitions, starts, waiting, lists."""
+"""`SagaService`: definitions, starts, waits and lists."""
 
 from __future__ import annotations
 
@@ -28,8 +28,7 @@ Code = grpc.StatusCode
 PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
-async def test_registered_definition_is_resolved_and_comes_back(served: Served) -> None:
-    """A definition is answered with everything resolved, and is the same when it is asked for."""
+async def test_registered_definition_is_resolved_and_readable(served: Served) -> None:
     registered = await served.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()))
     found = await served.sagas.GetSagaDefinition(pb.GetSagaDefinitionRequest(name="errand"))
     assert found.definition == registered.definition
@@ -38,16 +37,15 @@ async def test_registered_definition_is_resolved_and_comes_back(served: Served) 
     assert (await served.sagas.GetSagaDefinition(exact)).definition == registered.definition
 
 
-async def test_a_definition_may_refer_to_what_is_announced(served: Served) -> None:
-    """A client that sends no files refers to what participants have announced; the stored one carries its own."""
+async def test_definition_may_use_participant_descriptors(served: Served) -> None:
     await served.announce()
     request = pb.RegisterSagaDefinitionRequest(definition=errand(with_files=False))
     registered = await served.sagas.RegisterSagaDefinition(request)
     assert "scenario/v1/scenario.proto" in {file.name for file in registered.definition.descriptors.file}
 
 
-async def test_known_content_moves_nothing(served: Served) -> None:
-    """By name a saga runs the newest created version; registering known content again moves nothing (F19)."""
+async def test_registering_known_content_keeps_the_default_version(served: Served) -> None:
+    """Covers F19."""
     first = await served.register()
     changed = errand()
     changed.timeout.CopyFrom(Duration(seconds=5))
@@ -59,10 +57,8 @@ async def test_known_content_moves_nothing(served: Served) -> None:
     assert started.saga.definition_version == second.definition.version != first
 
 
-async def test_old_content_moves_nothing_after_a_restart_either(served: Served) -> None:
-    """F19: a process that begins on versions of before starts sagas by name with the newest of them, also if what a
-    client registers first is an older one.
-    """
+async def test_registering_old_content_after_restart_keeps_the_default(served: Served) -> None:
+    """Covers F19."""
     first, second = errand(), errand()
     second.timeout.CopyFrom(Duration(seconds=5))
     newest = ""
@@ -79,7 +75,6 @@ async def test_old_content_moves_nothing_after_a_restart_either(served: Served) 
 
 
 async def test_definitions_are_listed_newest_first(served: Served) -> None:
-    """Every version is on one page, without its descriptors; what can't be read is left out."""
     for number in range(20):
         served.clock.advance(1)
         await served.register(f"errand-{number}")
@@ -100,8 +95,8 @@ async def test_definitions_are_listed_newest_first(served: Served) -> None:
     assert listed[16] == whole
 
 
-async def test_a_page_of_definitions_fits_into_a_message(served: Served) -> None:
-    """L2: however large definitions are, no page is larger than what a client takes, and none is left out."""
+async def test_large_definitions_shorten_the_page(served: Served) -> None:
+    """Covers L2."""
     content = saga_definition_pb2.SagaDefinition(output_type="x" * 700_000).SerializeToString()
     for number in range(20):
         big = StoredDefinition(
@@ -117,15 +112,13 @@ async def test_a_page_of_definitions_fits_into_a_message(served: Served) -> None
     assert names == [f"big-{number}" for number in range(19, -1, -1)]
 
 
-async def test_a_made_up_page_token_of_definitions(served: Served) -> None:
-    """A token that this list never answered is refused with its path."""
+async def test_invalid_definition_page_token_is_refused(served: Served) -> None:
     for token in ("x", encoded_token("1/order"), encoded_token("1/order/zz")):
         refusal = await refused(served.sagas.ListSagaDefinitions(pb.ListSagaDefinitionsRequest(page_token=token)))
         assert (refusal.code, refusal.paths) == (Code.INVALID_ARGUMENT, ("page_token",))
 
 
-async def test_a_faulty_definition_reports_every_fault(served: Served) -> None:
-    """Registration reports every fault at once with its path, and stores nothing."""
+async def test_invalid_definition_reports_every_violation(served: Served) -> None:
     definition = errand()
     definition.output_type = "scenario.v1.Nothing"
     definition.steps[0].action.method = "scenario.v1.StepService/Dance"
@@ -139,8 +132,8 @@ async def test_a_faulty_definition_reports_every_fault(served: Served) -> None:
     assert (missing.code, missing.reason, missing.resource) == (Code.NOT_FOUND, "DEFINITION_NOT_FOUND", "errand")
 
 
-async def test_started_saga_is_as_it_was_asked_for(served: Served) -> None:
-    """A started saga has its input, labels and trace, and `GetSaga` answers it from the ledger (S11)."""
+async def test_started_saga_keeps_input_labels_and_trace(served: Served) -> None:
+    """Covers S11."""
     version = await served.register()
     request = start_request()
     request.labels["shop"] = "one"
@@ -154,8 +147,7 @@ async def test_started_saga_is_as_it_was_asked_for(served: Served) -> None:
     assert served.driving.started[0].tracestate == "a=1"
 
 
-async def test_an_id_is_made_where_none_is_given(served: Served) -> None:
-    """Without an id every start is a saga of its own."""
+async def test_saga_id_is_generated_when_empty(served: Served) -> None:
     await served.register()
     first, second = [await served.sagas.StartSaga(start_request("")) for _ in range(2)]
     assert first.started
@@ -163,8 +155,8 @@ async def test_an_id_is_made_where_none_is_given(served: Served) -> None:
     assert len({first.saga.saga_id, second.saga.saga_id, ""}) == 3
 
 
-async def test_f05_started_again_answers_the_saga_as_it_is(served: Served) -> None:
-    """F05, S9: the same id, definition name and input answer the saga as it is, even after it ended."""
+async def test_f05_repeated_start_returns_the_existing_saga(served: Served) -> None:
+    """Covers F05, S9."""
     await served.register()
     await served.sagas.StartSaga(start_request())
     again = await served.sagas.StartSaga(start_request())
@@ -174,8 +166,7 @@ async def test_f05_started_again_answers_the_saga_as_it_is(served: Served) -> No
     assert (ended.started, ended.saga.state) == (False, saga_pb2.Saga.STATE_COMMITTED)
 
 
-async def test_started_again_with_a_newer_definition(served: Served) -> None:
-    """The definition's *name* counts: a newer version registered in between changes no running saga."""
+async def test_repeated_start_ignores_a_newer_definition_version(served: Served) -> None:
     version = await served.register()
     await served.sagas.StartSaga(start_request())
     newer = errand()
@@ -188,10 +179,8 @@ async def test_started_again_with_a_newer_definition(served: Served) -> None:
     assert (fresh.reason, fresh.paths) == ("INVALID_PAYLOAD", ("input",))
 
 
-async def test_an_input_that_chooses_no_participant_is_refused(served: Served) -> None:
-    """Where the input chooses who serves a step, a start that names nobody there stores nothing; a repeated start of a
-    saga that began under an earlier version, which didn't ask, still answers that saga.
-    """
+async def test_input_must_choose_a_participant(served: Served) -> None:
+    """A repeated start of a saga from an earlier version, which had no such rule, still succeeds."""
     await served.register()
     nameless = scenario_pb2.DoRequest(name="Bank A", amount=10)
     await served.sagas.StartSaga(start_request(payload=nameless))
@@ -207,8 +196,8 @@ async def test_an_input_that_chooses_no_participant_is_refused(served: Served) -
 
 
 @pytest.mark.parametrize("difference", ["input", "type", "definition"])
-async def test_f06_an_id_in_use_is_refused(served: Served, difference: str) -> None:
-    """F06, S9: the same id with another input or definition is refused, and the first saga is unchanged."""
+async def test_f06_id_in_use_is_refused(served: Served, difference: str) -> None:
+    """Covers F06, S9."""
     await served.register()
     await served.register("other")
     await served.sagas.StartSaga(start_request())
@@ -223,8 +212,8 @@ async def test_f06_an_id_in_use_is_refused(served: Served, difference: str) -> N
     assert (saga.definition_name, saga.input) == ("errand", start_request().input)
 
 
-async def test_f06_many_at_once_are_one_saga(served: Served) -> None:
-    """F06: 50 mixed starts with one id at once: exactly one saga, the others hear of it or are refused."""
+async def test_f06_concurrent_starts_create_one_saga(served: Served) -> None:
+    """Covers F06."""
     await served.register()
     calls = [
         served.sagas.StartSaga(start_request(payload=scenario_pb2.DoRequest(name="a", amount=10 + 89 * (i % 2))))
@@ -238,8 +227,7 @@ async def test_f06_many_at_once_are_one_saga(served: Served) -> None:
     assert len(listed.sagas) == 1
 
 
-async def test_equal_inputs_may_have_other_bytes(served: Served) -> None:
-    """Equal input means the same message, not the same bytes on the wire."""
+async def test_equal_inputs_may_differ_in_encoding(served: Served) -> None:
     await served.register()
     await served.sagas.StartSaga(start_request())
     request = start_request()
@@ -249,8 +237,7 @@ async def test_equal_inputs_may_have_other_bytes(served: Served) -> None:
     assert not (await served.sagas.StartSaga(request)).started
 
 
-async def test_bad_start_names_every_fault(served: Served) -> None:
-    """Bad input: every fault with its path, nothing stored."""
+async def test_invalid_start_reports_every_field(served: Served) -> None:
     await served.register()
     request = start_request("a b", name="Errand", version="1")
     request.labels["Big"] = ""
@@ -262,8 +249,7 @@ async def test_bad_start_names_every_fault(served: Served) -> None:
 
 
 @pytest.mark.parametrize(("type_name", "value"), [("scenario.v1.DoRequest", b"\xff\xff"), ("a.B", b"")])
-async def test_payload_of_another_type_or_garbage(served: Served, type_name: str, value: bytes) -> None:
-    """A payload that isn't what the definition takes is refused, and nothing is stored."""
+async def test_wrong_or_corrupt_input_is_refused(served: Served, type_name: str, value: bytes) -> None:
     await served.register()
     request = start_request()
     request.input.type_url = f"type.googleapis.com/{type_name}"
@@ -273,8 +259,7 @@ async def test_payload_of_another_type_or_garbage(served: Served, type_name: str
     assert not served.driving.started
 
 
-async def test_unknown_saga_and_definition(served: Served) -> None:
-    """What isn't there is NOT_FOUND, with the resource's name."""
+async def test_unknown_saga_and_definition_are_not_found(served: Served) -> None:
     for call in (
         served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-9")),
         served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="s-9")),
@@ -285,8 +270,8 @@ async def test_unknown_saga_and_definition(served: Served) -> None:
     assert (refusal.code, refusal.reason) == (Code.NOT_FOUND, "DEFINITION_NOT_FOUND")
 
 
-async def test_a_client_that_goes_away_changes_nothing(served: Served) -> None:
-    """A start goes on when its client hangs up: the saga becomes durable all the same (S11)."""
+async def test_start_survives_client_disconnect(served: Served) -> None:
+    """Covers S11."""
     await served.register()
     served.driving.open_door.clear()
     call = served.sagas.StartSaga(start_request())
@@ -299,8 +284,7 @@ async def test_a_client_that_goes_away_changes_nothing(served: Served) -> None:
     assert await served.ledger.load(SagaId("s-1")) is not None
 
 
-async def test_wait_answers_at_the_end(served: Served) -> None:
-    """`WaitSaga` answers once the saga has ended, with its output."""
+async def test_wait_returns_when_the_saga_ends(served: Served) -> None:
     await served.register()
     await served.sagas.StartSaga(start_request())
     waiting = asyncio.ensure_future(served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="s-1")))
@@ -312,8 +296,7 @@ async def test_wait_answers_at_the_end(served: Served) -> None:
     assert saga.output.TypeName() == "scenario.v1.FindResponse"
 
 
-async def test_wait_answers_as_it_is_when_time_is_over(served: Served) -> None:
-    """After `wait_timeout` the saga is answered as it is; an odd timeout is refused."""
+async def test_wait_returns_the_current_state_on_timeout(served: Served) -> None:
     await served.register()
     await served.sagas.StartSaga(start_request())
     request = pb.WaitSagaRequest(saga_id="s-1", wait_timeout=Duration(nanos=1_000_000))
@@ -323,8 +306,7 @@ async def test_wait_answers_as_it_is_when_time_is_over(served: Served) -> None:
     assert (refusal.reason, refusal.paths) == ("INVALID_REQUEST", ("wait_timeout",))
 
 
-async def test_lists_page_by_page(served: Served) -> None:
-    """Newest first, by state, in pages whose tokens lead on without a gap or a repetition."""
+async def test_sagas_are_paginated_without_gaps(served: Served) -> None:
     await served.register()
     for number in range(5):
         served.clock.advance(1)
@@ -342,8 +324,7 @@ async def test_lists_page_by_page(served: Served) -> None:
     assert len((await served.sagas.ListSagas(pb.ListSagasRequest())).sagas) == 5
 
 
-async def test_bad_list_names_every_fault(served: Served) -> None:
-    """Unknown states, odd sizes and made-up tokens are refused together."""
+async def test_invalid_list_request_reports_every_field(served: Served) -> None:
     request = pb.ListSagasRequest(page_size=1_001, page_token="x")
     request.states.append(saga_pb2.Saga.STATE_RUNNING)
     request.states.append(saga_pb2.Saga.STATE_UNSPECIFIED)
@@ -351,8 +332,7 @@ async def test_bad_list_names_every_fault(served: Served) -> None:
     assert refusal.paths == ("states[1]", "page_size", "page_token")
 
 
-async def test_a_definition_is_required(served: Served) -> None:
-    """An empty request is told what it lacks."""
+async def test_definition_is_required(served: Served) -> None:
     refusal = await refused(served.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest()))
     assert refusal.paths == ("definition",)
     empty = pb.RegisterSagaDefinitionRequest(definition=saga_definition_pb2.SagaDefinition())

@@ -1,4 +1,4 @@
-"""The server as a whole: every method answers, faults tell nothing, health and reflection, stopping, a taken port."""
+"""The server: method coverage, error masking, health, reflection, binding and shutdown."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ import grpc
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
-
-# grpcio-health-checking and grpcio-reflection ship no types.
-from grpc_health.v1 import health_pb2, health_pb2_grpc  # type: ignore[import-untyped]  # ships no types
-from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc  # type: ignore[import-untyped]  # ships no types
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.grpc_api.handlers import Edge, Gate, service_handler
@@ -29,7 +27,7 @@ if TYPE_CHECKING:
 
 Code = grpc.StatusCode
 METHODS = [method for service in PUBLIC_SERVICES for method in service.methods]
-BUILT = {
+IMPLEMENTED = {
     "RegisterSagaDefinition",
     "GetSagaDefinition",
     "StartSaga",
@@ -53,9 +51,7 @@ BUILT = {
 }
 
 
-# Any: of every method's own type; the stubs of grpcio can't say more.
 def call(channel: Any, method: MethodDescriptor, data: bytes) -> Any:
-    """Call a method with raw bytes."""
     service = method.containing_service
     assert service is not None
     path = f"/{service.full_name}/{method.name}"
@@ -65,29 +61,29 @@ def call(channel: Any, method: MethodDescriptor, data: bytes) -> Any:
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
-async def test_every_method_is_built_or_not_yet(served: Served, method: MethodDescriptor) -> None:
-    """Every method of every public service answers: what isn't built says so with its reason, streams too."""
+async def test_every_method_responds_or_is_unimplemented(served: Served, method: MethodDescriptor) -> None:
     request = GetMessageClass(method.input_type)().SerializeToString()
-    if method.name.startswith("List") and method.name in BUILT:
+    if method.name.startswith("List") and method.name in IMPLEMENTED:
         await call(served.channel, method, request)
         return
     refusal = await refused(call(served.channel, method, request))
-    if method.name in BUILT:
+    if method.name in IMPLEMENTED:
         assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
     else:
         assert (refusal.code, refusal.reason) == (Code.UNIMPLEMENTED, "NOT_YET")
         assert method.name in refusal.message
 
 
-@pytest.mark.parametrize("method", [each for each in METHODS if each.name in BUILT], ids=lambda method: method.name)
-async def test_bytes_that_do_not_parse(served: Served, method: MethodDescriptor) -> None:
-    """Garbage on the wire is INVALID_ARGUMENT with our reason, not gRPC's."""
+@pytest.mark.parametrize(
+    "method", [each for each in METHODS if each.name in IMPLEMENTED], ids=lambda method: method.name
+)
+async def test_unparsable_request_is_invalid_argument(served: Served, method: MethodDescriptor) -> None:
     refusal = await refused(call(served.channel, method, b"\xff\xff\xff"))
     assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
 
 
-async def test_an_unexpected_fault_tells_nothing(served: Served, capsys: pytest.CaptureFixture[str]) -> None:
-    """A bug is INTERNAL without its text; the log has the traceback. The next request is answered (L2)."""
+async def test_unexpected_error_is_logged_and_masked(served: Served, capsys: pytest.CaptureFixture[str]) -> None:
+    """Covers L2."""
     served.ledger.fault = ZeroDivisionError("the secret of the ledger")
     refusal = await refused(served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1")))
     assert (refusal.code, refusal.reason) == (Code.INTERNAL, "COORDINATOR_FAULT")
@@ -97,8 +93,7 @@ async def test_an_unexpected_fault_tells_nothing(served: Served, capsys: pytest.
     assert (await refused(served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1")))).reason == "SAGA_NOT_FOUND"
 
 
-async def test_a_ledger_out_of_reach_is_unavailable(served: Served) -> None:
-    """Database down: UNAVAILABLE with a delay after which to try again."""
+async def test_ledger_outage_is_unavailable(served: Served) -> None:
     served.ledger.fault = LedgerUnavailableError("postgresql://user:password@db")
     refusal = await refused(served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1")))
     assert (refusal.code, refusal.reason, refusal.retry_s) == (Code.UNAVAILABLE, "LEDGER_UNAVAILABLE", 1)
@@ -106,14 +101,12 @@ async def test_a_ledger_out_of_reach_is_unavailable(served: Served) -> None:
 
 
 async def health(served: Served, service: str) -> int:
-    """What health says of a service."""
-    stub: Any = health_pb2_grpc.HealthStub(served.channel)  # Any: untyped, see the imports
+    stub: Any = health_pb2_grpc.HealthStub(served.channel)
     answer: Any = await stub.Check(health_pb2.HealthCheckRequest(service=service))
     return int(answer.status)
 
 
 async def test_health_of_the_process_and_each_service(served: Served) -> None:
-    """Health answers for the process and each service alike, and says what of it doesn't work."""
     ready = ["", "readiness", *(service.full_name for service in PUBLIC_SERVICES)]
     parts = ["liveness", "ledger", "sweeper"]
     serving, not_serving = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
@@ -128,11 +121,8 @@ async def test_health_of_the_process_and_each_service(served: Served) -> None:
     assert {await health(served, name) for name in (*ready, *parts)} == {serving}
 
 
-async def test_reflection_knows_the_services_and_error_details(served: Served) -> None:
-    """grpcurl without our protos: the services are listed, and `google.rpc` details can be printed. What only our own
-    client speaks is not among them.
-    """
-    grpc_module: Any = reflection_pb2_grpc  # Any: untyped, see the imports
+async def test_reflection_lists_public_services_and_error_details(served: Served) -> None:
+    grpc_module: Any = reflection_pb2_grpc
     stub = grpc_module.ServerReflectionStub(served.channel)
     ask = reflection_pb2.ServerReflectionRequest
     stream: Any = stub.ServerReflectionInfo(
@@ -146,11 +136,10 @@ async def test_reflection_knows_the_services_and_error_details(served: Served) -
     assert found.file_descriptor_response.file_descriptor_proto
 
 
-async def test_stopping_answers_what_is_under_way(served: Served) -> None:
-    """SIGTERM: nothing new is taken, what is under way is answered."""
+async def test_shutdown_finishes_requests_in_flight(served: Served) -> None:
     await served.register()
     served.driving.open_door.clear()
-    under_way = asyncio.ensure_future(served.sagas.StartSaga(start_request()))
+    in_flight = asyncio.ensure_future(served.sagas.StartSaga(start_request()))
     await served.driving.arrived.wait()
     stopping = asyncio.create_task(served.api.stop(10))
     late = None
@@ -159,21 +148,19 @@ async def test_stopping_answers_what_is_under_way(served: Served) -> None:
     assert (late.code, late.retry_s) == (Code.UNAVAILABLE, 1)
     assert await health(served, "") == health_pb2.HealthCheckResponse.NOT_SERVING
     served.driving.open_door.set()
-    assert (await under_way).started
+    assert (await in_flight).started
     await stopping
 
 
-async def test_an_engine_that_stops_is_unavailable(served: Served) -> None:
-    """A start at a stopping coordinator is sent elsewhere."""
+async def test_stopping_engine_is_unavailable(served: Served) -> None:
     await served.register()
     served.driving.stopping = True
     refusal = await refused(served.sagas.StartSaga(start_request()))
     assert (refusal.code, refusal.reason, refusal.retry_s) == (Code.UNAVAILABLE, "STOPPING", 1)
 
 
-async def test_stopping_cuts_what_never_ends(served: Served) -> None:
-    """One that watches health holds nobody up: the server ends all the same."""
-    stub: Any = health_pb2_grpc.HealthStub(served.channel)  # Any: untyped, see the imports
+async def test_shutdown_cancels_open_streams(served: Served) -> None:
+    stub: Any = health_pb2_grpc.HealthStub(served.channel)
     watch: Any = stub.Watch(health_pb2.HealthCheckRequest())
     await watch.read()
     async with asyncio.timeout(5):
@@ -184,14 +171,12 @@ def server_at(host: str, port: int) -> ApiServer:
     return ApiServer(ApiSettings(host=host, port=port, ledger_name="x", payload_limit_bytes=1_024))
 
 
-async def test_a_taken_port_is_a_clear_error(served: Served) -> None:
-    """A port already taken is a clear error, not a silent second listener."""
+async def test_port_in_use_is_reported(served: Served) -> None:
     with pytest.raises(CannotListenError, match=f"port {served.port} on 127.0.0.1 is already taken; "):
         server_at("127.0.0.1", served.port).bind()
 
 
-async def test_an_address_of_somebody_else_is_a_clear_error(served: Served) -> None:
-    """An address that this machine doesn't have names the setting to change."""
+async def test_non_local_address_is_reported(served: Served) -> None:
     with pytest.raises(CannotListenError, match="AMENDS_HOST"):
         server_at("192.0.2.1", 0).bind()
 
@@ -208,12 +193,9 @@ async def test_ipv6_loopback(served: Served) -> None:
     assert server_at("[::1]", 0).bind() > 0
 
 
-def test_a_misspelt_method_is_a_programming_error() -> None:
-    """A servicer's method that the service doesn't have would silently never be called."""
+def test_misspelt_servicer_method_raises() -> None:
 
     class Misspelt:
-        """Has a method that is not in the proto."""
-
         async def StartSga(self) -> None:
             """Never called."""
 
@@ -224,8 +206,7 @@ def test_a_misspelt_method_is_a_programming_error() -> None:
         asyncio.run(build())
 
 
-async def test_gate_waits_for_the_last_one() -> None:
-    """Closing returns once nobody is inside, or after the grace."""
+async def test_tracker_close_waits_for_the_last_request() -> None:
     gate = Gate()
     gate.enter()
     await gate.close(grace_s=0.001)

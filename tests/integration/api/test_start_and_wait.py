@@ -1,4 +1,4 @@
-"""A start that waits for the end, while the ledger is away."""
+"""`StartSaga` with `wait_timeout` during a ledger outage."""
 
 from __future__ import annotations
 
@@ -14,10 +14,8 @@ if TYPE_CHECKING:
     from tests.integration.api.conftest import Served
 
 
-async def test_a_durable_start_is_never_told_as_not_stored(served: Served) -> None:
-    """S11: the saga is durable before its end is waited for; a ledger that fails meanwhile doesn't turn the answer
-    into "nothing was stored".
-    """
+async def test_stored_start_succeeds_even_if_waiting_fails(served: Served) -> None:
+    """Covers S11."""
     await served.register()
     served.ledger.fault = LedgerUnavailableError("away")
     request = start_request("s-1")

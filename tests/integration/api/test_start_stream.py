@@ -1,4 +1,4 @@
-"""Starts in lists at a coordinator: each is what a call is, and no client harms another one or the memory."""
+"""The start stream behaves like unary calls, isolates clients and bounds memory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import grpc
 import pytest
-from google.rpc import status_pb2  # type: ignore[import-untyped]  # ships no types
+from google.rpc import status_pb2
 
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
@@ -38,7 +38,7 @@ LARGE = scenario_pb2.DoRequest(name="x" * 30_000)
 
 
 class Stream:
-    """A stream as a client holds it."""
+    """The client side of a start stream."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.call = StartServiceStub(channel).OpenStarts()
@@ -46,17 +46,14 @@ class Stream:
         self.sizes: list[int] = []
 
     async def hello(self) -> pb.OpenStartsResponse:
-        """The coordinator's first frame."""
         frame = await self.call.read()
         assert isinstance(frame, pb.OpenStartsResponse)
         return frame
 
     async def send(self, *starts: pb.Start, cancelled: Sequence[int] = ()) -> None:
-        """One frame."""
         await self.call.write(pb.OpenStartsRequest(starts=starts, cancelled_start_ids=cancelled))
 
     async def ends(self, count: int) -> dict[int, pb.End]:
-        """The next answers, so many of them."""
         found: dict[int, pb.End] = {}
         async with asyncio.timeout(SOON_S):
             while len(found) < count:
@@ -69,7 +66,6 @@ class Stream:
 
 @pytest.fixture
 async def stream(served: Served) -> AsyncIterator[Stream]:
-    """A stream that is open, and a definition to start."""
     await served.register()
     stream = Stream(served.channel)
     await stream.hello()
@@ -78,7 +74,6 @@ async def stream(served: Served) -> AsyncIterator[Stream]:
 
 
 def start(start_id: int, request: StartSagaRequest | bytes, *, timeout_ms: int = 10_000, wait_s: int = 0) -> pb.Start:
-    """A start to be sent."""
     if not isinstance(request, bytes):
         if wait_s:
             request.wait_timeout.seconds = wait_s
@@ -87,27 +82,24 @@ def start(start_id: int, request: StartSagaRequest | bytes, *, timeout_ms: int =
 
 
 def answer(end: pb.End) -> StartSagaResponse:
-    """What a start was answered."""
     assert not end.status, status_pb2.Status.FromString(end.status)
     return StartSagaResponse.FromString(end.response)
 
 
 def reason(end: pb.End) -> str:
-    """Why a start was refused: the status's code, and the reason in its first detail."""
-    status: Any = status_pb2.Status.FromString(end.status)  # Any: untyped, see the imports
+    status: Any = status_pb2.Status.FromString(end.status)
     return f"{status.code} {status.details[0].value.decode(errors='ignore')}"
 
 
-async def test_the_coordinator_says_what_it_speaks(served: Served) -> None:
-    """Frames of one version, and never more starts at once than it says."""
+async def test_handshake_states_version_and_capacity(served: Served) -> None:
     stream = Stream(served.channel)
     assert await stream.hello() == pb.OpenStartsResponse(frame_version=pb.FRAME_VERSION_1, capacity=1_024)
     await stream.call.done_writing()
     assert await stream.call.code() is Code.OK
 
 
-async def test_a_list_of_starts(stream: Stream, served: Served) -> None:
-    """S9, S11: a full frame of starts is answered start by start, in frames within their bound, each durable."""
+async def test_full_frame_of_starts_is_stored_and_answered(stream: Stream, served: Served) -> None:
+    """Covers S9, S11."""
     await stream.send(*(start(number, start_request(f"s-{number}")) for number in range(300)))
     ends = await stream.ends(300)
     assert [answer(ends[number]).saga.saga_id for number in range(300)] == [f"s-{number}" for number in range(300)]
@@ -118,8 +110,8 @@ async def test_a_list_of_starts(stream: Stream, served: Served) -> None:
     assert (await served.sagas.GetSaga(GetSagaRequest(saga_id="s-299"))).saga.state == saga_pb2.Saga.STATE_RUNNING
 
 
-async def test_a_full_frame_lets_others_have_their_turn(stream: Stream, served: Served) -> None:
-    """L2: starts of one client are begun some at a time; between them the loop does what others ask for."""
+async def test_full_frame_yields_to_other_tasks(stream: Stream, served: Served) -> None:
+    """Covers L2."""
     loop, seen, most = asyncio.get_running_loop(), 0, 0
 
     def look() -> None:
@@ -134,8 +126,7 @@ async def test_a_full_frame_lets_others_have_their_turn(stream: Stream, served: 
     assert 0 < most <= 2 * start_stream.YIELD_EVERY
 
 
-async def test_the_end_comes_with_the_start(stream: Stream, served: Served) -> None:
-    """Starts, waits and ends: with a `wait_timeout` the answer is the saga's end; those that end first come first."""
+async def test_waiting_starts_are_answered_in_completion_order(stream: Stream, served: Served) -> None:
     await stream.send(*(start(number, start_request(f"s-{number}"), wait_s=30) for number in (1, 2)))
     await eventually(lambda: served.driving.waiting == 2, what="both wait")
     await served.driving.end("s-2")
@@ -145,7 +136,6 @@ async def test_the_end_comes_with_the_start(stream: Stream, served: Served) -> N
 
 
 def malformed() -> dict[str, StartSagaRequest | bytes]:
-    """Starts that are refused, each for another reason."""
     long_wait = start_request("s-2")
     long_wait.wait_timeout.seconds = 61
     return {
@@ -160,12 +150,11 @@ def malformed() -> dict[str, StartSagaRequest | bytes]:
 
 
 @pytest.mark.parametrize("kind", malformed())
-async def test_a_refusal_is_the_one_of_a_call(stream: Stream, served: Served, kind: str) -> None:
-    """The same code, message and details, byte by byte, whichever way a start comes; its neighbours are answered."""
+async def test_errors_match_the_unary_call(stream: Stream, served: Served, kind: str) -> None:
     request = malformed()[kind]
     await served.sagas.StartSaga(start_request("s-1"))
     data = request if isinstance(request, bytes) else request.SerializeToString()
-    channel: Any = served.channel  # Any: raw bytes, for which gRPC's stubs have no types
+    channel: Any = served.channel
     with pytest.raises(grpc.aio.AioRpcError) as told:
         await channel.unary_unary("/amends.v1.SagaService/StartSaga")(data)
     await stream.send(start(1, start_request("s-3")), start(2, data), start(3, start_request("s-4")))
@@ -175,8 +164,7 @@ async def test_a_refusal_is_the_one_of_a_call(stream: Stream, served: Served, ki
     assert ends[2].status == told.value.trailing_metadata()["grpc-status-details-bin"]
 
 
-async def test_a_ledger_out_of_reach_refuses_one_start(stream: Stream, served: Served) -> None:
-    """Database down: UNAVAILABLE with a delay, as a call; what needs no look into the ledger goes on."""
+async def test_ledger_outage_fails_only_the_affected_start(stream: Stream, served: Served) -> None:
     served.ledger.fault = LedgerUnavailableError("away")
     await stream.send(
         start(1, start_request("s-1", payload=scenario_pb2.FindResponse())), start(2, start_request("s-2"))
@@ -186,8 +174,7 @@ async def test_a_ledger_out_of_reach_refuses_one_start(stream: Stream, served: S
     assert answer(ends[2]).started
 
 
-async def test_the_trace_is_the_starters(stream: Stream, served: Served) -> None:
-    """The context of each start, not the stream's; what isn't one is ignored."""
+async def test_each_start_has_its_own_trace_context(stream: Stream, served: Served) -> None:
     first = start(1, start_request("s-1"))
     first.traceparent, first.tracestate = f"00-{0xAF:032x}-{0x7:016x}-01", "k=v"
     second = start(2, start_request("s-2"))
@@ -198,10 +185,7 @@ async def test_the_trace_is_the_starters(stream: Stream, served: Served) -> None
     assert traces == {"s-1": (first.traceparent, "k=v"), "s-2": ("", "")}
 
 
-async def test_one_of_many_is_cancelled_or_late(stream: Stream, served: Served) -> None:
-    """Each start has its own deadline and its own cancel: nobody waits for those at the coordinator either, no answer
-    is sent, and their sagas go on like all others.
-    """
+async def test_each_start_has_its_own_deadline_and_cancellation(stream: Stream, served: Served) -> None:
     await stream.send(
         start(1, start_request("s-1"), wait_s=30),
         start(2, start_request("s-2"), wait_s=30, timeout_ms=200),
@@ -217,8 +201,7 @@ async def test_one_of_many_is_cancelled_or_late(stream: Stream, served: Served) 
 
 
 @pytest.mark.parametrize("how", ["cancelled", "late", "gone"])
-async def test_a_start_that_is_begun_is_begun(stream: Stream, served: Served, how: str) -> None:
-    """A client that goes away changes nothing: the saga it was about to start is started."""
+async def test_start_survives_client_disconnect(stream: Stream, served: Served, how: str) -> None:
     served.driving.open_door.clear()
     await stream.send(start(1, start_request("s-1"), wait_s=30, timeout_ms=1 if how == "late" else 10_000))
     await served.driving.arrived.wait()
@@ -233,17 +216,15 @@ async def test_a_start_that_is_begun_is_begun(stream: Stream, served: Served, ho
     assert served.driving.waiting == 0
 
 
-async def test_a_client_that_is_gone_leaves_nobody_waiting(stream: Stream, served: Served) -> None:
-    """What waited for it ends with it."""
+async def test_disconnect_cancels_pending_waits(stream: Stream, served: Served) -> None:
     await stream.send(*(start(number, start_request(f"s-{number}"), wait_s=30) for number in range(5)))
     await eventually(lambda: served.driving.waiting == 5, what="all wait")
     stream.call.cancel()
     await eventually(lambda: served.driving.waiting == 0, what="nobody waits")
 
 
-async def test_frames_that_are_none(stream: Stream, served: Served) -> None:
-    """Who sends garbage, or one id twice, loses its stream with a reason; others keep theirs."""
-    channel: Any = served.channel  # Any: raw bytes, for which gRPC's stubs have no types
+async def test_malformed_frame_ends_only_its_stream(stream: Stream, served: Served) -> None:
+    channel: Any = served.channel
     for data in (
         b"\xff\xff\xff",
         pb.OpenStartsRequest(starts=[pb.Start(start_id=1)]).SerializeToString(),
@@ -258,8 +239,7 @@ async def test_frames_that_are_none(stream: Stream, served: Served) -> None:
     assert answer((await stream.ends(1))[1]).started
 
 
-async def test_stopping_answers_what_it_has_and_refuses_the_rest(stream: Stream, served: Served) -> None:
-    """SIGTERM: what is under way is answered, what comes is refused as a call is, then the stream ends in order."""
+async def test_shutdown_finishes_pending_starts_and_refuses_new_ones(stream: Stream, served: Served) -> None:
     idle = Stream(served.channel)
     await idle.hello()
     served.driving.open_door.clear()
@@ -279,8 +259,7 @@ async def test_stopping_answers_what_it_has_and_refuses_the_rest(stream: Stream,
     await stopping
 
 
-async def test_no_stream_is_opened_while_it_stops(served: Served) -> None:
-    """A stream is refused as a call is."""
+async def test_new_stream_is_refused_during_shutdown(served: Served) -> None:
     served.driving.open_door.clear()
     await served.register()
     holding = asyncio.ensure_future(served.sagas.StartSaga(start_request()))
@@ -297,27 +276,21 @@ async def test_no_stream_is_opened_while_it_stops(served: Served) -> None:
 
 
 class Counting(Telemetry):
-    """Remembers which requests were refused."""
-
     def __init__(self) -> None:
         super().__init__()
         self.refused: list[tuple[str, str]] = []
 
     def request_refused(self, method: str, reason: str) -> None:
-        """See the port."""
         self.refused.append((method, reason))
 
 
 class Bounded(NamedTuple):
-    """A service of streams with a small capacity."""
-
     channel: grpc.aio.Channel
     telemetry: Counting
 
 
 @asynccontextmanager
 async def bounded(served: Served, *, capacity: int) -> AsyncGenerator[Bounded]:
-    """Serves streams that take so many starts at once, of the same sagas."""
     telemetry = Counting()
     starting = Starting(
         driving=served.driving,
@@ -336,10 +309,8 @@ async def bounded(served: Served, *, capacity: int) -> AsyncGenerator[Bounded]:
         await server.stop(None)
 
 
-async def test_a_client_that_does_not_read_is_read_no_further(served: Served) -> None:
-    """Answers that nobody reads can't fill the memory: what isn't read waits at the client. Others are served meanwhile
-    (L2), and once it reads it gets every answer.
-    """
+async def test_client_that_stops_reading_gets_backpressure(served: Served) -> None:
+    """Covers L2."""
     await served.register()
     count = 400
     async with bounded(served, capacity=8) as at:
@@ -365,10 +336,7 @@ async def test_a_client_that_does_not_read_is_read_no_further(served: Served) ->
         assert sorted(ends) == list(range(count))
 
 
-async def test_answers_without_room_are_to_be_asked_for(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An answer that fits into no frame, or for which too much waits to be read, is told as one to ask for: the saga is
-    durable, and a call answers it.
-    """
+async def test_oversized_responses_fall_back_to_unary_calls(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     await served.register()
     monkeypatch.setattr(start_stream, "FRAME_BYTES", 10_000)
     async with bounded(served, capacity=8) as at:
@@ -386,8 +354,7 @@ async def test_answers_without_room_are_to_be_asked_for(served: Served, monkeypa
     assert not (await served.sagas.StartSaga(start_request("s-3"))).started
 
 
-async def test_a_refusal_counts_as_the_calls(served: Served) -> None:
-    """`amends.api.errors` says how many starts fail, whichever way they come."""
+async def test_errors_are_counted_as_start_saga(served: Served) -> None:
     await served.register()
     async with bounded(served, capacity=8) as at:
         stream = Stream(at.channel)
@@ -398,8 +365,7 @@ async def test_a_refusal_counts_as_the_calls(served: Served) -> None:
         stream.call.cancel()
 
 
-async def test_capacity_below_what_a_client_sends(served: Served) -> None:
-    """A client that sends more than it was told is read later, not turned away; long waits of its own hold it up."""
+async def test_starts_beyond_capacity_are_delayed(served: Served) -> None:
     await served.register()
     async with bounded(served, capacity=2) as at:
         stream = Stream(at.channel)
@@ -413,8 +379,7 @@ async def test_capacity_below_what_a_client_sends(served: Served) -> None:
         stream.call.cancel()
 
 
-async def test_a_frame_larger_than_the_capacity(served: Served) -> None:
-    """What one frame holds can't fill the memory either: its starts are taken as there is room for them."""
+async def test_frame_larger_than_capacity_is_admitted_gradually(served: Served) -> None:
     await served.register()
     async with bounded(served, capacity=2) as at:
         stream = Stream(at.channel)
@@ -430,8 +395,8 @@ async def test_a_frame_larger_than_the_capacity(served: Served) -> None:
         stream.call.cancel()
 
 
-async def test_a_number_used_again_after_its_cancel(stream: Stream, served: Served) -> None:
-    """L2: what is left of a cancelled start doesn't take its number from the next one."""
+async def test_start_id_can_be_reused_after_cancellation(stream: Stream, served: Served) -> None:
+    """Covers L2."""
     await stream.send(start(1, start_request("s-1"), wait_s=30))
     await eventually(lambda: served.driving.waiting == 1, what="it waits")
     await stream.send(start(1, start_request("s-2")), cancelled=[1])

@@ -1,4 +1,4 @@
-"""Static participants over real gRPC: what is said of them, what is shown of them, what is refused."""
+"""Registering static participants through the API."""
 
 from __future__ import annotations
 
@@ -17,41 +17,37 @@ if TYPE_CHECKING:
 Code = grpc.StatusCode
 
 
-def known(name: str = "bank", /, **connection: object) -> pb.RegisterParticipantRequest:
-    """A static participant with the scenario's descriptors."""
-    how = pb.StaticConnection(**{"target": "bank.example:443", **connection})  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType] checked at run time
+def static_request(name: str = "bank", /, **connection: object) -> pb.RegisterParticipantRequest:
+    how = pb.StaticConnection(**{"target": "bank.example:443", **connection})
     return pb.RegisterParticipantRequest(name=name, connection=how, descriptors=scenario_files())
 
 
 async def listed(served: Served) -> list[pb.Participant]:
-    """All participants."""
     return list((await served.registry.ListParticipants(pb.ListParticipantsRequest())).participants)
 
 
-async def test_made_known_listed_changed_taken_out(served: Served) -> None:
-    """It has no lease; it is listed with its connection but for the values of headers; it is taken out as a whole."""
-    answer = await served.registry.RegisterParticipant(known(headers={"x-tenant": "quiet"}, capacity=5))
+async def test_add_list_update_remove(served: Served) -> None:
+    answer = await served.registry.RegisterParticipant(static_request(headers={"x-tenant": "quiet"}, capacity=5))
     assert not answer.HasField("lease_timeout")
     assert answer.participant.services == [SERVICE]
     (shown,) = await listed(served)
     assert shown == answer.participant
     assert (dict(shown.connection.headers), shown.connection.capacity) == ({"x-tenant": ""}, 5)
     assert "quiet" not in str(shown)
-    await served.registry.RegisterParticipant(known(target="dns:///bank.example:444"))
+    await served.registry.RegisterParticipant(static_request(target="dns:///bank.example:444"))
     assert [each.connection.target for each in await listed(served)] == ["dns:///bank.example:444"]
     for _ in range(2):
         await served.registry.DeregisterParticipant(pb.DeregisterParticipantRequest(name="bank"))
         assert await listed(served) == []
 
 
-async def test_one_name_for_both_kinds(served: Served) -> None:
-    """A sentence says which kind has the name; nothing is changed."""
+async def test_static_and_self_registering_participants_cannot_share_a_name(served: Served) -> None:
     await served.announce()
-    taken = await refused(served.registry.RegisterParticipant(known("steps")))
+    taken = await refused(served.registry.RegisterParticipant(static_request("steps")))
     assert (taken.code, taken.reason) == (Code.FAILED_PRECONDITION, "PARTICIPANT_KIND")
     whole = await refused(served.registry.DeregisterParticipant(pb.DeregisterParticipantRequest(name="steps")))
     assert (whole.code, whole.reason) == (Code.FAILED_PRECONDITION, "PARTICIPANT_KIND")
-    await served.registry.RegisterParticipant(known())
+    await served.registry.RegisterParticipant(static_request())
     announcing = pb.RegisterParticipantRequest(
         name="bank",
         services=[SERVICE],
@@ -63,9 +59,8 @@ async def test_one_name_for_both_kinds(served: Served) -> None:
     assert [each.name for each in await listed(served)] == ["bank", "steps"]
 
 
-async def test_every_fault_with_its_path(served: Served) -> None:
-    """All that is wrong with a request at once; a header's value isn't repeated."""
-    request = known(
+async def test_every_violation_is_reported_without_header_values(served: Served) -> None:
+    request = static_request(
         "Bank",
         target="unix:/run/bank",
         headers={
@@ -116,16 +111,16 @@ async def test_every_fault_with_its_path(served: Served) -> None:
         ({"target": "dns:///bank.example:0"}, ("connection.target",)),
     ],
 )
-async def test_faults_of_a_connection(served: Served, connection: dict[str, object], paths: tuple[str, ...]) -> None:
-    """What can't be is refused by its path before anything is read or called."""
-    refusal = await refused(served.registry.RegisterParticipant(known(**connection)))
+async def test_invalid_connection_is_refused(
+    served: Served, connection: dict[str, object], paths: tuple[str, ...]
+) -> None:
+    refusal = await refused(served.registry.RegisterParticipant(static_request(**connection)))
     assert (refusal.code, refusal.paths) == (Code.INVALID_ARGUMENT, paths)
 
 
-async def test_secrets_that_are_not_there(served: Served) -> None:
-    """A certificate or token that the coordinator can't read is a fault at once, not at the first call."""
+async def test_missing_secret_files_fail_at_registration(served: Served) -> None:
     tls = pb.TlsOptions(ca_file="ca.pem", client_certificate_file="me.pem", client_key_file="me.key")
-    refusal = await refused(served.registry.RegisterParticipant(known(tls=tls, token_file="token")))
+    refusal = await refused(served.registry.RegisterParticipant(static_request(tls=tls, token_file="token")))
     assert refusal.paths == (
         "connection.tls.ca_file",
         "connection.tls.client_certificate_file",
@@ -134,16 +129,14 @@ async def test_secrets_that_are_not_there(served: Served) -> None:
     )
 
 
-async def test_services_have_to_be_described(served: Served) -> None:
-    """A named service that nothing describes is a fault by its path."""
-    request = known()
+async def test_services_must_be_in_the_descriptors(served: Served) -> None:
+    request = static_request()
     request.services.extend([SERVICE, "a.B"])
     refusal = await refused(served.registry.RegisterParticipant(request))
     assert (refusal.code, refusal.paths) == (Code.INVALID_ARGUMENT, ("services[1]",))
 
 
-async def test_nobody_at_the_target(served: Served) -> None:
-    """Asked what it serves, a target that isn't there is a sentence with what gRPC says about it."""
+async def test_unreachable_target_is_reported(served: Served) -> None:
     request = pb.RegisterParticipantRequest(name="bank", connection=pb.StaticConnection(target="127.0.0.1:1"))
     refusal = await refused(served.registry.RegisterParticipant(request))
     assert (refusal.code, refusal.reason) == (Code.FAILED_PRECONDITION, "PARTICIPANT_NOT_DESCRIBED")

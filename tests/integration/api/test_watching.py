@@ -1,4 +1,4 @@
-"""`WatchSaga` over real gRPC: what is streamed, how a stream ends, and what it is refused with."""
+"""`WatchSaga`: messages, flow control and errors."""
 
 from __future__ import annotations
 
@@ -28,19 +28,16 @@ BOUND_S = 10
 def watch(
     served: Served, saga_id: str = "s-1", *, known: int = 0
 ) -> grpc.aio.UnaryStreamCall[pb.WatchSagaRequest, pb.WatchSagaResponse]:
-    """A stream of the saga's changes."""
     request = pb.WatchSagaRequest(saga_id=saga_id, known_write_count=known)
     return served.sagas.WatchSaga(request, timeout=BOUND_S)
 
 
 async def started(served: Served) -> None:
-    """One saga that goes on until the test ends it."""
     await served.register()
     await served.sagas.StartSaga(start_request("s-1"))
 
 
-async def test_a_saga_is_streamed_with_its_rows_to_its_end(served: Served) -> None:
-    """Each message is what `GetSaga` answers, and the last one is the end; a known count is not told again."""
+async def test_saga_is_streamed_until_it_ends(served: Served) -> None:
     await started(served)
     stream = watch(served)
     messages = aiter(stream)
@@ -55,8 +52,7 @@ async def test_a_saga_is_streamed_with_its_rows_to_its_end(served: Served) -> No
     assert [message.saga.write_count async for message in known] == [2]
 
 
-async def test_a_client_that_leaves_leaves_nothing_behind(served: Served) -> None:
-    """A stream that is cancelled, or whose deadline is over, ends at the coordinator, too."""
+async def test_cancelled_stream_is_cleaned_up(served: Served) -> None:
     await started(served)
     stream = watch(served)
     await stream.read()
@@ -68,8 +64,7 @@ async def test_a_client_that_leaves_leaves_nothing_behind(served: Served) -> Non
     await eventually(lambda: served.driving.watching == 0, what="the other one is gone with its deadline")
 
 
-async def test_a_client_that_does_not_read_is_sent_no_more_than_fits(served: Served) -> None:
-    """What a slow client hasn't taken waits at the engine, which keeps the newest only; gRPC's buffers are bounded."""
+async def test_slow_reader_gets_backpressure(served: Served) -> None:
     await started(served)
     stream = watch(served)
     await stream.read()
@@ -97,8 +92,9 @@ async def test_a_client_that_does_not_read_is_sent_no_more_than_fits(served: Ser
         (lambda: ValueError("a secret"), Code.INTERNAL, "COORDINATOR_FAULT"),
     ],
 )
-async def test_how_a_stream_is_refused(served: Served, error: Callable[[], Exception], code: Code, reason: str) -> None:
-    """Before and after its first message a stream ends with a reason, like every other call."""
+async def test_stream_errors_carry_a_reason(
+    served: Served, error: Callable[[], Exception], code: Code, reason: str
+) -> None:
     await started(served)
     stream = watch(served)
     await stream.read()
@@ -109,8 +105,7 @@ async def test_how_a_stream_is_refused(served: Served, error: Callable[[], Excep
         assert "secret" not in refusal.message
 
 
-async def test_what_is_wrong_with_a_request(served: Served) -> None:
-    """Malformed fields are named, and so is a saga that isn't there."""
+async def test_invalid_request_and_unknown_saga_are_refused(served: Served) -> None:
     refusal = await refused(watch(served, "a b", known=-1).read())
     assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
     assert refusal.paths == ("saga_id", "known_write_count")
@@ -118,10 +113,7 @@ async def test_what_is_wrong_with_a_request(served: Served) -> None:
     assert (missing.code, missing.reason, missing.resource) == (Code.NOT_FOUND, "SAGA_NOT_FOUND", "nobody")
 
 
-async def test_a_reader_that_does_not_read_does_not_hold_up_a_stop(
-    served: Served, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A stopping server counts answers that are on their way, not streams: they end with the engine or are cut off."""
+async def test_blocked_reader_does_not_delay_shutdown(served: Served, caplog: pytest.LogCaptureFixture) -> None:
     await started(served)
     await watch(served).read()
     await asyncio.wait_for(served.api.stop(60), BOUND_S)

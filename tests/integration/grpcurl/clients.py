@@ -1,4 +1,4 @@
-"""Runs grpcurl and `buf curl` as people do."""
+"""Runs grpcurl and `buf curl`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ BUF = Path(sys.executable).parent / "buf"
 
 
 async def run(program: Path, *arguments: str) -> str:
-    """What a program prints, errors included."""
     process = await asyncio.create_subprocess_exec(
         program, *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
@@ -26,24 +25,20 @@ async def run(program: Path, *arguments: str) -> str:
     return said.decode()
 
 
-async def by_grpcurl(program: Path, address: str, method: str, **request: object) -> Any:  # Any: JSON
-    """The answer to a request, as grpcurl prints it."""
+async def by_grpcurl(program: Path, address: str, method: str, **request: object) -> Any:
     return parsed(await run(program, "-plaintext", "-d", json.dumps(request), address, f"amends.v1.{method}"))
 
 
-async def by_buf(address: str, method: str, **request: object) -> Any:  # Any: JSON
-    """The answer to a request, as `buf curl` prints it."""
+async def by_buf(address: str, method: str, **request: object) -> Any:
     url = f"http://{address}/amends.v1.{method}"
     return parsed(await run(BUF, "curl", *_AS_GRPC, "--reflect", "-d", json.dumps(request), url))
 
 
 async def methods_by_buf(address: str) -> set[str]:
-    """The methods that `buf curl` finds."""
     return set((await run(BUF, "curl", *_AS_GRPC, "--list-methods", f"http://{address}")).split())
 
 
-def parsed(said: str) -> Any:  # Any: JSON
-    """What was printed, as JSON; a refusal or a complaint fails the test with its text."""
+def parsed(said: str) -> Any:
     try:
         return json.loads(said)
     except ValueError as error:

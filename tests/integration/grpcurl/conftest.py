@@ -1,4 +1,4 @@
-"""A real grpcurl for every test that asks for one."""
+"""Provides a real grpcurl."""
 
 from __future__ import annotations
 
@@ -14,5 +14,5 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="session")
 def grpcurl(request: pytest.FixtureRequest) -> Path:
-    """The program; built only if the run asked for these tests by their mark."""
+    """The grpcurl binary. It is built only if the run selects the `grpcurl` marker."""
     return find_grpcurl(asked_for="grpcurl" in str(request.config.getoption("markexpr")))

@@ -1,4 +1,4 @@
-"""Types of every shape that readers trip over, and payloads of them: those that can be shown, and those that can't."""
+"""Unusual protobuf types, with payloads that do and do not have a JSON form."""
 
 from __future__ import annotations
 
@@ -102,7 +102,6 @@ TEXT_THAT_IS_NONE = b"\x42\x04\x0a\x02\xff\xfe"
 
 @cache
 def odd_files() -> FileDescriptorSet:
-    """The files of these types, as protoc makes them, with all that they import, and those of the scenario."""
     with TemporaryDirectory() as folder:
         protos = Path(folder)
         (protos / "odd" / "v1").mkdir(parents=True)
@@ -118,14 +117,13 @@ def odd_files() -> FileDescriptorSet:
 
 
 def odd_definition() -> saga_definition_pb2.SagaDefinition:
-    """A definition whose input is of the oddest type."""
     definition = text_format.Parse(DEFINITION, saga_definition_pb2.SagaDefinition())
     definition.descriptors.CopyFrom(odd_files())
     return definition
 
 
 def odd(text: str) -> bytes:
-    """A payload that says this."""
+    """Serialize a payload given in text format."""
     schema = Schema(odd_files())
     payload = message_class(schema.message("odd.v1.Odd"))()
     text_format.Parse(text, payload, descriptor_pool=schema.pool)

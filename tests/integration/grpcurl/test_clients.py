@@ -1,4 +1,4 @@
-"""What real clients print: every payload as JSON, whoever comes and goes, and whatever else stands beside it."""
+"""Real reflection clients can print every payload as JSON."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ MANY = 50
 
 
 async def start_odd_sagas(coordinator: Inside, payloads: dict[str, bytes]) -> None:
-    """A saga for each of these inputs, with its name as id; they wait for a participant that never comes."""
     request = saga_service_pb2.RegisterSagaDefinitionRequest(definition=odd_definition())
     await coordinator.sagas.RegisterSagaDefinition(request)
     for name, payload in payloads.items():
@@ -30,36 +29,34 @@ async def start_odd_sagas(coordinator: Inside, payloads: dict[str, bytes]) -> No
         await coordinator.sagas.StartSaga(start)
 
 
-def are_all_there(listed: Any) -> None:  # Any: JSON
-    """One bad payload hides no other: each is shown as what it can be shown as."""
+def assert_all_listed(listed: Any) -> None:
     types = {saga["sagaId"]: saga["input"]["@type"] for saga in listed["sagas"]}
     assert {name for name, shown in types.items() if shown == BYTES} == {*AS_BYTES, "text-that-is-none"}
     assert {name for name, shown in types.items() if shown == "type.googleapis.com/odd.v1.Odd"} == {*SHOWN}
 
 
 def odd_payloads() -> dict[str, bytes]:
-    """All of them by name, but for the one that buf can't bear."""
     texts = {name: odd(text) for name, text in (SHOWN | AS_BYTES).items()}
     return texts | {"text-that-is-none": TEXT_THAT_IS_NONE}
 
 
-async def test_buf_curl_finds_every_method_and_shows_every_payload(tmp_path: Path) -> None:
-    """L2: a client of reflection v1 that is not grpcurl lists, asks, and prints whatever payloads there are."""
+async def test_buf_curl_lists_methods_and_prints_every_payload(tmp_path: Path) -> None:
+    """Covers L2."""
     async with inside(tmp_path) as coordinator:
         found = await methods_by_buf(coordinator.address)
         assert {"amends.v1.SagaService/GetSaga", "grpc.health.v1.Health/Check"} <= found
         await start_odd_sagas(coordinator, odd_payloads())
-        are_all_there(await by_buf(coordinator.address, "SagaService/ListSagas"))
+        assert_all_listed(await by_buf(coordinator.address, "SagaService/ListSagas"))
         got = await by_buf(coordinator.address, "SagaService/GetSaga", saga_id="any-in-any")
         assert got["saga"]["input"]["any"]["value"] == {"@type": "type.googleapis.com/odd.v1.Odd", "name": "n"}
 
 
 @pytest.mark.grpcurl
-async def test_grpcurl_shows_every_payload_and_spoils_none(grpcurl: Path, tmp_path: Path) -> None:
-    """L2: the same with grpcurl, which also shows what is beside an inner type that nobody knows."""
+async def test_grpcurl_prints_every_payload(grpcurl: Path, tmp_path: Path) -> None:
+    """Covers L2."""
     async with inside(tmp_path) as coordinator:
         await start_odd_sagas(coordinator, odd_payloads())
-        are_all_there(await by_grpcurl(grpcurl, coordinator.address, "SagaService/ListSagas"))
+        assert_all_listed(await by_grpcurl(grpcurl, coordinator.address, "SagaService/ListSagas"))
         await start_odd_sagas(coordinator, {"nowhere": odd('name: "n" ' + NOWHERE)})
         got = await by_grpcurl(grpcurl, coordinator.address, "SagaService/GetSaga", saga_id="nowhere")
         assert got["saga"]["input"]["name"] == "n"
@@ -67,11 +64,8 @@ async def test_grpcurl_shows_every_payload_and_spoils_none(grpcurl: Path, tmp_pa
 
 
 @pytest.mark.grpcurl
-async def test_payloads_stay_readable_whoever_comes_and_goes(grpcurl: Path, tmp_path: Path) -> None:
-    """A saga reads the same before its participant was ever seen, while it is there, when it has gone, when the file of
-    its types has them no more, and after a restart of the coordinator.
-    """
-    seen: list[Any] = []  # Any: JSON
+async def test_payloads_stay_readable_across_participant_changes_and_restarts(grpcurl: Path, tmp_path: Path) -> None:
+    seen: list[Any] = []
 
     async def look(coordinator: Inside) -> None:
         got = await by_grpcurl(grpcurl, coordinator.address, "SagaService/GetSaga", saga_id="plain")
@@ -98,7 +92,6 @@ async def test_payloads_stay_readable_whoever_comes_and_goes(grpcurl: Path, tmp_
 
 
 def team_files(number: int) -> FileDescriptorSet:
-    """The files of one of many teams, whose types have the same names in other packages."""
     file = FileDescriptorProto(name=f"team_{number}/v1/work.proto", package=f"team_{number}.v1", syntax="proto3")
     for name in ("WorkRequest", "WorkResponse"):
         kind = FieldDescriptorProto.TYPE_STRING
@@ -109,7 +102,6 @@ def team_files(number: int) -> FileDescriptorSet:
 
 
 def team(number: int) -> registry_service_pb2.RegisterParticipantRequest:
-    """Announces one of many participants."""
     instance = registry_service_pb2.ParticipantInstance(instance_id="i-1", address="127.0.0.1:1")
     return registry_service_pb2.RegisterParticipantRequest(
         name=f"team-{number}",
@@ -120,8 +112,7 @@ def team(number: int) -> registry_service_pb2.RegisterParticipantRequest:
 
 
 @pytest.mark.grpcurl
-async def test_the_types_of_many_participants_are_told_apart(grpcurl: Path, tmp_path: Path) -> None:
-    """Fifty participants: the first, one in the middle and the last are described, each with its own fields."""
+async def test_types_of_many_participants_stay_distinct(grpcurl: Path, tmp_path: Path) -> None:
     async with inside(tmp_path) as coordinator:
         for number in range(MANY):
             await coordinator.registry.RegisterParticipant(team(number))
@@ -136,14 +127,13 @@ async def test_the_types_of_many_participants_are_told_apart(grpcurl: Path, tmp_
 
 
 @pytest.mark.grpcurl
-async def test_other_content_under_a_known_name_is_refused_in_a_sentence(grpcurl: Path, tmp_path: Path) -> None:
-    """Nobody sees a payload through the wrong type: who comes second hears which file, at whom, and what to do."""
+async def test_descriptor_conflict_is_explained(grpcurl: Path, tmp_path: Path) -> None:
     async with inside(tmp_path) as coordinator:
         await coordinator.registry.RegisterParticipant(team(1))
-        contrary = team(1)
-        contrary.name = "others"
-        contrary.descriptors.file[0].message_type[0].field[0].number = 99
-        arguments = ("-plaintext", "-d", MessageToJson(contrary), coordinator.address)
+        conflicting = team(1)
+        conflicting.name = "others"
+        conflicting.descriptors.file[0].message_type[0].field[0].number = 99
+        arguments = ("-plaintext", "-d", MessageToJson(conflicting), coordinator.address)
         said = await run(grpcurl, *arguments, "amends.v1.RegistryService/RegisterParticipant")
         assert "Code: FailedPrecondition" in said
         assert (

@@ -1,4 +1,4 @@
-"""A payload that readers can't turn into JSON is shown as bytes, and everything beside it as ever."""
+"""A payload without a JSON form is returned as bytes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="module")
 def definition() -> CompiledDefinition:
-    """The definition whose input is of the oddest type."""
     resolved = resolve(odd_definition())
     stored = StoredDefinition(
         name=resolved.name,
@@ -35,21 +34,20 @@ def definition() -> CompiledDefinition:
 
 
 def shown_with(payload: bytes, definition: CompiledDefinition) -> Saga:
-    """A saga with this input, as people see it."""
     stored = failed_saga(compiled_errand())
     saga = replace(stored.saga, input=payload, output=None, plan=definition.plan, intents=(), dead_letters=())
     return show_as_bytes(saga_summary(replace(stored, saga=saga), definition), definition)
 
 
 @pytest.mark.parametrize("name", SHOWN)
-def test_what_json_has_words_for_is_shown(name: str, definition: CompiledDefinition) -> None:
-    """L2: recursion, groups, extensions, an `Any` in an `Any`: none of it is hidden from people."""
+def test_json_compatible_payload_is_unchanged(name: str, definition: CompiledDefinition) -> None:
+    """Covers L2."""
     assert shown_with(odd(SHOWN[name]), definition).input.type_url == "type.googleapis.com/odd.v1.Odd"
 
 
 @pytest.mark.parametrize("name", AS_BYTES)
-def test_what_json_has_no_words_for_is_shown_as_bytes(name: str, definition: CompiledDefinition) -> None:
-    """L2: a payload that spoils the whole answer for its reader is bytes, and says of which type they should be."""
+def test_json_incompatible_payload_is_shown_as_bytes(name: str, definition: CompiledDefinition) -> None:
+    """Covers L2."""
     payload = odd(AS_BYTES[name])
     shown, raw = shown_with(payload, definition).input, BytesValue()
     assert shown.type_url == "type.googleapis.com/odd.v1.Odd/google.protobuf.BytesValue"
@@ -58,11 +56,10 @@ def test_what_json_has_no_words_for_is_shown_as_bytes(name: str, definition: Com
 
 
 @pytest.mark.parametrize("payload", [b"\xff", TEXT_THAT_IS_NONE, b"\x42\x02\x22\x00"])
-def test_what_is_no_message_is_shown_as_bytes(payload: bytes, definition: CompiledDefinition) -> None:
-    """L2: broken bytes, text that is none, a required field that is missing."""
+def test_unparsable_payload_is_shown_as_bytes(payload: bytes, definition: CompiledDefinition) -> None:
+    """Covers L2."""
     assert shown_with(payload, definition).input.TypeName() == "google.protobuf.BytesValue"
 
 
-def test_an_inner_type_that_nobody_knows_hides_nothing(definition: CompiledDefinition) -> None:
-    """grpcurl shows the bytes of that one field and everything else as it is."""
+def test_unknown_nested_any_type_is_unchanged(definition: CompiledDefinition) -> None:
     assert shown_with(odd(NOWHERE), definition).input.TypeName() == "odd.v1.Odd"

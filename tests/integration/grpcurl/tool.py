@@ -1,4 +1,4 @@
-"""Where a real grpcurl comes from: AMENDS_GRPCURL, the PATH, or a build in the checkout, made on demand where Go is."""
+"""Finds grpcurl through AMENDS_GRPCURL or PATH, or builds it with Go."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ import pytest
 
 from tests.conftest import CHECKOUT
 
-NOT_TESTED = "what people see with grpcurl (docs/grpcurl.md) was not tested"
+NOT_TESTED = "grpcurl tests skipped"
 BUILT = CHECKOUT / ".tools" / "bin" / "grpcurl"
 BUILD_BOUND_S = 500.0
 
 
 def find_grpcurl(*, asked_for: bool) -> Path:
-    """The program. Where there is none it is built if `asked_for` and Go is there; else the test is skipped."""
+    """Return grpcurl's path. If it is missing, build it when `asked_for`, otherwise skip the test."""
     named = os.environ.get("AMENDS_GRPCURL")
     if named:
         if shutil.which(named) is None:
-            pytest.fail(f"AMENDS_GRPCURL is {named}, and that is no program; correct it or unset it")
+            pytest.fail(f"AMENDS_GRPCURL is {named}, which is not executable; correct it or unset it")
         return Path(named).absolute()
     found = shutil.which("grpcurl")
     if found is not None:
@@ -38,13 +38,13 @@ def find_grpcurl(*, asked_for: bool) -> Path:
 
 
 def prints_as_the_page(grpcurl: Path) -> bool:
-    """Whether it is one of 1.9: those before it lay out what is in an `Any` in another way."""
+    """Return whether grpcurl is 1.9 or later. Earlier versions print `Any` differently."""
     said = subprocess.run([grpcurl, "-version"], check=True, capture_output=True, text=True)
     return re.search(r"\bv?1\.[0-8]\.", said.stdout + said.stderr) is None
 
 
 def _build() -> None:
-    """Build it as `make grpcurl` does; two test runs don't build at once."""
+    """Run `make grpcurl` under a lock that excludes concurrent test runs."""
     if shutil.which("go") is None:
         pytest.skip(f"{NOT_TESTED}: there is neither grpcurl nor Go to build it")
     BUILT.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Runs commands of `amends` in a process of their own, one after the other: a list in, what each said out, as JSON."""
+"""Runs `amends` commands from a JSON list on stdin and prints their exit codes and output as JSON."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from amends.cli.app import app
 
 
 def main() -> None:
-    """Read the lists of arguments, run them, and write exit codes and outputs."""
     runs = [CliRunner().invoke(app, arguments) for arguments in json.load(sys.stdin)]
     json.dump([[run.exit_code, run.output] for run in runs], sys.stdout)
 

@@ -1,8 +1,5 @@
-"""`make trace-demo`: three orders of the shop as a tracing backend sees them.
-
-One goes through, one is undone, and one survives a coordinator that is killed in the middle. Coordinator and services
-are processes that export to a receiver in this one. The ledger says which spans there have to be: one for each saga and
-one for each attempt of each call; the receiver says which there are, and under which others they hang.
+"""`make trace-demo`: prints the traces of a committed order, a compensated order and one that survives a crash. The
+received spans are checked against the attempts in the ledger.
 """
 
 from __future__ import annotations
@@ -44,8 +41,6 @@ DIRECTIONS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trace:
-    """One saga's spans, and what is wrong with them."""
-
     saga_id: str
     spans: Sequence[Span]
     missing: Sequence[str]
@@ -53,12 +48,11 @@ class Trace:
 
     @property
     def trace_ids(self) -> set[str]:
-        """Of its spans; one if it is whole."""
         return {span.trace_id for span in self.spans}
 
 
 def trace_of(saga: Saga, sink: Receiver) -> Trace:
-    """What has arrived of a saga, held against the ledger's own rows."""
+    """Compare a saga's received spans with its ledger rows."""
     about = [span for span in sink.spans if span.attributes.get("amends.saga.id") == saga.saga_id]
     known = {span.span_id for span in about}
     wanted = {
@@ -78,7 +72,7 @@ def _attempt(span: Span) -> str:
 
 
 async def arrived(saga: Saga, sink: Receiver) -> Trace:
-    """A saga's trace once it is whole, or as it is when the bound is over."""
+    """Wait until a saga's trace is complete or the timeout expires."""
     end_s = asyncio.get_running_loop().time() + ARRIVAL_BOUND_S
     while True:
         trace = trace_of(saga, sink)
@@ -89,16 +83,15 @@ async def arrived(saga: Saga, sink: Receiver) -> Trace:
 
 
 def as_tree(trace: Trace) -> Tree:
-    """The spans as they hang under each other, with where they were made and how long they took."""
     tree = Tree(f"[bold]trace {' '.join(sorted(trace.trace_ids))}[/] of {trace.saga_id}")
-    _hang(tree, [span for span in trace.spans if span.name.startswith("saga ")], trace.spans)
+    _add_children(tree, [span for span in trace.spans if span.name.startswith("saga ")], trace.spans)
     return tree
 
 
-def _hang(branch: Tree, spans: Sequence[Span], all_spans: Sequence[Span]) -> None:
+def _add_children(branch: Tree, spans: Sequence[Span], all_spans: Sequence[Span]) -> None:
     for span in sorted(spans, key=lambda each: each.start_ns):
-        twig = branch.add(_line(span))
-        _hang(twig, [each for each in all_spans if each.parent_id == span.span_id], all_spans)
+        child = branch.add(_line(span))
+        _add_children(child, [each for each in all_spans if each.parent_id == span.span_id], all_spans)
 
 
 def _line(span: Span) -> str:
@@ -113,7 +106,6 @@ def _line(span: Span) -> str:
 
 
 async def run(console: Console) -> int:
-    """Play the orders, show their traces; the exit code."""
     async with receiver() as sink:
         os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"] = f"http://{sink.address}"
         async with fresh_stage() as stage:

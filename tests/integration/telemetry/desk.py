@@ -1,9 +1,9 @@
-"""A coordinator with something to be alarmed at: every metric has been counted, and one saga needs a person."""
+"""A coordinator that has recorded every metric and has one dead letter."""
 
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -32,7 +32,6 @@ SOON = Retry(
     initial_delay=timedelta(milliseconds=5),
     maximum_delay=timedelta(milliseconds=5),
     maximum_refusal_count=1,
-    total_timeout=timedelta(milliseconds=100),
 )
 STUCK = "order-1043"
 """The saga whose compensation was refused."""
@@ -40,15 +39,13 @@ STUCK = "order-1043"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Desk:
-    """The coordinator, its page's port, its participant, and the open dead letter of `STUCK`."""
-
     coordinator: Inside
     participant: RawSteps
     page_port: int
     letter: str
 
     async def retry(self) -> None:
-        """Settle the dead letter: the compensation succeeds now."""
+        """Retry the dead letter, which now succeeds."""
         self.participant.plan["a/compensation"] = [Reply()]
         desk = operator_service_pb2_grpc.OperatorServiceStub(self.coordinator.channel)
         request = operator_service_pb2.RetryDeadLetterRequest(dead_letter_id=self.letter, reason="mended")
@@ -57,12 +54,13 @@ class Desk:
 
 @asynccontextmanager
 async def desk(data: Path) -> AsyncGenerator[Desk]:
-    """A saga that committed, one that was compensated, one that ended unproven, one that is stuck, a refused start."""
+    """Produce a committed, a compensated, an unproven and a dead-lettered saga, and a refused start."""
     page_port = free_port()
     settings: dict[str, object] = {
         "prometheus_port": page_port,
         "metrics_interval_s": 0.1,
         "participant_lease_s": 3_600,
+        "connect_gate_s": 20,
     }
     async with inside(data, **settings) as coordinator, raw_steps() as participant:
         await coordinator.announce("steps", participant.address)
@@ -83,6 +81,6 @@ async def desk(data: Path) -> AsyncGenerator[Desk]:
 
 
 async def run(coordinator: Inside, saga_id: str, *names: str) -> None:
-    """Run one saga, of the steps "a" and "b" unless others are named, to its end or until it needs a person."""
-    saga = steps(*(names or ("a", "b")), retry=SOON, undo_retry=SOON, by_key=bool(names))
+    retry = replace(SOON, total_timeout=timedelta(milliseconds=100)) if names else SOON
+    saga = steps(*(names or ("a", "b")), retry=retry, undo_retry=retry, by_key=bool(names))
     await coordinator.client.run(saga, ScenarioInput(amount=1), saga_id=saga_id, timeout=BOUND)

@@ -1,4 +1,4 @@
-"""Reads the page that a coordinator serves for Prometheus, as Prometheus reads it."""
+"""Scrapes a coordinator's Prometheus endpoint."""
 
 from __future__ import annotations
 
@@ -21,17 +21,14 @@ SCOPE = "otel_scope_"
 
 
 async def page_at(port: int) -> Page:
-    """What the page on a loopback port says now."""
     return await asyncio.to_thread(_read, port)
 
 
 def value(page: Page, name: str, **labels: str) -> float:
-    """One value; 0 where there is no such series."""
     return page.get((name, frozenset(labels.items())), 0.0)
 
 
 def free_port() -> int:
-    """A port that nobody has just now."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port: int = probe.getsockname()[1]
         return port

@@ -1,4 +1,4 @@
-"""What deploy/ asks Prometheus: the alerts, the dashboard's queries, and of which series and labels each speaks."""
+"""Extracts the PromQL queries of the alerts and the dashboard in deploy/."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ALERTS = DEPLOY / "alerts.yaml"
 ALERTS_TEST = DEPLOY / "alerts_test.yaml"
 DASHBOARD = DEPLOY / "grafana" / "amends.json"
 
-GIVEN = frozenset({"job", "instance", "le"})
+PROMETHEUS_LABELS = frozenset({"job", "instance", "le"})
 """Labels that Prometheus itself puts on a series."""
 
 _ALERT = re.compile(r"^      - alert: (?P<name>\w+)\n(?P<body>(?:^(?:        .*)?\n)+)", re.MULTILINE)
@@ -30,8 +30,6 @@ _GROUPED = re.compile(r"\b(?:by|on|group_left) \((?P<labels>[\w, ]*)\)")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alert:
-    """One rule of alerts.yaml."""
-
     name: str
     expression: str
     runbook: str
@@ -39,7 +37,7 @@ class Alert:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Asked:
-    """What a query asks of: names of series, the labels that it names, and the values it wants some to have."""
+    """The series, labels and label values that a query uses."""
 
     series: frozenset[str]
     labels: frozenset[str]
@@ -47,7 +45,7 @@ class Asked:
 
 
 def alerts(text: str) -> list[Alert]:
-    """The rules in a file that is written as alerts.yaml is; promtool judges whether it is YAML."""
+    """Parse rules laid out like alerts.yaml. promtool validates the YAML itself."""
     found: list[Alert] = []
     for rule in _ALERT.finditer(text):
         expression, runbook = _EXPRESSION.search(rule["body"]), _RUNBOOK.search(rule["body"])
@@ -59,23 +57,22 @@ def alerts(text: str) -> list[Alert]:
 
 
 def dashboard_queries() -> Iterator[str]:
-    """The dashboard's queries, with Grafana's variables filled in as Grafana does."""
-    panel: dict[str, Any]  # Any: as JSON has it
+    """Yield the dashboard's queries with Grafana's variables substituted."""
+    panel: dict[str, Any]
     for panel in json.loads(DASHBOARD.read_text("utf-8"))["panels"]:
         for target in panel.get("targets", ()):
             yield target["expr"].replace("$__rate_interval", "1m").replace("$job", ".*")
 
 
 def asked(query: str) -> Asked:
-    """What a query speaks of. Alternatives of a pattern count one by one; labels that Prometheus gives are left out."""
     series = {found["name"] for found in _SERIES.finditer(query)}
     matchers = [match for found in _SERIES.finditer(query) for match in _MATCHER.finditer(found["matchers"] or "")]
     grouped = {label.strip() for found in _GROUPED.finditer(query) for label in found["labels"].split(",")}
-    labels = ({match["label"] for match in matchers} | grouped) - GIVEN - {""}
+    labels = ({match["label"] for match in matchers} | grouped) - PROMETHEUS_LABELS - {""}
     values = {
         (match["label"], value)
         for match in matchers
-        if match["label"] not in GIVEN
+        if match["label"] not in PROMETHEUS_LABELS
         for value in match["value"].split("|")
     }
     return Asked(series=frozenset(series), labels=frozenset(labels), values=frozenset(values))

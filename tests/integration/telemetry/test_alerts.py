@@ -1,4 +1,4 @@
-"""The alerts do what they say, speak only of what is exported, and each has a runbook whose commands work."""
+"""Alerts and the dashboard use exported metrics, and each alert has a working runbook."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ pytestmark = pytest.mark.telemetry
 
 PROMTOOL_BOUND_S = 60
 RUNBOOKS = CHECKOUT / "docs" / "guides" / "alerts.md"
-NOT_JUDGED = "the alert rules were not judged: there is no promtool on the PATH (Debian's package prometheus has it)"
-NOT_SCRAPED = "no real Prometheus has read the page: there is none on the PATH (Debian's package prometheus)"
+NO_PROMTOOL = "promtool is not installed (Debian package: prometheus)"
+NO_PROMETHEUS = "Prometheus is not installed (Debian package: prometheus)"
 CHANGES = {"retry", "resolve", "run-now"}
 
 
@@ -49,36 +49,31 @@ class Runbook:
     text: str
 
     def blocks(self, language: str) -> Iterator[str]:
-        """Its blocks of code in one language."""
         for found in re.finditer(rf"^```{language}\n(.*?)^```$", self.text, re.MULTILINE | re.DOTALL):
             yield found[1]
 
 
 def runbooks() -> list[Runbook]:
-    """Every runbook."""
     sections = re.split(r"^(?=##+ )", RUNBOOKS.read_text("utf-8"), flags=re.MULTILINE)
     titled = ((re.match(r"## (Amends\w+)\n", section), section) for section in sections)
     return [Runbook(name=title[1], text=section) for title, section in titled if title is not None]
 
 
 def promtool(*arguments: str) -> None:
-    """Run promtool, where it is."""
     program = shutil.which("promtool")
     if program is None:
-        pytest.skip(NOT_JUDGED)
+        pytest.skip(NO_PROMTOOL)
     done = subprocess.run([program, *arguments], capture_output=True, text=True, check=False, timeout=PROMTOOL_BOUND_S)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_rules_do_what_they_say() -> None:
-    """`compensation_failed` fires and ends with the repair; so does every other alert, by Prometheus's own judge."""
+def test_alert_rules_pass_their_promtool_tests() -> None:
     promtool("test", "rules", str(ALERTS_TEST))
     text = ALERTS_TEST.read_text("utf-8")
     assert {alert.name for alert in alerts(ALERTS.read_text("utf-8"))} == set(re.findall(r"alertname: (\w+)", text))
 
 
-def test_the_dashboard_asks_in_promql(tmp_path: Path) -> None:
-    """Every query of the dashboard, and Prometheus's own configuration."""
+def test_dashboard_queries_and_prometheus_config_are_valid(tmp_path: Path) -> None:
     rules = [{"record": f"panel:{number}", "expr": query} for number, query in enumerate(dashboard_queries())]
     written = tmp_path / "dashboard.yaml"
     written.write_text(json.dumps({"groups": [{"name": "dashboard", "rules": rules}]}))
@@ -87,7 +82,7 @@ def test_the_dashboard_asks_in_promql(tmp_path: Path) -> None:
 
 
 def faults(query: str, page: Page) -> Iterator[str]:
-    """What a query asks for that the page doesn't have, and values that no label of ours can have."""
+    """Yield the series, labels and values that a query uses but the coordinator does not export."""
     wanted = asked(query)
     exported = {name for name, _ in page}
     labels = {label for name, pairs in page if name in wanted.series for label, _ in pairs}
@@ -100,7 +95,6 @@ def faults(query: str, page: Page) -> Iterator[str]:
 
 
 async def page_with_everything(port: int) -> Page:
-    """The page once every metric that has a name is on it."""
     metrics = {text.replace(".", "_") for name, text in vars(names).items() if name.startswith("METRIC_")}
 
     def missing(page: Page) -> set[str]:
@@ -111,10 +105,7 @@ async def page_with_everything(port: int) -> Page:
     return page
 
 
-async def test_every_query_is_about_what_is_exported(tmp_path: Path) -> None:
-    """Names and labels in alerts and dashboard are those of a real coordinator's page; and nothing that it exports is
-    left off the dashboard.
-    """
+async def test_queries_and_exported_metrics_cover_each_other(tmp_path: Path) -> None:
     async with desk(tmp_path) as scene:
         page = await page_with_everything(scene.page_port)
     queries = [*dashboard_queries(), *(alert.expression for alert in alerts(ALERTS.read_text("utf-8")))]
@@ -131,7 +122,6 @@ async def test_every_query_is_about_what_is_exported(tmp_path: Path) -> None:
 
 
 def labels_on(page: Page) -> dict[str, set[str]]:
-    """The labels of each of our metrics that has some, by its name without unit and suffix."""
     metrics = sorted(
         (text.replace(".", "_") for name, text in vars(names).items() if name.startswith("METRIC_")), key=len
     )
@@ -147,7 +137,7 @@ def _metric(series: str) -> str:
     return re.sub(r"_(bucket|sum|count)$", "", series)
 
 
-def test_every_alert_has_its_runbook() -> None:
+def test_every_alert_has_a_runbook() -> None:
     """Alerts and runbooks match one to one, and each runbook has a command to run."""
     rules, pages = alerts(ALERTS.read_text("utf-8")), runbooks()
     assert [rule.name for rule in rules] == [page.name for page in pages]
@@ -156,20 +146,19 @@ def test_every_alert_has_its_runbook() -> None:
         assert [*page.blocks("sh"), *page.blocks("sql")], f"{rule.name} has no command"
 
 
-async def test_the_runbooks_commands_work(tmp_path: Path) -> None:
-    """Each command of each runbook, as it stands there, at a coordinator with a saga that is stuck."""
+async def test_runbook_commands_work(tmp_path: Path) -> None:
     async with desk(tmp_path) as scene:
         commands = [line for runbook in runbooks() for block in runbook.blocks("sh") for line in block.splitlines()]
         ours = [*dict.fromkeys(command for command in commands if command.startswith("amends "))]
         assert ours
-        await try_ours(ours, scene)
+        await run_amends_commands(ours, scene)
         for command in dict.fromkeys(command for command in commands if command not in ours):
-            await try_other(command, scene)
+            await run_shell_command(command, scene)
         await asyncio.to_thread(try_statements, tmp_path / "ledger.db")
 
 
-async def try_ours(commands: list[str], scene: Desk) -> None:
-    """Commands of `amends`. Looking must succeed; what changes something may be refused: another runbook did it."""
+async def run_amends_commands(commands: list[str], scene: Desk) -> None:
+    """Run `amends` commands. A change may be refused because another runbook already made it."""
     arguments = [shlex.split(filled_in(command, scene))[1:] for command in commands]
     running = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.integration.telemetry.commands"),
@@ -183,8 +172,7 @@ async def try_ours(commands: list[str], scene: Desk) -> None:
         assert exit_code == 0 or (changes and exit_code == 1), f"{command}\n{output}"
 
 
-async def try_other(command: str, scene: Desk) -> None:
-    """A command of another program, where there is that."""
+async def run_shell_command(command: str, scene: Desk) -> None:
     if shutil.which(command.split()[0]) is None:
         return
     running = await asyncio.create_subprocess_shell(
@@ -195,26 +183,22 @@ async def try_other(command: str, scene: Desk) -> None:
 
 
 def filled_in(command: str, scene: Desk) -> str:
-    """A command with what a reader puts in place of its capitals, and where this coordinator is."""
     given = command.replace("LETTER", scene.letter).replace("ID", STUCK)
     given = given.replace("localhost:7070", scene.coordinator.address)
     return given.replace("localhost:9464", f"localhost:{scene.page_port}")
 
 
 def try_statements(ledger: Path) -> None:
-    """Every statement, on SQLite."""
     with closing(sqlite3.connect(f"file:{ledger}?mode=ro", uri=True)) as connection:
         for statement in statements():
             connection.execute(statement).fetchall()
 
 
 def statements() -> list[str]:
-    """All statements of all runbooks."""
     return [statement for runbook in runbooks() for statement in runbook.blocks("sql")]
 
 
-def test_the_runbooks_statements_work_on_postgresql(postgres_ledger: str) -> None:
-    """The same statements, on the other database."""
+def test_runbook_sql_works_on_postgresql(postgres_ledger: str) -> None:
     assert statements()
     with psycopg.connect(postgres_ledger) as connection:
         for statement in statements():
@@ -222,11 +206,11 @@ def test_the_runbooks_statements_work_on_postgresql(postgres_ledger: str) -> Non
 
 
 @asynccontextmanager
-async def prometheus(folder: Path, target_port: int) -> AsyncGenerator[Callable[[str], Any]]:  # Any: JSON
-    """A real Prometheus with our rules that reads a page every second; what is yielded asks its API."""
+async def prometheus(folder: Path, target_port: int) -> AsyncGenerator[Callable[[str], Any]]:
+    """Run Prometheus with our rules and yield a function that queries its API."""
     program = shutil.which("prometheus")
     if program is None:
-        pytest.skip(NOT_SCRAPED)
+        pytest.skip(NO_PROMETHEUS)
     port = free_port()
     text = (DEPLOY / "prometheus.yaml").read_text("utf-8").replace("15s", "1s")
     text = text.replace("localhost:9464", f"127.0.0.1:{target_port}")
@@ -238,7 +222,7 @@ async def prometheus(folder: Path, target_port: int) -> AsyncGenerator[Callable[
             program, *map(str, places), "--web.listen-address", f"127.0.0.1:{port}", stdout=said, stderr=said
         )
 
-    def ask(path: str) -> Any:  # Any: JSON
+    def ask(path: str) -> Any:
         with urlopen(f"http://127.0.0.1:{port}/api/v1/{path}", timeout=10) as answer:
             return json.load(answer)["data"]
 
@@ -249,10 +233,7 @@ async def prometheus(folder: Path, target_port: int) -> AsyncGenerator[Callable[
         await process.wait()
 
 
-async def test_a_real_prometheus_reads_fires_and_is_calmed(tmp_path: Path) -> None:
-    """It reads the page under the names that are asked for; the alerts of a stuck saga fire, and end when a person has
-    settled it.
-    """
+async def test_real_prometheus_fires_and_resolves_alerts(tmp_path: Path) -> None:
     wanted = {"AmendsCompensationFailed", "AmendsDeadLetterOpen"}
     folder = tmp_path / "prometheus"
     folder.mkdir()

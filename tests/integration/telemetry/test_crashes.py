@@ -1,4 +1,4 @@
-"""A trace stays whole whatever was killed in between: the ledger has every attempt, and the ids are computed anew."""
+"""Traces stay complete when the coordinator is killed."""
 
 from __future__ import annotations
 
@@ -26,14 +26,13 @@ BOUND = timedelta(seconds=60)
 
 
 async def whole_trace(stage: Scene, sink: Receiver) -> list[Span]:
-    """The saga's trace, once it has as many spans as the ledger has attempts, and the saga's own."""
     async with SagaClient(stage.coordinator.address) as client:
         saga = await client.get("order-1")
     return await sink.trace("order-1", span_count=1 + sum(len(intent.attempts) for intent in saga.intents))
 
 
-def carried(spans: list[Span]) -> list[str]:
-    """The attempts that were sent, numbered anew: at first the participant may not have announced itself yet."""
+def sent_attempts(spans: list[Span]) -> list[str]:
+    """Renumber the attempts that were sent: early ones may precede the participant's registration."""
     numbers: Counter[str] = Counter()
     found: list[str] = []
     for attempt in attempts_of(spans):
@@ -48,8 +47,7 @@ def _begun(stage: Scene, count: int) -> bool:
     return len(stage.journal.begun("b")) == count
 
 
-async def test_spans_that_a_killed_process_took_with_it_are_emitted_again(tmp_path: Path) -> None:
-    """A saga that ended just before its coordinator was killed is seen once the next one is there."""
+async def test_spans_lost_in_a_crash_are_replayed(tmp_path: Path) -> None:
     saga = steps("a", "b")
     # Nobody listens at first: so the spans are still in the queue when the process is killed.
     async with receiver() as sink, absent() as closed, scene(tmp_path, AMENDS_OTLP_ENDPOINT=closed) as stage:
@@ -62,11 +60,10 @@ async def test_spans_that_a_killed_process_took_with_it_are_emitted_again(tmp_pa
         await stage.coordinator.start()
         spans = await whole_trace(stage, sink)
     assert_whole(spans, "order-1")
-    assert carried(spans) == ["a/action#1 succeeded", "b/action#1 rejected", "a/compensation#1 succeeded"]
+    assert sent_attempts(spans) == ["a/action#1 succeeded", "b/action#1 rejected", "a/compensation#1 succeeded"]
 
 
-async def test_a_saga_whose_coordinator_was_killed_twice_is_one_trace(tmp_path: Path) -> None:
-    """Every attempt of every incarnation is in it, and each incarnation is named."""
+async def test_saga_is_one_trace_across_two_crashes(tmp_path: Path) -> None:
     saga = steps("a", "b", attempt_timeout=timedelta(seconds=30))
     async with receiver() as sink, scene(tmp_path, AMENDS_OTLP_ENDPOINT=f"http://{sink.address}") as stage:
         stage.script(b=["hold", "hold", "ok"])
@@ -80,7 +77,7 @@ async def test_a_saga_whose_coordinator_was_killed_twice_is_one_trace(tmp_path: 
             assert isinstance(await client.handle(saga, "order-1").wait(BOUND), Committed)
         spans = await whole_trace(stage, sink)
     assert_whole(spans, "order-1")
-    assert carried(spans) == [
+    assert sent_attempts(spans) == [
         "a/action#1 succeeded", "b/action#1 unknown", "b/action#2 unknown", "b/action#3 succeeded",
     ]  # fmt: skip
     nodes = [span["amends.node"] for span in spans if span.attributes.get("amends.step") == "b"]

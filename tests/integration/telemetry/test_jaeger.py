@@ -1,7 +1,4 @@
-"""A real Jaeger, behind a real collector with deploy/collector.yaml: it has the trace that the participants were told.
-
-Jaeger's one program is both: with our file it is the collector, and with another one the store and its query API.
-"""
+"""Exports to a real Jaeger. One instance runs deploy/collector.yaml and forwards to a second one that stores traces."""
 
 from __future__ import annotations
 
@@ -32,12 +29,12 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.telemetry
 
 NOT_TESTED = (
-    "no real Jaeger was asked: there is no jaeger on the PATH, and AMENDS_JAEGER names none (with Go, in an empty "
+    "jaeger is not on PATH and AMENDS_JAEGER is not set (with Go, in an empty "
     "module: go get -tool github.com/jaegertracing/jaeger/cmd/jaeger@v1.76.0 && go build -o jaeger "
     "github.com/jaegertracing/jaeger/cmd/jaeger, ten minutes of processor time)"
 )
 QUIET = ("--set", "service.telemetry.metrics.level=none")
-"""Its own metrics would take a port of their own."""
+"""Jaeger's own metrics would need another port."""
 
 STORE = """
 extensions:
@@ -72,7 +69,6 @@ service:
 
 @asynccontextmanager
 async def jaeger(folder: Path, name: str, configuration: str) -> AsyncGenerator[None]:
-    """The program with a configuration, once it says that it runs."""
     program = os.environ.get("AMENDS_JAEGER") or shutil.which("jaeger")
     if program is None:
         pytest.skip(NOT_TESTED)
@@ -94,8 +90,7 @@ async def jaeger(folder: Path, name: str, configuration: str) -> AsyncGenerator[
         await process.wait()
 
 
-async def trace_at(port: int, trace_id: str, *, span_count: int) -> list[dict[str, Any]]:  # Any: Jaeger's JSON
-    """A trace by its id, once it has so many spans; pytest's own timeout bounds it."""
+async def trace_at(port: int, trace_id: str, *, span_count: int) -> list[dict[str, Any]]:
 
     def ask() -> list[dict[str, Any]]:
         try:
@@ -109,16 +104,12 @@ async def trace_at(port: int, trace_id: str, *, span_count: int) -> list[dict[st
     return spans
 
 
-def ids_told(seen: Seen) -> tuple[str, str]:
-    """The trace and the span that a call named."""
+def ids_sent(seen: Seen) -> tuple[str, str]:
     _, trace_id, span_id, _ = seen.metadata["traceparent"].split("-")
     return trace_id, span_id
 
 
-async def test_jaeger_has_what_the_participants_were_told(tmp_path: Path) -> None:
-    """Each call that came in is a span of the one trace, below the saga's; and behind the collector metrics have the
-    names that the alerts ask for.
-    """
+async def test_jaeger_stores_the_spans_sent_to_participants(tmp_path: Path) -> None:
     ports = {name: free_port() for name in ("otlp", "query", "query_grpc")}
     taking, page = free_port(), free_port()
     forwarding = (DEPLOY / "collector.yaml").read_text("utf-8")
@@ -134,12 +125,12 @@ async def test_jaeger_has_what_the_participants_were_told(tmp_path: Path) -> Non
     ):
         await coordinator.announce("steps", participant.address)
         await run(coordinator, "order-1043")
-        (trace_id,) = {ids_told(seen)[0] for seen in participant.seen}
+        (trace_id,) = {ids_sent(seen)[0] for seen in participant.seen}
         spans = await trace_at(ports["query"], trace_id, span_count=1 + len(participant.seen))
         (root,) = (span for span in spans if not span["references"])
         below = [span for span in spans if span is not root]
         assert root["operationName"] == "saga scenario-a-b"
-        assert {(span["traceID"], span["spanID"]) for span in below} == {ids_told(seen) for seen in participant.seen}
+        assert {(span["traceID"], span["spanID"]) for span in below} == {ids_sent(seen) for seen in participant.seen}
         assert {span["references"][0]["spanID"] for span in below} == {root["spanID"]}
         sides = {(tag(span, "amends.step"), tag(span, "amends.direction")) for span in below}
         assert sides == {("a", "action"), ("b", "action"), ("a", "compensation")}
@@ -150,6 +141,5 @@ async def test_jaeger_has_what_the_participants_were_told(tmp_path: Path) -> Non
     assert wanted - exported == {"amends_api_errors_total", "amends_saga_unproven_total"}, "neither has happened"
 
 
-def tag(span: dict[str, Any], key: str) -> Any:  # Any: Jaeger's JSON
-    """One attribute of a span, as Jaeger has it."""
+def tag(span: dict[str, Any], key: str) -> Any:
     return next(each["value"] for each in span["tags"] if each["key"] == key)

@@ -1,4 +1,4 @@
-"""The page for Prometheus: it says what the ledger says, its port is its own, and a stop gives it back."""
+"""The Prometheus endpoint."""
 
 from __future__ import annotations
 
@@ -31,20 +31,17 @@ START = "amends.v1.SagaService/StartSaga"
 
 
 def settings(port: int) -> dict[str, object]:
-    """A coordinator with a page that is never long out of date."""
     return {"prometheus_port": port, "metrics_interval_s": 0.1, "participant_lease_s": 3_600}
 
 
 async def page_once(port: int, condition: Callable[[Page], bool]) -> Page:
-    """The page, once a condition holds for it; pytest's own timeout bounds it."""
     while not condition(page := await page_at(port)):
         await pause()
     return page
 
 
-async def test_the_page_says_what_the_ledger_says(tmp_path: Path) -> None:
-    """Counters, gauges and histograms stand there under Prometheus's names, those of another start don't."""
-    for _ in range(2):  # two coordinators of one process, one after the other, each with its own counts
+async def test_metrics_match_the_ledger(tmp_path: Path) -> None:
+    for _ in range(2):  # each coordinator in a process has its own counts
         port = free_port()
         folder = tmp_path / str(port)
         folder.mkdir()
@@ -56,12 +53,11 @@ async def test_the_page_says_what_the_ledger_says(tmp_path: Path) -> None:
                 )
             page = await page_once(port, lambda page: value(page, "amends_saga_ended_total", **RAN) == 3)
             assert value(page, "amends_saga_duration_seconds_count", **RAN) == 3
-            assert 0 < value(page, "amends_sweeper_last_pass_age_seconds") < 60
-            assert ("amends_dead_letter_open", frozenset()) in await page_once(port, lambda page: len(page) > 0)
+            await page_once(port, lambda page: 0 < value(page, "amends_sweeper_last_pass_age_seconds") < 60)
+            await page_once(port, lambda page: ("amends_dead_letter_open", frozenset()) in page)
 
 
-async def test_requests_that_end_with_an_error_are_counted(tmp_path: Path) -> None:
-    """By method and reason, those that this release doesn't carry out included; methods nobody knows make no series."""
+async def test_api_errors_are_counted_for_known_methods(tmp_path: Path) -> None:
     port = free_port()
     async with inside(tmp_path, **settings(port)) as coordinator:
         unregistered = saga_service_pb2.StartSagaRequest(definition_name="nobody-knows")
@@ -82,8 +78,8 @@ async def test_requests_that_end_with_an_error_are_counted(tmp_path: Path) -> No
         }
 
 
-async def test_a_counter_begins_at_nought(tmp_path: Path) -> None:
-    """What has never happened is nought and not absent: an alert on its growth would miss the first time otherwise."""
+async def test_alerted_counters_start_at_zero(tmp_path: Path) -> None:
+    """An alert on increase would otherwise miss the first event."""
     port = free_port()
     async with inside(tmp_path, **settings(port)):
         page = await page_at(port)
@@ -91,8 +87,7 @@ async def test_a_counter_begins_at_nought(tmp_path: Path) -> None:
             assert page[f"amends_{name}_total", frozenset()] == 0
 
 
-async def test_a_taken_port_is_a_clear_error(tmp_path: Path) -> None:
-    """The coordinator doesn't start without the page that was asked for; it says whose port, and which setting."""
+async def test_port_in_use_is_reported(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         given = Settings.load(ledger_url=f"sqlite:///{tmp_path / 'ledger.db'}", port=0, **settings(port))
@@ -100,8 +95,7 @@ async def test_a_taken_port_is_a_clear_error(tmp_path: Path) -> None:
             await serve(given)
 
 
-async def test_a_stop_gives_the_port_back(tmp_path: Path) -> None:
-    """Nobody answers there any more once the coordinator has stopped."""
+async def test_shutdown_releases_the_port(tmp_path: Path) -> None:
     port = free_port()
     async with inside(tmp_path, **settings(port)):
         await page_at(port)

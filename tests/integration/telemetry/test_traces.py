@@ -1,4 +1,4 @@
-"""Traces as a backend gets them: whole, under the starter's span, with the ids that participants were told."""
+"""Exported traces: structure, sampling and the ids sent to participants."""
 
 from __future__ import annotations
 
@@ -30,19 +30,16 @@ ONCE_MORE = Retry(initial_delay=timedelta(milliseconds=10), maximum_delay=timede
 
 
 def settings(sink: Receiver, **more: object) -> dict[str, object]:
-    """A coordinator that exports to the backend."""
     return {"otlp_endpoint": f"http://{sink.address}", "metrics_interval_s": 0.2, "connect_gate_s": 20, **more}
 
 
 async def run(coordinator: Inside, participant: RawSteps, saga_id: str) -> object:
-    """Run one saga of two steps, and answer how it ended."""
     await coordinator.announce("steps", participant.address)
     handle = await coordinator.client.start(steps("a", "b", retry=ONCE_MORE), ScenarioInput(amount=1), saga_id=saga_id)
     return await handle.wait(timeout=BOUND)
 
 
-async def run_below(coordinator: Inside, traceparent: str) -> None:
-    """Run a saga of one step under a span of its starter."""
+async def run_with_parent(coordinator: Inside, traceparent: str) -> None:
     definition = steps("a").definition()
     await coordinator.sagas.RegisterSagaDefinition(
         saga_service_pb2.RegisterSagaDefinitionRequest(definition=definition)
@@ -54,7 +51,7 @@ async def run_below(coordinator: Inside, traceparent: str) -> None:
 
 
 def assert_whole(spans: list[Span], saga_id: str) -> Span:
-    """One root of ours, every attempt directly under it and inside it, no id twice; answers the saga's span."""
+    """Check that all attempts are children within the one saga span, and return that span."""
     (root,) = [span for span in spans if span.name.startswith("saga ")]
     attempts = [span for span in spans if span is not root]
     assert root["amends.saga.id"] == saga_id
@@ -65,7 +62,6 @@ def assert_whole(spans: list[Span], saga_id: str) -> Span:
 
 
 def attempts_of(spans: list[Span]) -> list[str]:
-    """The attempts in order, as "step/direction#attempt outcome"."""
     calls = [span for span in spans if "amends.attempt" in span.attributes]
     return [
         f"{span['amends.step']}/{span['amends.direction']}#{span['amends.attempt']} {span['amends.outcome']}"
@@ -73,23 +69,21 @@ def attempts_of(spans: list[Span]) -> list[str]:
     ]
 
 
-async def test_a_committed_saga_is_one_trace_of_its_attempts(sink: Receiver, tmp_path: Path) -> None:
-    """Every attempt is a span, the failed one too; participants were told the very ids that are emitted."""
+async def test_committed_saga_has_a_span_per_attempt(sink: Receiver, tmp_path: Path) -> None:
     async with inside(tmp_path, **settings(sink)) as coordinator, raw_steps({"a": [LOST, Reply()]}) as participant:
         assert isinstance(await run(coordinator, participant, "s-1"), Committed)
         spans = await sink.trace("s-1", span_count=4)
     root = assert_whole(spans, "s-1")
     assert not root.is_error
     assert attempts_of(spans) == ["a/action#1 unknown", "a/action#2 succeeded", "b/action#1 succeeded"]
-    told = {seen.metadata["traceparent"] for seen in participant.seen}
-    assert told == {f"00-{span.trace_id}-{span.span_id}-01" for span in spans if span is not root}
+    sent = {seen.metadata["traceparent"] for seen in participant.seen}
+    assert sent == {f"00-{span.trace_id}-{span.span_id}-01" for span in spans if span is not root}
     failed = next(span for span in spans if span.is_error)
     assert (failed["rpc.system.name"], failed["rpc.response.status_code"]) == ("grpc", "UNAVAILABLE")
     assert failed.name == failed["rpc.method"] == "scenario.v1.StepService/Do"
 
 
-async def test_what_is_called_once_a_saga_is_compensated_is_seen_too(sink: Receiver, tmp_path: Path) -> None:
-    """Attempts that end after their saga come after it, each once, as it went and not as it stood at that time."""
+async def test_on_compensated_calls_are_exported_when_they_settle(sink: Receiver, tmp_path: Path) -> None:
     saga = steps("a", retry=ONCE_MORE)
     saga.on_compensated("letter", Do(name="letter", amount=1), retry=ONCE_MORE)
     plan = {"a": [NO], "letter": [LOST, Reply(delay_s=0.1)]}
@@ -101,13 +95,12 @@ async def test_what_is_called_once_a_saga_is_compensated_is_seen_too(sink: Recei
     root = next(span for span in spans if span.name.startswith("saga "))
     assert attempts_of(spans) == ["a/action#1 rejected", "letter/action#1 unknown", "letter/action#2 succeeded"]
     assert all(span.parent_id == root.span_id for span in spans if span is not root)
-    told = {seen.metadata["traceparent"].split("-")[2] for seen in participant.seen}
-    assert told == {span.span_id for span in spans if span is not root}
+    sent = {seen.metadata["traceparent"].split("-")[2] for seen in participant.seen}
+    assert sent == {span.span_id for span in spans if span is not root}
     assert spans[-1].end_ns - spans[-1].start_ns >= 1e8
 
 
-async def test_a_saga_that_does_not_commit_is_seen_whole_at_ratio_0(sink: Receiver, tmp_path: Path) -> None:
-    """Sampling decides about what went well; what failed is always there, with what it failed of."""
+async def test_failed_saga_is_exported_at_ratio_zero(sink: Receiver, tmp_path: Path) -> None:
     silent = settings(sink, trace_ratio=0.0)
     async with inside(tmp_path, **silent) as coordinator, raw_steps() as participant:
         assert isinstance(await run(coordinator, participant, "good"), Committed)
@@ -123,14 +116,13 @@ async def test_a_saga_that_does_not_commit_is_seen_whole_at_ratio_0(sink: Receiv
 
 
 @pytest.mark.parametrize(("flags", "is_seen"), [("01", True), ("00", False)])
-async def test_the_starter_is_the_parent_and_says_whether_it_is_sampled(
+async def test_caller_context_sets_parent_and_sampling(
     sink: Receiver, tmp_path: Path, flags: str, *, is_seen: bool
 ) -> None:
-    """A saga hangs under whoever started it; what the starter decided about sampling holds for its participants too."""
     trace_id, parent_id = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
     async with inside(tmp_path, **settings(sink, trace_ratio=0.0)) as coordinator, raw_steps() as participant:
         await coordinator.announce("steps", participant.address)
-        await run_below(coordinator, f"00-{trace_id}-{parent_id}-{flags}")
+        await run_with_parent(coordinator, f"00-{trace_id}-{parent_id}-{flags}")
         if is_seen:
             root = assert_whole(await sink.trace("s-1", span_count=2), "s-1")
             assert (root.trace_id, root.parent_id) == (trace_id, parent_id)
@@ -140,8 +132,7 @@ async def test_the_starter_is_the_parent_and_says_whether_it_is_sampled(
     assert bool(sink.spans) == is_seen
 
 
-async def test_a_slow_saga_is_seen_at_ratio_0(sink: Receiver, tmp_path: Path) -> None:
-    """What took long is worth a look although it went well."""
+async def test_slow_saga_is_exported_at_ratio_zero(sink: Receiver, tmp_path: Path) -> None:
     slow = settings(sink, trace_ratio=0.0, trace_slow_s=0.1)
     slowly = Reply(delay_s=0.15)
     async with inside(tmp_path, **slow) as coordinator, raw_steps({"a": [slowly]}) as participant:
@@ -149,12 +140,11 @@ async def test_a_slow_saga_is_seen_at_ratio_0(sink: Receiver, tmp_path: Path) ->
         assert_whole(await sink.trace("s-1", span_count=3), "s-1")
 
 
-async def test_without_an_endpoint_the_starters_context_passes_through(tmp_path: Path) -> None:
-    """Where nothing is exported there is no span to hang under: participants get the starter's own."""
+async def test_caller_context_passes_through_without_an_exporter(tmp_path: Path) -> None:
     starter = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
     async with inside(tmp_path) as coordinator, raw_steps() as participant:
         await coordinator.announce("steps", participant.address)
-        await run_below(coordinator, starter)
+        await run_with_parent(coordinator, starter)
     assert [seen.metadata["traceparent"] for seen in participant.seen] == [starter]
 
 

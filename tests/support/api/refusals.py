@@ -1,4 +1,4 @@
-"""What a client hears when a call is refused: the code, our reason, the details."""
+"""Decodes the status and details of a failed API call."""
 
 from __future__ import annotations
 
@@ -8,16 +8,14 @@ from typing import Any
 
 import grpc
 import pytest
-
-# googleapis-common-protos and grpcio-status ship no marker for mypy.
-from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
+from google.rpc import error_details_pb2, status_pb2
 
 DETAILS_KEY = "grpc-status-details-bin"
 
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """`paths` are BadRequest's, `resource` is ResourceInfo's name, `retry_s` RetryInfo's delay."""
+    """`paths` comes from BadRequest, `resource` from ResourceInfo and `retry_s` from RetryInfo."""
 
     code: grpc.StatusCode
     reason: str
@@ -27,16 +25,14 @@ class Refusal:
     retry_s: int = 0
 
 
-# Any: whatever the call would have answered.
 async def refused(call: Awaitable[Any]) -> Refusal:
-    """How a call is refused; fails if it is not."""
+    """Await a call that must fail and return its error."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
     return refusal_of(caught.value)
 
 
 def refusal_of(error: grpc.aio.AioRpcError) -> Refusal:
-    """What an error says in full."""
     raw = next((value for key, value in error.trailing_metadata() or () if key == DETAILS_KEY), None)
     assert isinstance(raw, bytes), f"{error.code()} without details: {error.details()}"
     status = status_pb2.Status.FromString(raw)

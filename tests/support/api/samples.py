@@ -1,4 +1,4 @@
-"""A definition of one step with its files, a clock that tests set, and a saga with rows of every kind."""
+"""Sample data: a one-step definition, a manual clock and a saga with every kind of row."""
 
 from __future__ import annotations
 
@@ -37,30 +37,24 @@ NOW = Instant(1_700_000_000_123_456)
 
 
 class ManualClock:
-    """A clock that stands still until a test moves it."""
-
     def __init__(self, now: Instant = NOW) -> None:
         self.time = now
 
     def now(self) -> Instant:
-        """The time that the test has set."""
         return self.time
 
     def elapsed_s(self) -> float:
-        """See the port."""
         return self.now() / 1e6
 
     def fraction(self) -> float:
-        """No jitter."""
         return 0.0
 
     def advance(self, span_us: int) -> None:
-        """Let time pass."""
         self.time = Instant(self.time + span_us)
 
 
 def files_of(*roots: FileDescriptor) -> FileDescriptorSet:
-    """These files and all that they import."""
+    """Return the files with all their imports."""
     found: dict[str, FileDescriptor] = {}
     pending = list(roots)
     while pending:
@@ -73,14 +67,13 @@ def files_of(*roots: FileDescriptor) -> FileDescriptorSet:
 
 
 def scenario_files() -> FileDescriptorSet:
-    """The files of the service that the definition's step calls."""
     return files_of(scenario_pb2.DESCRIPTOR)
 
 
 def errand(
     *, name: str = "errand", with_files: bool = True, participant_input: str = ""
 ) -> saga_definition_pb2.SagaDefinition:
-    """The definition as a client sends it."""
+    """Build the sample definition as a client sends it."""
     definition = text_format.Parse(ERRAND, saga_definition_pb2.SagaDefinition())
     definition.name = name
     definition.steps[0].participant_input = participant_input
@@ -90,7 +83,6 @@ def errand(
 
 
 def stored_errand(*, name: str = "errand", created_time: Instant = NOW) -> StoredDefinition:
-    """The definition as the ledger has it."""
     resolved = resolve(errand(name=name))
     return StoredDefinition(
         name=resolved.name,
@@ -101,7 +93,6 @@ def stored_errand(*, name: str = "errand", created_time: Instant = NOW) -> Store
 
 
 def compiled_errand() -> CompiledDefinition:
-    """The definition ready to run."""
     return compile_definition(stored_errand())
 
 
@@ -115,7 +106,7 @@ def other_file() -> FileDescriptorSet:
 
 
 def failed_saga(definition: CompiledDefinition) -> StoredSaga:
-    """A saga that rolled back as far as it could: its undo is parked for a person."""
+    """Build a saga whose compensation is dead-lettered."""
     node = NodeId("host-1")
     done = Attempt(
         number=1, node=node, start_time=NOW, end_time=Instant(NOW + 5), status_code="OK", outcome=Outcome.SUCCEEDED

@@ -1,4 +1,4 @@
-"""A real OTLP receiver: OpenTelemetry's own services for traces and metrics, on a free loopback port."""
+"""A real OTLP receiver for traces and metrics on a free loopback port."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from opentelemetry.proto.metrics.v1.metrics_pb2 import Metric
     from opentelemetry.proto.trace.v1.trace_pb2 import Span as OtlpSpan
 
-    Context = grpc.aio.ServicerContext[Any, Any]  # Any: nothing is read through it
+    Context = grpc.aio.ServicerContext[Any, Any]
 
 
 SERVICES = "opentelemetry.proto.collector"
@@ -45,8 +45,6 @@ SERVICES = "opentelemetry.proto.collector"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Span:
-    """One span as it was received. `parent_id` is "" for a root; `service` is the resource's name."""
-
     service: str
     name: str
     trace_id: str
@@ -61,13 +59,12 @@ class Span:
     trace_state: str
 
     def __getitem__(self, attribute: str) -> str | int | bool:
-        """An attribute's value."""
         return self.attributes[attribute]
 
 
 @dataclass(slots=True)
 class Receiver(TraceServiceServicer, MetricsServiceServicer):
-    """Takes what is exported. The last value of each series is kept, by name and labels."""
+    """Collects spans, without duplicates, and the latest value of each metric series."""
 
     address: str = ""
     spans: list[Span] = field(default_factory=list[Span])
@@ -78,8 +75,7 @@ class Receiver(TraceServiceServicer, MetricsServiceServicer):
     conflicts: list[tuple[OtlpSpan, OtlpSpan]] = field(default_factory=list)
     _known: dict[tuple[bytes, bytes], OtlpSpan] = field(default_factory=dict)
 
-    async def Export(self, request: Any, context: Context) -> Any:  # Any: two services have a method of this name
-        """Take spans or metrics."""
+    async def Export(self, request: Any, context: Context) -> Any:
         if isinstance(request, ExportTraceServiceRequest):
             self._take_spans(request)
             return ExportTraceServiceResponse()
@@ -87,25 +83,23 @@ class Receiver(TraceServiceServicer, MetricsServiceServicer):
         return ExportMetricsServiceResponse()
 
     async def trace(self, saga_id: str, *, span_count: int) -> list[Span]:
-        """The spans of the trace that a saga is in, once there are so many; in the order of their beginnings."""
+        """Wait for `span_count` spans of a saga's trace and return them in start order."""
         await eventually(lambda: len(self._trace_of(saga_id)) >= span_count, what=f"{span_count} spans of {saga_id}")
         return sorted(self._trace_of(saga_id), key=lambda span: (span.start_ns, -span.end_ns))
 
     def value(self, name: str, **labels: str) -> float:
-        """The last value of a series; of a histogram its count. 0 where there is none."""
+        """Return a series' latest value (a histogram's count), or 0."""
         return self.series.get((name, frozenset(labels.items())), 0.0)
 
     def series_of(self, prefix: str) -> set[tuple[str, frozenset[tuple[str, str]]]]:
-        """All series whose names begin so."""
         return {key for key in self.series if key[0].startswith(prefix)}
 
     async def exported_again(self, times: int = 2) -> None:
-        """Wait until metrics that were collected from now on have arrived."""
+        """Wait for metrics that were collected after this call."""
         seen = self.metric_exports
         await eventually(lambda: self.metric_exports >= seen + times, what="further metrics")
 
     async def until(self, condition: Callable[[Receiver], bool], what: str) -> None:
-        """Wait for a condition of what has arrived."""
         await eventually(lambda: condition(self), what=what)
 
     def _trace_of(self, saga_id: str) -> list[Span]:
@@ -141,19 +135,19 @@ class Receiver(TraceServiceServicer, MetricsServiceServicer):
 
 @asynccontextmanager
 async def receiver() -> AsyncGenerator[Receiver]:
-    """A receiver that listens; its endpoint is `http://` + its address."""
-    taking = Receiver()
+    """Run a receiver. On exit, fail if one span id arrived with different contents."""
+    sink = Receiver()
     server = grpc.aio.server()
     for kind in ("Trace", "Metrics"):
         module: Any = import_module(f"{SERVICES}.{kind.lower()}.v1.{kind.lower()}_service_pb2_grpc")
-        getattr(module, f"add_{kind}ServiceServicer_to_server")(taking, server)
-    taking.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        getattr(module, f"add_{kind}ServiceServicer_to_server")(sink, server)
+    sink.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
     try:
-        yield taking
+        yield sink
     finally:
         await asyncio.shield(server.stop(1))
-    assert not taking.conflicts, f"a span id was exported with different content: {taking.conflicts[0]}"
+    assert not sink.conflicts, f"a span id was exported with different content: {sink.conflicts[0]}"
 
 
 @contextmanager
@@ -198,7 +192,7 @@ def _span(service: str, span: OtlpSpan) -> Span:
     )
 
 
-def _attributes(pairs: Any) -> dict[str, str | int | bool]:  # Any: a container without a name in the stubs
+def _attributes(pairs: Any) -> dict[str, str | int | bool]:
     found: dict[str, str | int | bool] = {}
     pair: KeyValue
     for pair in pairs:

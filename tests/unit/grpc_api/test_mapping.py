@@ -1,4 +1,4 @@
-"""The core's values as the API's messages: nothing lost, nothing invented."""
+"""Mapping of core values to API messages."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from scenario.v1 import scenario_pb2
 from tests.support.api.samples import NOW, compiled_errand, errand, failed_saga, stored_errand
 
 
-def test_saga_with_rows() -> None:
-    """`GetSaga` is the inspection tool: states, payloads with their types, keys, attempts, dead letters."""
+def test_saga_with_intents_and_dead_letters() -> None:
     definition = compiled_errand()
     message = saga_with_rows(failed_saga(definition), definition, ledger_name="staging")
     action, undo = message.intents
@@ -42,10 +41,8 @@ def test_saga_with_rows() -> None:
     assert not message.HasField("end_time")
 
 
-def test_a_payload_that_does_not_parse_spoils_nothing_else() -> None:
-    """L2: a damaged payload is shown as bytes of no type, all others as they are: grpcurl prints nothing at all of an
-    answer in which one payload doesn't parse.
-    """
+def test_corrupt_payload_is_shown_as_bytes() -> None:
+    """grpcurl prints nothing if one payload of a response does not parse (L2)."""
     definition = compiled_errand()
     stored = failed_saga(definition)
     action, undo = stored.saga.intents
@@ -58,8 +55,7 @@ def test_a_payload_that_does_not_parse_spoils_nothing_else() -> None:
     assert message.intents[1].request.TypeName() == "scenario.v1.UndoRequest"
 
 
-def test_summary_leaves_the_rows_out() -> None:
-    """Lists answer sagas without their ledger rows."""
+def test_summary_omits_intents() -> None:
     definition = compiled_errand()
     message = saga_summary(failed_saga(definition), definition)
     assert not message.intents
@@ -67,8 +63,7 @@ def test_summary_leaves_the_rows_out() -> None:
     assert message.input.TypeName() == "scenario.v1.DoRequest"
 
 
-def test_output_and_end() -> None:
-    """A committed saga has its output and its end, and is due no more."""
+def test_committed_saga_has_output_and_no_due_time() -> None:
     definition = compiled_errand()
     stored = failed_saga(definition)
     ended = replace(stored.saga, state=SagaState.COMMITTED, output=b"", ended_time=NOW, due_time=Instant(1))
@@ -79,8 +74,7 @@ def test_output_and_end() -> None:
     assert message.node == ""
 
 
-def test_a_request_that_could_not_be_built_is_left_out() -> None:
-    """An intent without an attempt shows no empty request as if it had been sent."""
+def test_unbuilt_request_is_unset() -> None:
     definition = compiled_errand()
     stored = failed_saga(definition)
     parked = replace(stored.saga.intents[0], attempt=0, attempts=(), request=b"", response=None)
@@ -89,8 +83,7 @@ def test_a_request_that_could_not_be_built_is_left_out() -> None:
     assert not message.intents[0].HasField("request")
 
 
-def test_definition_has_its_version_and_time() -> None:
-    """A definition comes back as resolved, with its files, its version and when it was registered first."""
+def test_definition_has_version_and_create_time() -> None:
     stored = stored_errand()
     message = definition_message(stored)
     assert (message.name, message.version) == ("errand", stored.version)
@@ -109,6 +102,5 @@ def test_definition_has_its_version_and_time() -> None:
         (DeadLetterReason, "REASON_", saga_pb2.DeadLetter.Reason.keys()),
     ],
 )
-def test_every_value_has_its_twin(ours: type, prefix: str, theirs: list[str]) -> None:
-    """Every state, outcome and reason of the core can be told."""
-    assert {f"{prefix}{each.value}" for each in ours} <= set(theirs)  # type: ignore[attr-defined]  # an enum class
+def test_every_core_enum_value_has_a_proto_value(ours: type, prefix: str, theirs: list[str]) -> None:
+    assert {f"{prefix}{each.value}" for each in ours} <= set(theirs)

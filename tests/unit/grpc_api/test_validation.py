@@ -1,4 +1,4 @@
-"""What a request may say: every limit from both sides, and every fault with its path, all at once."""
+"""Request validation at both sides of each limit."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def paths(check: Callable[[Checks], object]) -> list[str]:
-    """The paths of the faults that a check finds."""
+    """Return the paths of the violations that a check finds."""
     checks = Checks()
     check(checks)
     try:
@@ -37,29 +37,25 @@ def paths(check: Callable[[Checks], object]) -> list[str]:
 
 
 def check_payload(payload: AnyMessage, checks: Checks) -> None:
-    """A payload of at most 4 bytes."""
     checks.payload("input", payload, limit_bytes=4)
 
 
 def check_page_size(size: int, checks: Checks) -> None:
-    """The size of a page."""
     checks.page_size("page_size", size)
 
 
 @pytest.mark.parametrize("good", ["a", "A9", "order-1042", "a.b_c~d", "0" * 128])
-def test_good_saga_ids(good: str) -> None:
-    """Ids are always legal metadata (section 3)."""
+def test_valid_saga_ids(good: str) -> None:
     assert not paths(lambda checks: checks.saga_id("saga_id", good))
 
 
 @pytest.mark.parametrize("bad", ["", "a b", "-a", "a/b", "a\n", "\0", "ä", "0" * 129])
-def test_bad_saga_ids(bad: str) -> None:
-    """A slash, a space or a line's end would make two keys collide, or break a call's metadata."""
+def test_invalid_saga_ids(bad: str) -> None:
+    """A slash, space or newline could make keys collide or break call metadata."""
     assert paths(lambda checks: checks.saga_id("saga_id", bad)) == ["saga_id"]
 
 
-def test_all_faults_at_once() -> None:
-    """Whoever corrects a request hears of everything at once."""
+def test_all_violations_are_reported_together() -> None:
 
     def several(checks: Checks) -> None:
         checks.saga_id("saga_id", "a b")
@@ -78,14 +74,12 @@ def test_all_faults_at_once() -> None:
 
 
 def test_labels_are_limited() -> None:
-    """At most 16 labels, with keys and values of a limited length."""
     assert not paths(lambda checks: checks.labels("labels", {f"k{i}": "v" * 256 for i in range(16)}))
     assert paths(lambda checks: checks.labels("labels", {f"k{i}": "v" for i in range(17)})) == ["labels"]
     assert paths(lambda checks: checks.labels("labels", {"k" * 64: "v"})) == [f"labels['{'k' * 64}']"]
 
 
 def test_payloads_are_typed_and_limited() -> None:
-    """A payload has a type and at most as many bytes as the setting says."""
     url = "type.googleapis.com/a.v1.B"
     assert not paths(lambda checks: checks.payload("input", AnyMessage(type_url=url, value=b"1234"), limit_bytes=4))
     assert paths(lambda checks: checks.payload("input", AnyMessage(type_url=url, value=b"12345"), limit_bytes=4))
@@ -94,7 +88,6 @@ def test_payloads_are_typed_and_limited() -> None:
 
 
 def test_page_sizes() -> None:
-    """Default 100, at most 1,000; odd ones are refused, not bent."""
     assert Checks().page_size("page_size", 0) == 100
     assert Checks().page_size("page_size", 1000) == 1000
     for bad in (-1, 1001, 2**31 - 1):
@@ -113,40 +106,34 @@ def test_page_sizes() -> None:
         Duration(seconds=2**62),
     ],
 )
-def test_odd_timeouts(odd: Duration) -> None:
-    """An odd timeout is refused with its path, not bent."""
+def test_invalid_timeouts(odd: Duration) -> None:
     assert paths(lambda checks: checks.wait_seconds("wait_timeout", odd)) == ["wait_timeout"]
 
 
-def test_good_timeouts() -> None:
-    """Unset is 60 s, and zero asks without waiting."""
+def test_valid_timeouts() -> None:
     assert Checks().wait_seconds("wait_timeout", None) == 60
     assert Checks().wait_seconds("wait_timeout", Duration()) == 0
     assert Checks().wait_seconds("wait_timeout", Duration(seconds=1, nanos=500_000_000)) == 1.5
 
 
 @pytest.mark.parametrize("good", ["10.0.0.7:7101", "localhost:1", "[::1]:65535", "payments.shop.svc:80"])
-def test_good_addresses(good: str) -> None:
-    """A participant is reached at HOST:PORT."""
+def test_valid_addresses(good: str) -> None:
     assert not paths(lambda checks: checks.address("instance.address", good))
 
 
 @pytest.mark.parametrize("bad", ["", "unix:/tmp/x", "dns:///a:1", "a", "a:0", "a:65536", "a b:1", "a:1\n", "::1:80"])
-def test_bad_addresses(bad: str) -> None:
-    """Nothing but HOST:PORT: an announcement must not make the coordinator open a file or ask a name service."""
+def test_only_host_and_port_is_a_valid_address(bad: str) -> None:
     assert paths(lambda checks: checks.address("instance.address", bad)) == ["instance.address"]
 
 
 def test_services_are_full_names() -> None:
-    """Each wrong service is named by its place."""
     assert not paths(lambda checks: checks.services("services", ("a.v1.B", "C")))
     assert paths(lambda checks: checks.services("services", ())) == ["services"]
     assert paths(lambda checks: checks.services("services", ("a.v1.B", "a/b", ""))) == ["services[1]", "services[2]"]
 
 
 @given(st.integers(0, 10**17), st.from_regex(SAGA_ID, fullmatch=True))
-def test_saga_tokens_come_back(instant: int, saga_id: str) -> None:
-    """A page begins where the page before ended, whatever the saga's id."""
+def test_saga_tokens_round_trip(instant: int, saga_id: str) -> None:
     place = (Instant(instant), SagaId(saga_id))
     checks = Checks()
     assert checks.saga_page_token("page_token", page_token((*place, "0123")), "0123") == place
@@ -154,23 +141,23 @@ def test_saga_tokens_come_back(instant: int, saga_id: str) -> None:
 
 
 @given(st.text())
-def test_any_token_ends_in_a_fault_or_a_place(token: str) -> None:
-    """Whatever a client sends as a token: a place, or INVALID_ARGUMENT, never a traceback."""
+def test_arbitrary_token_is_decoded_or_refused(token: str) -> None:
     checks = Checks()
-    checks.name_page_token("page_token", token)
-    checks.saga_page_token("page_token", token, "0123")
+    position = checks.saga_page_token("page_token", token, "0123")
+    assert position or not token or paths(lambda checks: checks.saga_page_token("t", token, "0123")) == ["t"]
+    name = checks.name_page_token("page_token", token)
+    assert NAME.fullmatch(name) or not token or paths(lambda checks: checks.name_page_token("t", token)) == ["t"]
 
 
 def test_tokens_of_another_list_are_refused() -> None:
-    """A token of one list is none of another."""
     assert paths(lambda checks: checks.saga_page_token("page_token", encoded_token("payments"), "")) == ["page_token"]
     assert paths(lambda checks: checks.name_page_token("page_token", encoded_token("12/a"))) == ["page_token"]
     assert Checks().name_page_token("page_token", encoded_token("payments")) == "payments"
 
 
 @pytest.mark.parametrize("instant", ["253402300799000000", "999999999999999999"])
-def test_tokens_of_no_time_that_databases_know_are_refused(instant: str) -> None:
-    """A forged token is the client's fault: asking a database would look like an outage, and be tried again."""
+def test_tokens_with_out_of_range_times_are_refused(instant: str) -> None:
+    """The database's error would look like an outage, and the client would retry."""
     version = "0" * 16
     assert paths(lambda checks: checks.saga_page_token("t", encoded_token(f"{instant}/s/f"), "f")) == ["t"]
     assert paths(lambda checks: checks.text_page_token("t", encoded_token(f"{instant}/s"))) == ["t"]
