@@ -42,7 +42,7 @@ from amends_coordinator.telemetry.logs import configure
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from amends_coordinator.node import Tell
+    from amends_coordinator.node import EventCallback
     from amends_coordinator.telemetry.exports import Exports
 
 __all__ = [
@@ -79,7 +79,7 @@ async def serve(
     *,
     ready: Callable[[str], None] | None = None,
     stopping: asyncio.Event | None = None,
-    tell: Tell | None = None,
+    tell: EventCallback | None = None,
 ) -> None:
     """Run a coordinator until `stopping` is set or the task is cancelled.
 
@@ -111,7 +111,7 @@ async def _serve_incarnations(
     server: ApiServer,
     ready: Callable[[str], None] | None,
     stopping: asyncio.Event,
-    tell: Tell | None,
+    tell: EventCallback | None,
     exports: Exports | None,
 ) -> None:
     metrics = None if exports is None else exports.metrics
@@ -163,7 +163,7 @@ async def _first_of(running: Coroutine[Any, Any, None], stopping: Coroutine[Any,
         await asyncio.gather(run_task, stop_task, return_exceptions=True)
 
 
-def run(settings: Settings, *, ready: Callable[[str], None] | None = None, tell: Tell | None = None) -> int:
+def run(settings: Settings, *, ready: Callable[[str], None] | None = None, tell: EventCallback | None = None) -> int:
     """Like `serve`, but run until SIGTERM or SIGINT and return the exit code. `ready` defaults to printing."""
     configure(level=settings.log_level, form=settings.log_format)
     for variable, meant in misspelt(os.environ).items():
@@ -187,7 +187,7 @@ def _tune_gc() -> None:
     gc.set_threshold(100_000, 50, 100)
 
 
-def main(*, ready: Callable[[str], None] | None = None, tell: Tell | None = None, **overrides: object) -> int:
+def main(*, ready: Callable[[str], None] | None = None, tell: EventCallback | None = None, **overrides: object) -> int:
     """Load the settings, with `overrides` as in `Settings.load`, and `run`."""
     try:
         settings = Settings.load(**overrides)
@@ -214,7 +214,7 @@ def migrate(url: str | None = None) -> str:
     return f"the ledger {place_of(chosen)} has the schema of this release"
 
 
-async def _until_signal(settings: Settings, *, ready: Callable[[str], None], tell: Tell | None) -> None:
+async def _until_signal(settings: Settings, *, ready: Callable[[str], None], tell: EventCallback | None) -> None:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):

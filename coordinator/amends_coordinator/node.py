@@ -27,7 +27,7 @@ from amends_coordinator.participants_file import DeclaredParticipants, read_part
 from amends_coordinator.ports.ledger import LedgerError
 from amends_coordinator.system import SystemClock, SystemIds
 from amends_coordinator.telemetry import names
-from amends_coordinator.telemetry.event_feed import TellingTelemetry
+from amends_coordinator.telemetry.event_feed import EventFeed
 from amends_coordinator.telemetry.logs import LogTelemetry
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from amends_coordinator.telemetry.event_feed import Happening
     from amends_coordinator.telemetry.exports import Exports
 
-    Tell: TypeAlias = Callable[[Happening], None]
+    EventCallback: TypeAlias = Callable[[Happening], None]
 
 _log: Any = structlog.get_logger("amends.node")  # structlog's loggers are untyped proxies
 _MICROS = 1_000_000
@@ -57,7 +57,7 @@ class Coordinator:
         *,
         ledger: Ledger,
         server: ApiServer | None = None,
-        tell: Tell | None = None,
+        tell: EventCallback | None = None,
         exports: Exports | None = None,
     ) -> None:
         ids, clock = SystemIds(), SystemClock()
@@ -69,7 +69,7 @@ class Coordinator:
         self._ledger = ledger
         self._ledger_is_open = False
         self._exports = exports
-        self._logs = LogTelemetry() if tell is None else TellingTelemetry(tell, clock=clock)
+        self._logs = LogTelemetry() if tell is None else EventFeed(tell, clock=clock)
         telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
         catalog = Catalog(ledger_name=settings.ledger_name)
         self._registry = Registry(
@@ -109,8 +109,8 @@ class Coordinator:
         )
         self._api = Api(
             api_settings(settings),
-            driving=self._engine,
-            operating=self._engine.commands,
+            runner=self._engine,
+            commands=self._engine.commands,
             ledger=ledger,
             registry=self._registry,
             statics=statics,
@@ -166,7 +166,7 @@ class Coordinator:
     async def abandon(self) -> None:
         """Drop all sagas at once after losing the ledger, and leave the server to the next incarnation."""
         await self._server.attach(None)
-        await asyncio.gather(self._api.gate.close(grace_s=0), self._engine.stop(0))
+        await asyncio.gather(self._api.tracker.close(grace_s=0), self._engine.stop(0))
         await self._close()
 
     async def _close(self) -> None:

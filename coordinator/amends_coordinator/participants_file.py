@@ -28,7 +28,7 @@ from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.errors import DescriptorError, quote
 from amends_coordinator.engine.registry.errors import RegistryError
-from amends_coordinator.grpc_api.servicers.static_requests import checked_static
+from amends_coordinator.grpc_api.servicers.static_requests import parse_static
 from amends_coordinator.grpc_api.validation import Checks, InvalidRequestError
 from amends_coordinator.ports.connections import NotDescribedError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
@@ -139,7 +139,7 @@ class _TableParser:
         if self.faults:
             return None
         checks = Checks()
-        request = checked_static(checks, message, limit_bytes=self._limit_bytes)
+        request = parse_static(checks, message, limit_bytes=self._limit_bytes)
         try:
             checks.raise_if_any()
         except InvalidRequestError as error:

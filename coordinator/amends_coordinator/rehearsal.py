@@ -26,7 +26,7 @@ from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
-from amends_coordinator.grpc_api.handlers import Gate
+from amends_coordinator.grpc_api.handlers import RequestTracker
 from amends_coordinator.grpc_api.server import all_handlers
 from amends_coordinator.ledger.memory.watched import WatchedLedger
 from amends_coordinator.telemetry.logs import LogTelemetry
@@ -171,9 +171,9 @@ class RehearsedCoordinator:
             node=NodeId(node),
         )
         self.handlers = all_handlers(
-            gate=Gate(),
-            driving=self._engine,
-            operating=self._engine.commands,
+            tracker=RequestTracker(),
+            runner=self._engine,
+            commands=self._engine.commands,
             ledger=self._ledger,
             registry=self._registry,
             statics=StaticParticipants(

@@ -64,7 +64,7 @@ def test_unset_or_empty_file_declares_nothing(tmp_path: Path) -> None:
 
 
 def test_errors_name_table_and_key_but_no_values(tmp_path: Path) -> None:
-    said = faults_of(
+    reported = faults_of(
         tmp_path,
         """
         surprise = 1
@@ -84,8 +84,8 @@ def test_errors_name_table_and_key_but_no_values(tmp_path: Path) -> None:
         desk = "there"
         """,
     )
-    assert [sentence.partition(" ")[0] for sentence in said] == [":"] * len(said)
-    assert [sentence.split(": ")[1] for sentence in said] == [
+    assert [sentence.partition(" ")[0] for sentence in reported] == [":"] * len(reported)
+    assert [sentence.split(": ")[1] for sentence in reported] == [
         "unknown key 'surprise'",
         "[participants.bank] target",
         "[participants.bank] password",
@@ -99,11 +99,11 @@ def test_errors_name_table_and_key_but_no_values(tmp_path: Path) -> None:
         "[participants.post] headers['Host']",
         "[participants.desk]",
     ]
-    assert "s3cret" not in "".join(said)
+    assert "s3cret" not in "".join(reported)
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "reported"),
     [
         ("[participants.bank\n", " (AMENDS_PARTICIPANTS_FILE) is not valid TOML: "),
         ('[participants.bank]\n"\\u001b[2J" = 1', r"\x1b[2J: unknown key"),
@@ -119,11 +119,11 @@ def test_errors_name_table_and_key_but_no_values(tmp_path: Path) -> None:
         ("[participants.bank]\ntarget = 'a:1'\ndescriptors = 'large'", "large has more than 32768 bytes"),
     ],
 )
-def test_error_messages(tmp_path: Path, text: str, said: str) -> None:
+def test_error_messages(tmp_path: Path, text: str, reported: str) -> None:
     (tmp_path / "text").write_text("no descriptors")
     (tmp_path / "large").write_bytes(bytes(LIMIT_BYTES + 1))
     (fault,) = faults_of(tmp_path, text)
-    assert said in fault
+    assert reported in fault
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

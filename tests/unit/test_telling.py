@@ -15,7 +15,7 @@ from amends_coordinator.core.model.saga import Attempt
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.ports.ledger import InstanceRow
 from amends_coordinator.telemetry import event_feed as told
-from amends_coordinator.telemetry.event_feed import TellingTelemetry
+from amends_coordinator.telemetry.event_feed import EventFeed
 from tests.support.api.samples import NOW, SERVICE, ManualClock, compiled_errand, failed_saga
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class Observer:
     unheard: asyncio.Event = field(default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
-        self.telemetry = TellingTelemetry(self.tell, clock=self.clock)
+        self.telemetry = EventFeed(self.tell, clock=self.clock)
 
     def tell(self, happening: told.Happening) -> None:
         self.heard.append(happening)

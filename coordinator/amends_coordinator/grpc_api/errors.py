@@ -86,7 +86,7 @@ class SagaIdInUseError(ApiError):
         self.saga_id = saga_id
 
 
-class NotYetError(ApiError):
+class UnimplementedError(ApiError):
     """The method is declared in the API but not implemented."""
 
     def __init__(self, method: str) -> None:
@@ -222,7 +222,7 @@ TABLE: Mapping[type[Exception], Rule] = {
     ),
     StoppingError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_STOPPING, _retry, _STOPPING),
     UnreadableSagaError: Rule(_Code.DATA_LOSS, ErrorReason.ERROR_REASON_SAGA_UNREADABLE, message=_UNREADABLE),
-    NotYetError: Rule(_Code.UNIMPLEMENTED, ErrorReason.ERROR_REASON_NOT_YET),
+    UnimplementedError: Rule(_Code.UNIMPLEMENTED, ErrorReason.ERROR_REASON_NOT_YET),
 }
 """Errors that are missing from this table are reported as INTERNAL."""
 

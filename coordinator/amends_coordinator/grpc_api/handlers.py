@@ -17,7 +17,14 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from amends_coordinator.definitions.errors import Violation
-from amends_coordinator.grpc_api.errors import INTERNAL_ERROR, NotYetError, reason_of, rule_of, status_of, to_status
+from amends_coordinator.grpc_api.errors import (
+    INTERNAL_ERROR,
+    UnimplementedError,
+    reason_of,
+    rule_of,
+    status_of,
+    to_status,
+)
 from amends_coordinator.grpc_api.response_size import serialize_response
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 from amends_coordinator.ports.engine import StoppingError
@@ -40,7 +47,7 @@ Method: TypeAlias = "Callable[[Any, Context], Awaitable[Message]]"
 Streaming: TypeAlias = "Callable[[Any, Context], AsyncGenerator[Message]]"
 
 
-def service_handler(service: ServiceDescriptor, servicer: object, edge: Edge) -> grpc.GenericRpcHandler:
+def service_handler(service: ServiceDescriptor, servicer: object, boundary: RequestBoundary) -> grpc.GenericRpcHandler:
     """Build the handler of a service. Methods that `servicer` lacks return UNIMPLEMENTED.
 
     Streams are not counted as in flight: they end with the engine, and a client that stops reading must not delay
@@ -52,15 +59,15 @@ def service_handler(service: ServiceDescriptor, servicer: object, edge: Edge) ->
     known = {method.name for method in service.methods}
     if unknown := sorted(name for name in dir(servicer) if name[:1].isupper() and name not in known):
         raise TypeError(f"{type(servicer).__name__} has {', '.join(unknown)}, which {service.full_name} lacks")
-    handlers = {method.name: _handler(service, method, servicer, edge) for method in service.methods}
+    handlers = {method.name: _handler(service, method, servicer, boundary) for method in service.methods}
     return grpc.method_handlers_generic_handler(service.full_name, handlers)
 
 
 @dataclass(frozen=True, slots=True)
-class Edge:
+class RequestBoundary:
     """Admission and error reporting, shared by all RPCs."""
 
-    gate: Gate
+    tracker: RequestTracker
     telemetry: Telemetry
 
     def refusal(self, error: Exception, *, method: str) -> status_pb2.Status:
@@ -77,62 +84,68 @@ class Edge:
 
 
 def _handler(
-    service: ServiceDescriptor, method: MethodDescriptor, servicer: object, edge: Edge
+    service: ServiceDescriptor, method: MethodDescriptor, servicer: object, boundary: RequestBoundary
 ) -> grpc.RpcMethodHandler[bytes, bytes]:
     name = f"{service.full_name}/{method.name}"
     implementation = getattr(servicer, method.name, None)
     if method.server_streaming:
-        handler = _unimplemented(name, edge) if implementation is None else _stream(name, implementation, method, edge)
+        handler = (
+            _unimplemented(name, boundary)
+            if implementation is None
+            else _stream(name, implementation, method, boundary)
+        )
         return grpc.unary_stream_rpc_method_handler(handler)
-    handler = _unimplemented(name, edge) if implementation is None else _unary(name, implementation, method, edge)
+    handler = (
+        _unimplemented(name, boundary) if implementation is None else _unary(name, implementation, method, boundary)
+    )
     return grpc.unary_unary_rpc_method_handler(handler)
 
 
 # Any below: grpcio's stubs describe handlers of the synchronous server only, and the aio server takes coroutines.
-def _unary(name: str, implementation: Method, method: MethodDescriptor, edge: Edge) -> Any:
+def _unary(name: str, implementation: Method, method: MethodDescriptor, boundary: RequestBoundary) -> Any:
     request_class = GetMessageClass(method.input_type)
 
     async def handle(data: bytes, context: Context) -> bytes:
         try:
-            edge.gate.enter()
+            boundary.tracker.enter()
             try:
-                return serialize_response(await implementation(parsed(request_class, data), context), context)
+                return serialize_response(await implementation(parse_request(request_class, data), context), context)
             finally:
-                edge.gate.leave()
+                boundary.tracker.leave()
         except grpc.aio.AbortError:
             raise
         except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
-            await edge.refuse(context, error, method=name)
+            await boundary.refuse(context, error, method=name)
 
     return handle
 
 
-def _stream(name: str, implementation: Streaming, method: MethodDescriptor, edge: Edge) -> Any:
+def _stream(name: str, implementation: Streaming, method: MethodDescriptor, boundary: RequestBoundary) -> Any:
     request_class = GetMessageClass(method.input_type)
 
     async def handle(data: bytes, context: Context) -> None:
         try:
-            edge.gate.require_open()
-            async with aclosing(implementation(parsed(request_class, data), context)) as messages:
+            boundary.tracker.require_open()
+            async with aclosing(implementation(parse_request(request_class, data), context)) as messages:
                 async for message in messages:
                     # This blocks while the client is not reading. The servicer decides what to buffer.
                     await context.write(serialize_response(message, context))
         except grpc.aio.AbortError:
             raise
         except Exception as error:  # noqa: BLE001 - as in `_unary`
-            await edge.refuse(context, error, method=name)
+            await boundary.refuse(context, error, method=name)
 
     return handle
 
 
-def _unimplemented(name: str, edge: Edge) -> Any:
+def _unimplemented(name: str, boundary: RequestBoundary) -> Any:
     async def handle(_: bytes, context: Context) -> bytes:
-        await edge.refuse(context, NotYetError(name), method=name)
+        await boundary.refuse(context, UnimplementedError(name), method=name)
 
     return handle
 
 
-def parsed(request_class: type[Request], data: bytes) -> Request:
+def parse_request(request_class: type[Request], data: bytes) -> Request:
     """Parse a request, or raise `InvalidRequestError`."""
     try:
         return request_class.FromString(data)
@@ -141,7 +154,7 @@ def parsed(request_class: type[Request], data: bytes) -> Request:
         raise InvalidRequestError((Violation("", f"the request is not a valid {wanted}"),)) from None
 
 
-class Gate:
+class RequestTracker:
     """Counts requests in flight so that shutdown can wait for them. `closed` is set once new ones are refused."""
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 
 from amends.v1 import error_reason_pb2, operator_service_pb2, registry_service_pb2, saga_service_pb2
 from amends_coordinator.grpc_api.errors import status_of, to_status
-from amends_coordinator.grpc_api.handlers import Edge, Gate, service_handler
+from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, service_handler
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
@@ -22,7 +22,7 @@ from amends_coordinator.grpc_api.servicers.operator_service import OperatorServi
 from amends_coordinator.grpc_api.servicers.registry_service import RegistryService
 from amends_coordinator.grpc_api.servicers.saga_service import SagaService
 from amends_coordinator.grpc_api.servicers.start_stream import StartStreams
-from amends_coordinator.grpc_api.servicers.starting import Starting
+from amends_coordinator.grpc_api.servicers.starting import StartHandler
 from amends_coordinator.grpc_api.trace_context import PROPAGATORS
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 
@@ -84,8 +84,8 @@ class Api:
         self,
         settings: ApiSettings,
         *,
-        driving: SagaRunner,
-        operating: SagaCommands,
+        runner: SagaRunner,
+        commands: SagaCommands,
         ledger: Ledger,
         registry: Registry,
         statics: StaticParticipants,
@@ -93,11 +93,11 @@ class Api:
         clock: Clock,
         telemetry: Telemetry,
     ) -> None:
-        self.gate = Gate()
+        self.tracker = RequestTracker()
         handlers = all_handlers(
-            gate=self.gate,
-            driving=driving,
-            operating=operating,
+            tracker=self.tracker,
+            runner=runner,
+            commands=commands,
             ledger=ledger,
             registry=registry,
             statics=statics,
@@ -162,7 +162,7 @@ class ApiServer(grpc.GenericRpcHandler):
         if self._api is None:
             await self.attach(None)  # gRPC releases a port only if the server was started
         else:
-            await self._api.gate.close(grace_s=grace_s)
+            await self._api.tracker.close(grace_s=grace_s)
         await self._server.stop(FLUSH_S)
 
 
@@ -214,9 +214,9 @@ def _explain_bind_error(error: OSError, host: str, port: int) -> str:
 
 def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     *,
-    gate: Gate,
-    driving: SagaRunner,
-    operating: SagaCommands,
+    tracker: RequestTracker,
+    runner: SagaRunner,
+    commands: SagaCommands,
     ledger: Ledger,
     registry: Registry,
     statics: StaticParticipants,
@@ -229,30 +229,31 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
 ) -> Sequence[grpc.GenericRpcHandler]:
     """Build the handlers of the public services and the internal start stream. Rehearsals call them directly."""
     definitions = KnownDefinitions(ledger=ledger, catalog=catalog)
-    starting = Starting(
+    starts = StartHandler(
         propagators=propagators,
-        driving=driving,
+        runner=runner,
         ledger=ledger,
         definitions=definitions,
         payload_limit_bytes=payload_limit_bytes,
     )
     sagas = SagaService(
-        driving=driving,
-        operating=operating,
+        runner=runner,
+        commands=commands,
         ledger=ledger,
         registry=registry,
         definitions=definitions,
-        starting=starting,
+        starts=starts,
         clock=clock,
         ledger_name=ledger_name,
     )
     operators = OperatorService(
-        operating=operating, ledger=ledger, definitions=definitions, payload_limit_bytes=payload_limit_bytes
+        commands=commands, ledger=ledger, definitions=definitions, payload_limit_bytes=payload_limit_bytes
     )
     participants = RegistryService(registry=registry, statics=statics, payload_limit_bytes=payload_limit_bytes)
     servicers = (sagas, participants, operators)
-    edge = Edge(gate, telemetry)
+    boundary = RequestBoundary(tracker, telemetry)
     public = [
-        service_handler(service, servicer, edge) for service, servicer in zip(PUBLIC_SERVICES, servicers, strict=True)
+        service_handler(service, servicer, boundary)
+        for service, servicer in zip(PUBLIC_SERVICES, servicers, strict=True)
     ]
-    return [*public, StartStreams(starting, edge).handler()]
+    return [*public, StartStreams(starts, boundary).handler()]

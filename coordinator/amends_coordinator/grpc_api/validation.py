@@ -88,7 +88,7 @@ class Checks:
             self.fault(path, f"has {len(value)} characters; at most {LETTER_ID_LIMIT}")
         return DeadLetterId(self.without_nul(path, value))
 
-    def words(self, path: str, value: str, *, limit_bytes: int) -> str:
+    def free_text(self, path: str, value: str, *, limit_bytes: int) -> str:
         """Check optional free-form text."""
         size = len(value.encode())
         if size > limit_bytes:

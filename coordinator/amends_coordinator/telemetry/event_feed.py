@@ -32,7 +32,7 @@ class _Instance:
     lease_end_time: Instant
 
 
-class TellingTelemetry(LogTelemetry):
+class EventFeed(LogTelemetry):
     """Passes events to `tell`, which runs on the event loop and must not raise. Internal errors are still logged."""
 
     def __init__(self, tell: Callable[[Happening], None], *, clock: Clock) -> None:

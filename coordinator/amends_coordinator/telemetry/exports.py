@@ -74,7 +74,7 @@ class Exports:
         except ExportError:
             raise
         except Exception as error:  # the SDK raises many types for its own variables
-            raise ExportError(f"invalid OTEL_* variable: {without_headers(str(error))}") from error
+            raise ExportError(f"invalid OTEL_* variable: {redact_headers(str(error))}") from error
         self._prometheus = _PrometheusEndpoint(config) if config.prometheus_port else None
         readers = [] if self._prometheus is None else [self._prometheus.reader]
         spans += [ConsoleSpanExporter()] if config.console_traces else []
@@ -181,10 +181,10 @@ class _SdkLogHandler(logging.Handler):
         now_s = time.monotonic()
         if now_s >= self._quiet_until_s:
             self._quiet_until_s = now_s + QUIET_S
-            _log.warning(names.EXPORT_FAILED, **{names.ERROR: without_headers(record.getMessage())[:TEXT_LIMIT]})
+            _log.warning(names.EXPORT_FAILED, **{names.ERROR: redact_headers(record.getMessage())[:TEXT_LIMIT]})
 
 
-def without_headers(text: str) -> str:
+def redact_headers(text: str) -> str:
     """Redact `OTEL_*_HEADERS` values, which may hold API keys and which exporters quote in parse errors."""
     values = [value for name, value in os.environ.items() if name.startswith("OTEL_") and name.endswith("_HEADERS")]
     secrets = {part.strip() for value in values for part in (value, *value.split(","), *value.partition("=")[2:])}

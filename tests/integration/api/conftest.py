@@ -29,7 +29,7 @@ from amends_coordinator.grpc_api.server import Api, ApiServer, ApiSettings
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.system import SystemClock, SystemIds
 from scenario.v1 import scenario_pb2
-from tests.integration.api.driving import TinyDriving
+from tests.integration.api.driving import FakeRunner
 from tests.support.api.samples import SERVICE, ManualClock, errand, scenario_files
 from tests.support.engine.rig import Participants, Telemetry
 
@@ -64,7 +64,7 @@ class Served:
     port: int
     ledger: FaultyLedger
     clock: ManualClock
-    driving: TinyDriving
+    runner: FakeRunner
     nudged: list[SagaId]
     channel: grpc.aio.Channel
     sagas: saga_service_pb2_grpc.SagaServiceStub
@@ -111,12 +111,12 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
     )
     nudged: list[SagaId] = []
     verbs = CommandRunner(around, SystemIds(), nudge=nudged.append)
-    driving = TinyDriving(ledger=ledger, catalog=catalog, clock=clock, ids=SystemIds(), node=node)
+    runner = FakeRunner(ledger=ledger, catalog=catalog, clock=clock, ids=SystemIds(), node=node)
     settings = ApiSettings(host="127.0.0.1", port=0, ledger_name="staging", payload_limit_bytes=PAYLOAD_LIMIT_BYTES)
     api = Api(
         settings,
-        driving=driving,
-        operating=verbs,
+        runner=runner,
+        commands=verbs,
         ledger=ledger,
         registry=registry,
         statics=StaticParticipants(
@@ -136,13 +136,13 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
             port=port,
             ledger=ledger,
             clock=clock,
-            driving=driving,
+            runner=runner,
             nudged=nudged,
             channel=channel,
             sagas=saga_service_pb2_grpc.SagaServiceStub(channel),
             registry=registry_service_pb2_grpc.RegistryServiceStub(channel),
             operator=operator_service_pb2_grpc.OperatorServiceStub(channel),
         )
-    driving.open_door.set()
+    runner.unblocked.set()
     await server.stop(1)
     await ledger.close()

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Ledger, Started, StoredSaga
 
 
-class TinyDriving:
-    """Sagas stay RUNNING until `end`. Clearing `open_door` blocks starts before they are stored."""
+class FakeRunner:
+    """Sagas stay RUNNING until `end`. Clearing `unblocked` blocks starts before they are stored."""
 
     def __init__(self, *, ledger: Ledger, catalog: Catalog, clock: Clock, ids: Ids, node: NodeId) -> None:
         self._ledger = ledger
@@ -36,8 +36,8 @@ class TinyDriving:
         self.stopping = False
         self.started: list[StartRequest] = []
         self.arrived = asyncio.Event()
-        self.open_door = asyncio.Event()
-        self.open_door.set()
+        self.unblocked = asyncio.Event()
+        self.unblocked.set()
         self.waiting = 0
         self.watching = 0
         self.told = 0
@@ -50,7 +50,7 @@ class TinyDriving:
 
     async def _store(self, request: StartRequest) -> Started:
         self.arrived.set()
-        await self.open_door.wait()
+        await self.unblocked.wait()
         now = self._clock.now()
         plan = self._catalog.plan(request.definition)
         saga = Saga(

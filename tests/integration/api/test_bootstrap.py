@@ -93,7 +93,9 @@ async def test_background_task_failure_is_logged_and_not_fatal(monkeypatch: pyte
     monkeypatch.setattr(DeclaredParticipants, "run", fail)
     with capture_logs() as logged:
         async with running(MemoryLedger()) as (channel, task):
-            await eventually(lambda: any(line["event"] == names.TASK_FAILED for line in logged), what="it is told")
+            await eventually(
+                lambda: any(line["event"] == names.TASK_FAILED for line in logged), what="the failure is logged"
+            )
             await health_becomes(channel, SERVING)
             assert not task.done()
 
@@ -133,14 +135,14 @@ async def test_new_incarnation_replaces_a_fenced_one_on_the_same_port(tmp_path: 
         outside.execute("UPDATE node SET fenced = 1")
         await eventually(
             lambda: outside.execute("SELECT fenced FROM node ORDER BY fenced").fetchall() == [(0,), (1,)],
-            what="a new incarnation beside the one that was shut out",
+            what="a new incarnation next to the fenced one",
         )
     async with grpc.aio.insecure_channel(address) as channel:
         await health_becomes(channel, SERVING)
         stub = saga_service_pb2_grpc.SagaServiceStub(channel)
         await stub.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()))
         assert (await stub.StartSaga(start_request())).started
-    assert ready.empty(), "the address is told once"
+    assert ready.empty(), "the address is reported once"
     stopping.set()
     await asyncio.wait_for(serving, BOUND_S)
 

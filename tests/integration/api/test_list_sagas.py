@@ -52,7 +52,7 @@ async def test_filters_reach_the_ledger(served: Served) -> None:
     await start(served, "s-2", name="other", team="shop")
     middle = moment(served)
     await start(served, "s-3")
-    await served.driving.end("s-3")
+    await served.runner.end("s-3")
     assert await listed(served, pb.ListSagasRequest(definition_name="errand")) == ["s-3", "s-1"]
     both = pb.ListSagasRequest(definition_name="errand", definition_version=version)
     assert await listed(served, both) == ["s-3", "s-1"]
@@ -99,7 +99,7 @@ async def test_list_includes_progress_fields(served: Served) -> None:
     await start(served, "s-1")
     begun = moment(served)
     served.clock.advance(5 * SECOND_US)
-    await served.driving.end("s-1")
+    await served.runner.end("s-1")
     await start(served, "s-2")
     running, ended = (await served.sagas.ListSagas(pb.ListSagasRequest())).sagas
     assert (running.step_count, running.succeeded_step_count, running.write_count) == (1, 0, 1)

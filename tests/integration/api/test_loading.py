@@ -10,18 +10,20 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.processes import spawn
 from tests.support.waiting import eventually_blocking
 
 MODULE = ["-m", "amends_coordinator"]
 COMMAND_LINE = ["-c", "from amends.cli import main; main()", "serve"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "library"), [(MODULE, "cygrpc"), (COMMAND_LINE, "sqlalchemy")], ids=["module", "command line"]
 )
 def test_ctrl_c_while_loading_ends_without_a_traceback(command: list[str], library: str, tmp_path: Path) -> None:
     """Ctrl-C ends every process cleanly, also before it listens; `library` is loaded in the middle of that."""
-    with subprocess.Popen(
+    with spawn(
         [sys.executable, *command],
         cwd=tmp_path,
         env={**os.environ, "AMENDS_PORT": "0"},

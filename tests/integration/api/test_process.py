@@ -21,6 +21,7 @@ from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.bootstrap import migrate
 from tests.integration.api.conftest import start_request
 from tests.support.api.samples import errand
+from tests.support.processes import spawn
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -29,23 +30,20 @@ if TYPE_CHECKING:
 READY = "listening on 127.0.0.1:"
 BOUND_S = 20
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def process(folder: Path, **settings: str) -> Generator[subprocess.Popen[str]]:
-    started = subprocess.Popen(
+    with spawn(
         [sys.executable, "-m", "amends_coordinator"],
         cwd=folder,
         env={**os.environ, "AMENDS_PORT": "0", "AMENDS_STOP_GRACE_S": "5", **settings},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-    )
-    try:
+    ) as started:
         yield started
-    finally:
-        if started.poll() is None:
-            started.kill()
-        started.communicate(timeout=BOUND_S)
 
 
 def port_of(running: subprocess.Popen[str]) -> int:

@@ -144,7 +144,7 @@ async def test_started_saga_keeps_input_labels_and_trace(served: Served) -> None
     assert (saga.state, saga.definition_version, saga.traceparent) == (saga_pb2.Saga.STATE_RUNNING, version, PARENT)
     assert dict(saga.labels) == {"shop": "one"}
     assert saga.input == request.input
-    assert served.driving.started[0].tracestate == "a=1"
+    assert served.runner.started[0].tracestate == "a=1"
 
 
 async def test_saga_id_is_generated_when_empty(served: Served) -> None:
@@ -161,7 +161,7 @@ async def test_f05_repeated_start_returns_the_existing_saga(served: Served) -> N
     await served.sagas.StartSaga(start_request())
     again = await served.sagas.StartSaga(start_request())
     assert not again.started
-    await served.driving.end("s-1")
+    await served.runner.end("s-1")
     ended = await served.sagas.StartSaga(start_request())
     assert (ended.started, ended.saga.state) == (False, saga_pb2.Saga.STATE_COMMITTED)
 
@@ -189,7 +189,7 @@ async def test_input_must_choose_a_participant(served: Served) -> None:
     await served.sagas.RegisterSagaDefinition(choosing)
     refusal = await refused(served.sagas.StartSaga(start_request("s-2", payload=nameless)))
     assert (refusal.code, refusal.reason, refusal.paths) == (Code.INVALID_ARGUMENT, "INVALID_PAYLOAD", ("input.name",))
-    assert len(served.driving.started) == 1
+    assert len(served.runner.started) == 1
     assert not (await served.sagas.StartSaga(start_request(payload=nameless))).started
     good = scenario_pb2.DoRequest(name="bank-a", amount=10)
     assert (await served.sagas.StartSaga(start_request("s-2", payload=good))).started
@@ -245,7 +245,7 @@ async def test_invalid_start_reports_every_field(served: Served) -> None:
     refusal = await refused(served.sagas.StartSaga(request))
     assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
     assert refusal.paths == ("saga_id", "definition_name", "definition_version", "input", "labels['Big']")
-    assert not served.driving.started
+    assert not served.runner.started
 
 
 @pytest.mark.parametrize(("type_name", "value"), [("scenario.v1.DoRequest", b"\xff\xff"), ("a.B", b"")])
@@ -256,7 +256,7 @@ async def test_wrong_or_corrupt_input_is_refused(served: Served, type_name: str,
     request.input.value = value
     refusal = await refused(served.sagas.StartSaga(request))
     assert (refusal.code, refusal.reason, refusal.paths) == (Code.INVALID_ARGUMENT, "INVALID_PAYLOAD", ("input",))
-    assert not served.driving.started
+    assert not served.runner.started
 
 
 async def test_unknown_saga_and_definition_are_not_found(served: Served) -> None:
@@ -273,14 +273,14 @@ async def test_unknown_saga_and_definition_are_not_found(served: Served) -> None
 async def test_start_survives_client_disconnect(served: Served) -> None:
     """Covers S11."""
     await served.register()
-    served.driving.open_door.clear()
+    served.runner.unblocked.clear()
     call = served.sagas.StartSaga(start_request())
     answer = asyncio.ensure_future(call)
-    await served.driving.arrived.wait()
+    await served.runner.arrived.wait()
     call.cancel()
     await asyncio.wait((answer,))
-    served.driving.open_door.set()
-    await eventually(lambda: bool(served.driving.started), what="the start goes on")
+    served.runner.unblocked.set()
+    await eventually(lambda: bool(served.runner.started), what="the start goes on")
     assert await served.ledger.load(SagaId("s-1")) is not None
 
 
@@ -288,9 +288,9 @@ async def test_wait_returns_when_the_saga_ends(served: Served) -> None:
     await served.register()
     await served.sagas.StartSaga(start_request())
     waiting = asyncio.ensure_future(served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="s-1")))
-    await eventually(lambda: served.driving.waiting == 1, what="the call waits")
+    await eventually(lambda: served.runner.waiting == 1, what="the call waits")
     assert not waiting.done()
-    await served.driving.end("s-1")
+    await served.runner.end("s-1")
     saga = (await waiting).saga
     assert saga.state == saga_pb2.Saga.STATE_COMMITTED
     assert saga.output.TypeName() == "scenario.v1.FindResponse"
@@ -311,7 +311,7 @@ async def test_sagas_are_paginated_without_gaps(served: Served) -> None:
     for number in range(5):
         served.clock.advance(1)
         await served.sagas.StartSaga(start_request(f"s-{number}"))
-    await served.driving.end("s-3")
+    await served.runner.end("s-3")
     seen: list[list[str]] = []
     request = pb.ListSagasRequest(states=[saga_pb2.Saga.STATE_RUNNING], page_size=2)
     while True:

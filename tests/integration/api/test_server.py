@@ -14,7 +14,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from amends.v1 import saga_service_pb2 as pb
-from amends_coordinator.grpc_api.handlers import Edge, Gate, service_handler
+from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, service_handler
 from amends_coordinator.grpc_api.server import PUBLIC_SERVICES, SAGA_SERVICE, ApiServer, ApiSettings, CannotListenError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.integration.api.conftest import start_request
@@ -138,23 +138,23 @@ async def test_reflection_lists_public_services_and_error_details(served: Served
 
 async def test_shutdown_finishes_requests_in_flight(served: Served) -> None:
     await served.register()
-    served.driving.open_door.clear()
+    served.runner.unblocked.clear()
     in_flight = asyncio.ensure_future(served.sagas.StartSaga(start_request()))
-    await served.driving.arrived.wait()
+    await served.runner.arrived.wait()
     stopping = asyncio.create_task(served.api.stop(10))
     late = None
     while late is None or late.reason != "STOPPING":
         late = await refused(served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1")))
     assert (late.code, late.retry_s) == (Code.UNAVAILABLE, 1)
     assert await health(served, "") == health_pb2.HealthCheckResponse.NOT_SERVING
-    served.driving.open_door.set()
+    served.runner.unblocked.set()
     assert (await in_flight).started
     await stopping
 
 
 async def test_stopping_engine_is_unavailable(served: Served) -> None:
     await served.register()
-    served.driving.stopping = True
+    served.runner.stopping = True
     refusal = await refused(served.sagas.StartSaga(start_request()))
     assert (refusal.code, refusal.reason, refusal.retry_s) == (Code.UNAVAILABLE, "STOPPING", 1)
 
@@ -200,18 +200,18 @@ def test_misspelt_servicer_method_raises() -> None:
             """Never called."""
 
     async def build() -> None:
-        service_handler(SAGA_SERVICE, Misspelt(), Edge(Gate(), Telemetry()))
+        service_handler(SAGA_SERVICE, Misspelt(), RequestBoundary(RequestTracker(), Telemetry()))
 
     with pytest.raises(TypeError, match="StartSga"):
         asyncio.run(build())
 
 
 async def test_tracker_close_waits_for_the_last_request() -> None:
-    gate = Gate()
-    gate.enter()
-    await gate.close(grace_s=0.001)
-    closing = asyncio.create_task(gate.close(grace_s=30))
+    tracker = RequestTracker()
+    tracker.enter()
+    await tracker.close(grace_s=0.001)
+    closing = asyncio.create_task(tracker.close(grace_s=30))
     await asyncio.sleep(0)
     assert not closing.done()
-    gate.leave()
-    await eventually(closing.done, what="the gate is closed")
+    tracker.leave()
+    await eventually(closing.done, what="the tracker is closed")

@@ -15,11 +15,11 @@ from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse
 from amends_coordinator.definitions.catalog import Catalog
-from amends_coordinator.grpc_api.handlers import Edge, Gate
+from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.grpc_api.servicers import start_stream
 from amends_coordinator.grpc_api.servicers.start_stream import StartStreams
-from amends_coordinator.grpc_api.servicers.starting import Starting
+from amends_coordinator.grpc_api.servicers.starting import StartHandler
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from scenario.v1 import scenario_pb2
 from tests.integration.api.conftest import PAYLOAD_LIMIT_BYTES, start_request
@@ -116,7 +116,7 @@ async def test_full_frame_yields_to_other_tasks(stream: Stream, served: Served) 
 
     def look() -> None:
         nonlocal seen, most
-        seen, most = len(served.driving.started), max(most, len(served.driving.started) - seen)
+        seen, most = len(served.runner.started), max(most, len(served.runner.started) - seen)
         if seen < 256:
             loop.call_soon(look)
 
@@ -128,10 +128,10 @@ async def test_full_frame_yields_to_other_tasks(stream: Stream, served: Served) 
 
 async def test_waiting_starts_are_answered_in_completion_order(stream: Stream, served: Served) -> None:
     await stream.send(*(start(number, start_request(f"s-{number}"), wait_s=30) for number in (1, 2)))
-    await eventually(lambda: served.driving.waiting == 2, what="both wait")
-    await served.driving.end("s-2")
+    await eventually(lambda: served.runner.waiting == 2, what="both wait")
+    await served.runner.end("s-2")
     assert answer((await stream.ends(1))[2]).saga.state == saga_pb2.Saga.STATE_COMMITTED
-    await served.driving.end("s-1")
+    await served.runner.end("s-1")
     assert answer((await stream.ends(1))[1]).saga.state == saga_pb2.Saga.STATE_COMMITTED
 
 
@@ -181,7 +181,7 @@ async def test_each_start_has_its_own_trace_context(stream: Stream, served: Serv
     second.traceparent = "nonsense"
     await stream.send(first, second)
     await stream.ends(2)
-    traces = {each.saga_id: (each.traceparent, each.tracestate) for each in served.driving.started}
+    traces = {each.saga_id: (each.traceparent, each.tracestate) for each in served.runner.started}
     assert traces == {"s-1": (first.traceparent, "k=v"), "s-2": ("", "")}
 
 
@@ -191,10 +191,10 @@ async def test_each_start_has_its_own_deadline_and_cancellation(stream: Stream, 
         start(2, start_request("s-2"), wait_s=30, timeout_ms=200),
         start(3, start_request("s-3"), wait_s=30),
     )
-    await eventually(lambda: served.driving.waiting == 3, what="all wait")
+    await eventually(lambda: served.runner.waiting == 3, what="all wait")
     await stream.send(cancelled=[1, 77])
-    await eventually(lambda: served.driving.waiting == 1, what="one waits")
-    await served.driving.end("s-3")
+    await eventually(lambda: served.runner.waiting == 1, what="one waits")
+    await served.runner.end("s-3")
     assert list(await stream.ends(1)) == [3]
     await stream.send(start(1, start_request("s-1")), start(2, start_request("s-2")))
     assert [answer(end).started for end in (await stream.ends(2)).values()] == [False, False]
@@ -202,25 +202,25 @@ async def test_each_start_has_its_own_deadline_and_cancellation(stream: Stream, 
 
 @pytest.mark.parametrize("how", ["cancelled", "late", "gone"])
 async def test_start_survives_client_disconnect(stream: Stream, served: Served, how: str) -> None:
-    served.driving.open_door.clear()
+    served.runner.unblocked.clear()
     await stream.send(start(1, start_request("s-1"), wait_s=30, timeout_ms=1 if how == "late" else 10_000))
-    await served.driving.arrived.wait()
+    await served.runner.arrived.wait()
     if how == "cancelled":
         await stream.send(cancelled=[1])
     if how == "gone":
         stream.call.cancel()
-    await pause()  # for what must not happen
-    served.driving.open_door.set()
-    await eventually(lambda: len(served.driving.started) == 1, what="it is started")
+    await pause()  # gives a wrong result time to appear
+    served.runner.unblocked.set()
+    await eventually(lambda: len(served.runner.started) == 1, what="it is started")
     assert (await served.sagas.GetSaga(GetSagaRequest(saga_id="s-1"))).saga.state == saga_pb2.Saga.STATE_RUNNING
-    assert served.driving.waiting == 0
+    assert served.runner.waiting == 0
 
 
 async def test_disconnect_cancels_pending_waits(stream: Stream, served: Served) -> None:
     await stream.send(*(start(number, start_request(f"s-{number}"), wait_s=30) for number in range(5)))
-    await eventually(lambda: served.driving.waiting == 5, what="all wait")
+    await eventually(lambda: served.runner.waiting == 5, what="all wait")
     stream.call.cancel()
-    await eventually(lambda: served.driving.waiting == 0, what="nobody waits")
+    await eventually(lambda: served.runner.waiting == 0, what="nobody waits")
 
 
 async def test_malformed_frame_ends_only_its_stream(stream: Stream, served: Served) -> None:
@@ -242,9 +242,9 @@ async def test_malformed_frame_ends_only_its_stream(stream: Stream, served: Serv
 async def test_shutdown_finishes_pending_starts_and_refuses_new_ones(stream: Stream, served: Served) -> None:
     idle = Stream(served.channel)
     await idle.hello()
-    served.driving.open_door.clear()
+    served.runner.unblocked.clear()
     await stream.send(start(1, start_request("s-1")))
-    await served.driving.arrived.wait()
+    await served.runner.arrived.wait()
     stopping = asyncio.create_task(served.api.stop(SOON_S))
     late = None
     while late is None or late.reason != "STOPPING":
@@ -252,7 +252,7 @@ async def test_shutdown_finishes_pending_starts_and_refuses_new_ones(stream: Str
     assert await idle.call.code() is Code.OK
     await stream.send(start(2, start_request("s-2")))
     assert "STOPPING" in reason((await stream.ends(1))[2])
-    served.driving.open_door.set()
+    served.runner.unblocked.set()
     assert answer((await stream.ends(1))[1]).started
     assert await stream.call.read() is grpc.aio.EOF
     assert await stream.call.code() is Code.OK
@@ -260,17 +260,17 @@ async def test_shutdown_finishes_pending_starts_and_refuses_new_ones(stream: Str
 
 
 async def test_new_stream_is_refused_during_shutdown(served: Served) -> None:
-    served.driving.open_door.clear()
+    served.runner.unblocked.clear()
     await served.register()
     holding = asyncio.ensure_future(served.sagas.StartSaga(start_request()))
-    await served.driving.arrived.wait()
+    await served.runner.arrived.wait()
     stopping = asyncio.create_task(served.api.stop(SOON_S))
     late = None
     while late is None or late.reason != "STOPPING":
         late = await refused(served.sagas.GetSaga(GetSagaRequest(saga_id="s-1")))
     refusal = await refused(Stream(served.channel).hello())
     assert (refusal.code, refusal.reason, refusal.retry_s) == (Code.UNAVAILABLE, "STOPPING", 1)
-    served.driving.open_door.set()
+    served.runner.unblocked.set()
     await holding
     await stopping
 
@@ -292,14 +292,16 @@ class Bounded(NamedTuple):
 @asynccontextmanager
 async def bounded(served: Served, *, capacity: int) -> AsyncGenerator[Bounded]:
     telemetry = Counting()
-    starting = Starting(
-        driving=served.driving,
+    starts = StartHandler(
+        runner=served.runner,
         ledger=served.ledger,
         definitions=KnownDefinitions(ledger=served.ledger, catalog=Catalog(ledger_name="staging")),
         payload_limit_bytes=PAYLOAD_LIMIT_BYTES,
     )
     server = grpc.aio.server()
-    server.add_generic_rpc_handlers([StartStreams(starting, Edge(Gate(), telemetry), capacity=capacity).handler()])
+    server.add_generic_rpc_handlers(
+        [StartStreams(starts, RequestBoundary(RequestTracker(), telemetry), capacity=capacity).handler()]
+    )
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
@@ -322,14 +324,14 @@ async def test_client_that_stops_reading_gets_backpressure(served: Served) -> No
                 await lazy.send(start(number, start_request(f"lazy-{number}", payload=LARGE), timeout_ms=60_000))
 
         sending = asyncio.create_task(send_all())
-        await eventually(lambda: len(served.driving.started) > 8, what="the first ones are started")
+        await eventually(lambda: len(served.runner.started) > 8, what="the first ones are started")
         async with grpc.aio.insecure_channel(f"127.0.0.1:{served.port}") as channel:
             other = Stream(channel)
             await other.hello()
             for number in range(20):
                 await other.send(start(number, start_request(f"other-{number}")))
                 assert answer((await other.ends(1))[number]).started
-        assert len(served.driving.started) < count // 2
+        assert len(served.runner.started) < count // 2
         assert not sending.done()
         ends = await lazy.ends(count)
         await sending
@@ -372,10 +374,10 @@ async def test_starts_beyond_capacity_are_delayed(served: Served) -> None:
         await stream.hello()
         for number in range(4):
             await stream.send(start(number, start_request(f"s-{number}"), wait_s=30))
-        await eventually(lambda: served.driving.waiting == 3, what="one more than told is read")
-        assert len(served.driving.started) == 3
-        await served.driving.end("s-0")
-        await eventually(lambda: served.driving.waiting == 3 and len(served.driving.started) == 4, what="the last one")
+        await eventually(lambda: served.runner.waiting == 3, what="capacity + 1 starts are read")
+        assert len(served.runner.started) == 3
+        await served.runner.end("s-0")
+        await eventually(lambda: served.runner.waiting == 3 and len(served.runner.started) == 4, what="the last one")
         stream.call.cancel()
 
 
@@ -385,12 +387,12 @@ async def test_frame_larger_than_capacity_is_admitted_gradually(served: Served) 
         stream = Stream(at.channel)
         await stream.hello()
         await stream.send(*(start(number, start_request(f"s-{number}"), wait_s=30) for number in range(8)))
-        await eventually(lambda: served.driving.waiting >= 3, what="the first ones wait")
-        await pause()  # for what must not happen
-        assert len(served.driving.started) == 3
+        await eventually(lambda: served.runner.waiting >= 3, what="the first ones wait")
+        await pause()  # gives a wrong result time to appear
+        assert len(served.runner.started) == 3
         for number in range(8):
-            await eventually(lambda: len(served.driving.started) > number, what="it is taken")  # noqa: B023  # asked in this round
-            await served.driving.end(f"s-{number}")
+            await eventually(lambda: len(served.runner.started) > number, what="it is taken")  # noqa: B023  # evaluated in this iteration
+            await served.runner.end(f"s-{number}")
         assert sorted(await stream.ends(8)) == list(range(8))
         stream.call.cancel()
 
@@ -398,6 +400,6 @@ async def test_frame_larger_than_capacity_is_admitted_gradually(served: Served) 
 async def test_start_id_can_be_reused_after_cancellation(stream: Stream, served: Served) -> None:
     """Covers L2."""
     await stream.send(start(1, start_request("s-1"), wait_s=30))
-    await eventually(lambda: served.driving.waiting == 1, what="it waits")
+    await eventually(lambda: served.runner.waiting == 1, what="it waits")
     await stream.send(start(1, start_request("s-2")), cancelled=[1])
     assert answer((await stream.ends(1))[1]).saga.saga_id == "s-2"

@@ -44,7 +44,7 @@ async def test_saga_is_streamed_until_it_ends(served: Served) -> None:
     first = await anext(messages)
     assert first.saga == (await served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1"))).saga
     known = aiter(watch(served, known=first.saga.write_count))
-    await served.driving.end("s-1")
+    await served.runner.end("s-1")
     last = await anext(messages)
     assert (last.saga.state, last.saga.write_count) == (saga_pb2.Saga.STATE_COMMITTED, 2)
     assert [message.saga.write_count async for message in messages] == []
@@ -58,10 +58,10 @@ async def test_cancelled_stream_is_cleaned_up(served: Served) -> None:
     await stream.read()
     short = served.sagas.WatchSaga(pb.WatchSagaRequest(saga_id="s-1"), timeout=1)
     await short.read()
-    assert served.driving.watching == 2
+    assert served.runner.watching == 2
     stream.cancel()
-    await eventually(lambda: served.driving.watching == 1, what="the cancelled one is gone")
-    await eventually(lambda: served.driving.watching == 0, what="the other one is gone with its deadline")
+    await eventually(lambda: served.runner.watching == 1, what="the cancelled one is gone")
+    await eventually(lambda: served.runner.watching == 0, what="the other one is gone with its deadline")
 
 
 async def test_slow_reader_gets_backpressure(served: Served) -> None:
@@ -70,9 +70,9 @@ async def test_slow_reader_gets_backpressure(served: Served) -> None:
     await stream.read()
     changes = 150
     for _ in range(changes):
-        await served.driving.grow("s-1", size=100_000)
-        await pause()  # whoever can go on does
-    await served.driving.end("s-1")
+        await served.runner.grow("s-1", size=100_000)
+        await pause()  # lets the server write what it can
+    await served.runner.end("s-1")
     counts: list[int] = []
     while (message := await stream.read()) is not grpc.aio.EOF:
         assert isinstance(message, pb.WatchSagaResponse)
@@ -80,7 +80,7 @@ async def test_slow_reader_gets_backpressure(served: Served) -> None:
     assert counts == sorted(set(counts))
     assert counts[-1] == changes + 2
     assert len(counts) < changes / 2, f"{len(counts)} were kept for the client"
-    assert served.driving.told == len(counts) + 1
+    assert served.runner.told == len(counts) + 1
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ async def test_stream_errors_carry_a_reason(
     await started(served)
     stream = watch(served)
     await stream.read()
-    await served.driving.refuse_watchers(error())
+    await served.runner.refuse_watchers(error())
     for asked in (stream, watch(served)):
         refusal = await refused(asked.read())
         assert (refusal.code, refusal.reason) == (code, reason)

@@ -8,21 +8,18 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from tests.support.processes import spawn_async
+
 COMMAND_BOUND_S = 60.0
 BUF = Path(sys.executable).parent / "buf"
 
 
 async def run(program: Path, *arguments: str) -> str:
-    process = await asyncio.create_subprocess_exec(
+    async with spawn_async(
         program, *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-    )
-    try:
-        said, _ = await asyncio.wait_for(process.communicate(), COMMAND_BOUND_S)
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-    return said.decode()
+    ) as process:
+        output, _ = await asyncio.wait_for(process.communicate(), COMMAND_BOUND_S)
+    return output.decode()
 
 
 async def by_grpcurl(program: Path, address: str, method: str, **request: object) -> Any:
@@ -38,11 +35,11 @@ async def methods_by_buf(address: str) -> set[str]:
     return set((await run(BUF, "curl", *_AS_GRPC, "--list-methods", f"http://{address}")).split())
 
 
-def parsed(said: str) -> Any:
+def parsed(output: str) -> Any:
     try:
-        return json.loads(said)
+        return json.loads(output)
     except ValueError as error:
-        raise AssertionError(said) from error
+        raise AssertionError(output) from error
 
 
 _AS_GRPC = ("--protocol", "grpc", "--http2-prior-knowledge")

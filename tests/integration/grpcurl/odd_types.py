@@ -57,7 +57,7 @@ name: "odd"
 input_type: "odd.v1.Odd"
 steps {{ name: "do" action {{ method: "{SERVICE}/Do" request {{ bindings {{ target: "name" input: "name" }} }} }} }}
 """
-# What a saga's input says, in protobuf's text format.
+# Saga inputs in protobuf's text format.
 URL = "type.googleapis.com"
 SHOWN = {
     "plain": 'name: "n"',
@@ -96,8 +96,8 @@ AS_BYTES = {
     "mask-one-way": 'mask { paths: "Foo_3" }',
 }
 NOWHERE = f'any {{ type_url: "{URL}/no.body.Knows" value: "abc" }}'
-TEXT_THAT_IS_NONE = b"\x42\x04\x0a\x02\xff\xfe"
-"""Of a proto2 message, whose text may be any bytes."""
+INVALID_UTF8 = b"\x42\x04\x0a\x02\xff\xfe"
+"""A proto2 string field may hold any bytes."""
 
 
 @cache

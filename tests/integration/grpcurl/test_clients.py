@@ -10,7 +10,7 @@ from google.protobuf.json_format import MessageToJson
 
 from amends.v1 import registry_service_pb2, saga_service_pb2
 from tests.integration.grpcurl.clients import by_buf, by_grpcurl, methods_by_buf, run
-from tests.integration.grpcurl.odd_types import AS_BYTES, NOWHERE, SHOWN, TEXT_THAT_IS_NONE, odd, odd_definition
+from tests.integration.grpcurl.odd_types import AS_BYTES, INVALID_UTF8, NOWHERE, SHOWN, odd, odd_definition
 from tests.support.scenarios.inside import Inside, inside
 
 if TYPE_CHECKING:
@@ -31,13 +31,13 @@ async def start_odd_sagas(coordinator: Inside, payloads: dict[str, bytes]) -> No
 
 def assert_all_listed(listed: Any) -> None:
     types = {saga["sagaId"]: saga["input"]["@type"] for saga in listed["sagas"]}
-    assert {name for name, shown in types.items() if shown == BYTES} == {*AS_BYTES, "text-that-is-none"}
+    assert {name for name, shown in types.items() if shown == BYTES} == {*AS_BYTES, "invalid-utf8"}
     assert {name for name, shown in types.items() if shown == "type.googleapis.com/odd.v1.Odd"} == {*SHOWN}
 
 
 def odd_payloads() -> dict[str, bytes]:
     texts = {name: odd(text) for name, text in (SHOWN | AS_BYTES).items()}
-    return texts | {"text-that-is-none": TEXT_THAT_IS_NONE}
+    return texts | {"invalid-utf8": INVALID_UTF8}
 
 
 async def test_buf_curl_lists_methods_and_prints_every_payload(tmp_path: Path) -> None:
@@ -134,12 +134,12 @@ async def test_descriptor_conflict_is_explained(grpcurl: Path, tmp_path: Path) -
         conflicting.name = "others"
         conflicting.descriptors.file[0].message_type[0].field[0].number = 99
         arguments = ("-plaintext", "-d", MessageToJson(conflicting), coordinator.address)
-        said = await run(grpcurl, *arguments, "amends.v1.RegistryService/RegisterParticipant")
-        assert "Code: FailedPrecondition" in said
+        output = await run(grpcurl, *arguments, "amends.v1.RegistryService/RegisterParticipant")
+        assert "Code: FailedPrecondition" in output
         assert (
             "Message: 'team_1.v1.WorkRequest' is incompatible with participant 'team-1': "
             "'of_1' has number 99 here and 1 there; make the change wire-compatible, or rename the package\n"
-        ) in said
-        assert "DESCRIPTOR_CONFLICT" in said
+        ) in output
+        assert "DESCRIPTOR_CONFLICT" in output
         listed = await by_grpcurl(grpcurl, coordinator.address, "RegistryService/ListParticipants")
         assert [each["name"] for each in listed["participants"]] == ["team-1"]

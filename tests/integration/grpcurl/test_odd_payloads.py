@@ -14,7 +14,7 @@ from amends_coordinator.definitions.compiled import CompiledDefinition, compile_
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.grpc_api.mapping import saga_summary
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
-from tests.integration.grpcurl.odd_types import AS_BYTES, NOWHERE, SHOWN, TEXT_THAT_IS_NONE, odd, odd_definition
+from tests.integration.grpcurl.odd_types import AS_BYTES, INVALID_UTF8, NOWHERE, SHOWN, odd, odd_definition
 from tests.support.api.samples import NOW, compiled_errand, failed_saga
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def test_json_incompatible_payload_is_shown_as_bytes(name: str, definition: Comp
     assert raw.value == payload
 
 
-@pytest.mark.parametrize("payload", [b"\xff", TEXT_THAT_IS_NONE, b"\x42\x02\x22\x00"])
+@pytest.mark.parametrize("payload", [b"\xff", INVALID_UTF8, b"\x42\x02\x22\x00"])
 def test_unparsable_payload_is_shown_as_bytes(payload: bytes, definition: CompiledDefinition) -> None:
     """Covers L2."""
     assert shown_with(payload, definition).input.TypeName() == "google.protobuf.BytesValue"

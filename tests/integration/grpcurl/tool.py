@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import CHECKOUT
+from tests.support.processes import CHECKOUT
 
 NOT_TESTED = "grpcurl tests skipped"
 BUILT = CHECKOUT / ".tools" / "bin" / "grpcurl"
@@ -39,8 +39,8 @@ def find_grpcurl(*, asked_for: bool) -> Path:
 
 def prints_as_the_page(grpcurl: Path) -> bool:
     """Return whether grpcurl is 1.9 or later. Earlier versions print `Any` differently."""
-    said = subprocess.run([grpcurl, "-version"], check=True, capture_output=True, text=True)
-    return re.search(r"\bv?1\.[0-8]\.", said.stdout + said.stderr) is None
+    output = subprocess.run([grpcurl, "-version"], check=True, capture_output=True, text=True)
+    return re.search(r"\bv?1\.[0-8]\.", output.stdout + output.stderr) is None
 
 
 def _build() -> None:

@@ -13,7 +13,7 @@ import pytest
 from amends import Retry
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.integration.telemetry.page import free_port
+from tests.support.processes import free_port
 from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import steps
@@ -38,26 +38,26 @@ STUCK = "order-1043"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Desk:
+class AlertScenario:
     coordinator: Inside
     participant: RawSteps
-    page_port: int
+    metrics_port: int
     letter: str
 
     async def retry(self) -> None:
         """Retry the dead letter, which now succeeds."""
         self.participant.plan["a/compensation"] = [Reply()]
-        desk = operator_service_pb2_grpc.OperatorServiceStub(self.coordinator.channel)
+        stub = operator_service_pb2_grpc.OperatorServiceStub(self.coordinator.channel)
         request = operator_service_pb2.RetryDeadLetterRequest(dead_letter_id=self.letter, reason="mended")
-        await desk.RetryDeadLetter(request)
+        await stub.RetryDeadLetter(request)
 
 
 @asynccontextmanager
-async def desk(data: Path) -> AsyncGenerator[Desk]:
+async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
     """Produce a committed, a compensated, an unproven and a dead-lettered saga, and a refused start."""
-    page_port = free_port()
+    metrics_port = free_port()
     settings: dict[str, object] = {
-        "prometheus_port": page_port,
+        "prometheus_port": metrics_port,
         "metrics_interval_s": 0.1,
         "participant_lease_s": 3_600,
         "connect_gate_s": 20,
@@ -77,7 +77,7 @@ async def desk(data: Path) -> AsyncGenerator[Desk]:
         operator = operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel)
         letters = (await operator.ListDeadLetters(operator_service_pb2.ListDeadLettersRequest())).dead_letters
         (letter,) = (each.dead_letter_id for each in letters)
-        yield Desk(coordinator=coordinator, participant=participant, page_port=page_port, letter=letter)
+        yield AlertScenario(coordinator=coordinator, participant=participant, metrics_port=metrics_port, letter=letter)
 
 
 async def run(coordinator: Inside, saga_id: str, *names: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from typing import TYPE_CHECKING, TypeAlias
 from urllib.request import urlopen
 
@@ -12,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-Page: TypeAlias = "Mapping[tuple[str, frozenset[tuple[str, str]]], float]"
+Samples: TypeAlias = "Mapping[tuple[str, frozenset[tuple[str, str]]], float]"
 """Every value, by the series' name and labels."""
 
 READ_BOUND_S = 10.0
@@ -20,21 +19,15 @@ SCOPE = "otel_scope_"
 """Labels that OpenTelemetry's exporter puts on everything; left out here."""
 
 
-async def page_at(port: int) -> Page:
+async def scrape(port: int) -> Samples:
     return await asyncio.to_thread(_read, port)
 
 
-def value(page: Page, name: str, **labels: str) -> float:
+def value(page: Samples, name: str, **labels: str) -> float:
     return page.get((name, frozenset(labels.items())), 0.0)
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port: int = probe.getsockname()[1]
-        return port
-
-
-def _read(port: int) -> Page:
+def _read(port: int) -> Samples:
     with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=READ_BOUND_S) as answer:
         text: str = answer.read().decode()
     return {

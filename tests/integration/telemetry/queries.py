@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from tests.support.processes import CHECKOUT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-CHECKOUT = Path(__file__).resolve().parents[3]
 DEPLOY = CHECKOUT / "deploy"
 ALERTS = DEPLOY / "alerts.yaml"
 ALERTS_TEST = DEPLOY / "alerts_test.yaml"
@@ -36,7 +36,7 @@ class Alert:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Asked:
+class QueryTerms:
     """The series, labels and label values that a query uses."""
 
     series: frozenset[str]
@@ -64,7 +64,7 @@ def dashboard_queries() -> Iterator[str]:
             yield target["expr"].replace("$__rate_interval", "1m").replace("$job", ".*")
 
 
-def asked(query: str) -> Asked:
+def query_terms(query: str) -> QueryTerms:
     series = {found["name"] for found in _SERIES.finditer(query)}
     matchers = [match for found in _SERIES.finditer(query) for match in _MATCHER.finditer(found["matchers"] or "")]
     grouped = {label.strip() for found in _GROUPED.finditer(query) for label in found["labels"].split(",")}
@@ -75,4 +75,4 @@ def asked(query: str) -> Asked:
         if match["label"] not in PROMETHEUS_LABELS
         for value in match["value"].split("|")
     }
-    return Asked(series=frozenset(series), labels=frozenset(labels), values=frozenset(values))
+    return QueryTerms(series=frozenset(series), labels=frozenset(labels), values=frozenset(values))

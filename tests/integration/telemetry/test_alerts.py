@@ -23,16 +23,25 @@ import pytest
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.metrics import OUTCOMES
-from tests.integration.telemetry.desk import STUCK, Desk, desk
-from tests.integration.telemetry.page import Page, free_port, page_at, value
-from tests.integration.telemetry.queries import ALERTS, ALERTS_TEST, CHECKOUT, DEPLOY, alerts, asked, dashboard_queries
+from tests.integration.telemetry.desk import STUCK, AlertScenario, alert_scenario
+from tests.integration.telemetry.page import Samples, scrape, value
+from tests.integration.telemetry.queries import (
+    ALERTS,
+    ALERTS_TEST,
+    CHECKOUT,
+    DEPLOY,
+    alerts,
+    dashboard_queries,
+    query_terms,
+)
+from tests.support.processes import free_port, spawn_async
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterator
     from pathlib import Path
 
-pytestmark = pytest.mark.telemetry
+pytestmark = [pytest.mark.telemetry, pytest.mark.slow]
 
 PROMTOOL_BOUND_S = 60
 RUNBOOKS = CHECKOUT / "docs" / "guides" / "alerts.md"
@@ -81,9 +90,9 @@ def test_dashboard_queries_and_prometheus_config_are_valid(tmp_path: Path) -> No
     promtool("check", "config", str(DEPLOY / "prometheus.yaml"))
 
 
-def faults(query: str, page: Page) -> Iterator[str]:
+def faults(query: str, page: Samples) -> Iterator[str]:
     """Yield the series, labels and values that a query uses but the coordinator does not export."""
-    wanted = asked(query)
+    wanted = query_terms(query)
     exported = {name for name, _ in page}
     labels = {label for name, pairs in page if name in wanted.series for label, _ in pairs}
     yield from (f"no series {name}" for name in wanted.series - exported)
@@ -94,23 +103,23 @@ def faults(query: str, page: Page) -> Iterator[str]:
     yield from (f"no {label} {text!r}" for label, text in wanted.values - known)
 
 
-async def page_with_everything(port: int) -> Page:
+async def page_with_everything(port: int) -> Samples:
     metrics = {text.replace(".", "_") for name, text in vars(names).items() if name.startswith("METRIC_")}
 
-    def missing(page: Page) -> set[str]:
+    def missing(page: Samples) -> set[str]:
         return {metric for metric in metrics if not any(name.startswith(metric) for name, _ in page)}
 
-    while missing(page := await page_at(port)):
+    while missing(page := await scrape(port)):
         await pause()
     return page
 
 
 async def test_queries_and_exported_metrics_cover_each_other(tmp_path: Path) -> None:
-    async with desk(tmp_path) as scene:
-        page = await page_with_everything(scene.page_port)
+    async with alert_scenario(tmp_path) as scene:
+        page = await page_with_everything(scene.metrics_port)
     queries = [*dashboard_queries(), *(alert.expression for alert in alerts(ALERTS.read_text("utf-8")))]
     assert {query: found for query in queries if (found := [*faults(query, page)])} == {}
-    shown = {_metric(name) for query in dashboard_queries() for name in asked(query).series}
+    shown = {_metric(name) for query in dashboard_queries() for name in query_terms(query).series}
     assert {_metric(name) for name, _ in page if name.startswith("amends_")} == shown
     assert labels_on(page) == {name.replace(".", "_"): set(labels) for name, labels in names.LABELS.items()}
     for wrong in (
@@ -121,7 +130,7 @@ async def test_queries_and_exported_metrics_cover_each_other(tmp_path: Path) -> 
         assert [*faults(wrong, page)], f"nothing is found wrong with {wrong}"
 
 
-def labels_on(page: Page) -> dict[str, set[str]]:
+def labels_on(page: Samples) -> dict[str, set[str]]:
     metrics = sorted(
         (text.replace(".", "_") for name, text in vars(names).items() if name.startswith("METRIC_")), key=len
     )
@@ -147,7 +156,7 @@ def test_every_alert_has_a_runbook() -> None:
 
 
 async def test_runbook_commands_work(tmp_path: Path) -> None:
-    async with desk(tmp_path) as scene:
+    async with alert_scenario(tmp_path) as scene:
         commands = [line for runbook in runbooks() for block in runbook.blocks("sh") for line in block.splitlines()]
         ours = [*dict.fromkeys(command for command in commands if command.startswith("amends "))]
         assert ours
@@ -157,22 +166,22 @@ async def test_runbook_commands_work(tmp_path: Path) -> None:
         await asyncio.to_thread(try_statements, tmp_path / "ledger.db")
 
 
-async def run_amends_commands(commands: list[str], scene: Desk) -> None:
+async def run_amends_commands(commands: list[str], scene: AlertScenario) -> None:
     """Run `amends` commands. A change may be refused because another runbook already made it."""
     arguments = [shlex.split(filled_in(command, scene))[1:] for command in commands]
-    running = await asyncio.create_subprocess_exec(
+    async with spawn_async(
         *(sys.executable, "-m", "tests.integration.telemetry.commands"),
         env={**os.environ, "AMENDS_COORDINATOR": scene.coordinator.address},
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
-    )
-    said, _ = await running.communicate(json.dumps(arguments).encode())
-    for command, words, (exit_code, output) in zip(commands, arguments, json.loads(said), strict=True):
+    ) as running:
+        output, _ = await running.communicate(json.dumps(arguments).encode())
+    for command, words, (exit_code, output) in zip(commands, arguments, json.loads(output), strict=True):
         changes = not CHANGES.isdisjoint(words)
         assert exit_code == 0 or (changes and exit_code == 1), f"{command}\n{output}"
 
 
-async def run_shell_command(command: str, scene: Desk) -> None:
+async def run_shell_command(command: str, scene: AlertScenario) -> None:
     if shutil.which(command.split()[0]) is None:
         return
     running = await asyncio.create_subprocess_shell(
@@ -182,10 +191,10 @@ async def run_shell_command(command: str, scene: Desk) -> None:
     assert (running.returncode, output != b"") == (0, True), f"{command}\n{output.decode()}"
 
 
-def filled_in(command: str, scene: Desk) -> str:
+def filled_in(command: str, scene: AlertScenario) -> str:
     given = command.replace("LETTER", scene.letter).replace("ID", STUCK)
     given = given.replace("localhost:7070", scene.coordinator.address)
-    return given.replace("localhost:9464", f"localhost:{scene.page_port}")
+    return given.replace("localhost:9464", f"localhost:{scene.metrics_port}")
 
 
 def try_statements(ledger: Path) -> None:
@@ -217,20 +226,13 @@ async def prometheus(folder: Path, target_port: int) -> AsyncGenerator[Callable[
     (folder / "prometheus.yaml").write_text(text)
     shutil.copy(ALERTS, folder)
     places = ["--config.file", folder / "prometheus.yaml", "--storage.tsdb.path", folder / "data"]
-    with (folder / "prometheus.log").open("wb") as said:
-        process = await asyncio.create_subprocess_exec(
-            program, *map(str, places), "--web.listen-address", f"127.0.0.1:{port}", stdout=said, stderr=said
-        )
 
     def ask(path: str) -> Any:
         with urlopen(f"http://127.0.0.1:{port}/api/v1/{path}", timeout=10) as answer:
             return json.load(answer)["data"]
 
-    try:
+    async with spawn_async(program, *places, "--web.listen-address", f"127.0.0.1:{port}"):
         yield ask
-    finally:
-        process.terminate()
-        await process.wait()
 
 
 async def test_real_prometheus_fires_and_resolves_alerts(tmp_path: Path) -> None:
@@ -244,7 +246,7 @@ async def test_real_prometheus_fires_and_resolves_alerts(tmp_path: Path) -> None
         except OSError:  # it isn't up yet
             return set()
 
-    async with desk(tmp_path) as scene, prometheus(folder, scene.page_port) as ask:
+    async with alert_scenario(tmp_path) as scene, prometheus(folder, scene.metrics_port) as ask:
         while not wanted <= await asyncio.to_thread(firing):
             await pause()
         for query in dashboard_queries():
@@ -253,5 +255,5 @@ async def test_real_prometheus_fires_and_resolves_alerts(tmp_path: Path) -> None
         await scene.retry()
         while wanted & await asyncio.to_thread(firing):
             await pause()
-        page = await page_at(scene.page_port)
+        page = await scrape(scene.metrics_port)
         assert value(page, "amends_saga_running", state="compensation_failed") == 0

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from tests.support.telemetry.backends import Backend
 
-pytestmark = pytest.mark.telemetry
+pytestmark = [pytest.mark.telemetry, pytest.mark.slow]
 
 BOUND = timedelta(seconds=60)
 SAGAS = 150

@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.telemetry, pytest.mark.crash]
+pytestmark = [pytest.mark.telemetry, pytest.mark.crash, pytest.mark.slow]
 
 BOUND = timedelta(seconds=60)
 

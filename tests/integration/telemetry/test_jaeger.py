@@ -14,8 +14,9 @@ from urllib.request import urlopen
 import pytest
 
 from tests.integration.telemetry.desk import NO, run
-from tests.integration.telemetry.page import free_port, page_at
-from tests.integration.telemetry.queries import ALERTS, DEPLOY, alerts, asked
+from tests.integration.telemetry.page import scrape
+from tests.integration.telemetry.queries import ALERTS, DEPLOY, alerts, query_terms
+from tests.support.processes import free_port, spawn_async
 from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import raw_steps
 from tests.support.waiting import eventually, pause
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
     from tests.support.scenarios.raw import Seen
 
-pytestmark = pytest.mark.telemetry
+pytestmark = [pytest.mark.telemetry, pytest.mark.slow]
 
 NOT_TESTED = (
     "jaeger is not on PATH and AMENDS_JAEGER is not set (with Go, in an empty "
@@ -74,20 +75,15 @@ async def jaeger(folder: Path, name: str, configuration: str) -> AsyncGenerator[
         pytest.skip(NOT_TESTED)
     file, log = folder / f"{name}.yaml", folder / f"{name}.log"
     file.write_text(configuration)
-    with log.open("wb") as said:
-        process = await asyncio.create_subprocess_exec(program, "--config", str(file), *QUIET, stdout=said, stderr=said)
-    try:
-        await eventually(
-            lambda: b"Everything is ready" in log.read_bytes() or process.returncode is not None,
-            what=f"{name} runs",
-            bound_s=60,
-        )
-        assert process.returncode is None, log.read_text()
-        yield
-    finally:
-        if process.returncode is None:
-            process.terminate()
-        await process.wait()
+    with log.open("wb") as output:
+        async with spawn_async(program, "--config", str(file), *QUIET, stdout=output, stderr=output) as process:
+            await eventually(
+                lambda: b"Everything is ready" in log.read_bytes() or process.returncode is not None,
+                what=f"{name} runs",
+                bound_s=60,
+            )
+            assert process.returncode is None, log.read_text()
+            yield
 
 
 async def trace_at(port: int, trace_id: str, *, span_count: int) -> list[dict[str, Any]]:
@@ -135,9 +131,9 @@ async def test_jaeger_stores_the_spans_sent_to_participants(tmp_path: Path) -> N
         sides = {(tag(span, "amends.step"), tag(span, "amends.direction")) for span in below}
         assert sides == {("a", "action"), ("b", "action"), ("a", "compensation")}
         assert tag(root, "amends.saga.state") == "COMPENSATED"
-        while "amends_saga_ended_total" not in (exported := {name for name, _ in await page_at(page)}):
+        while "amends_saga_ended_total" not in (exported := {name for name, _ in await scrape(page)}):
             await pause()
-    wanted = {name for rule in alerts(ALERTS.read_text("utf-8")) for name in asked(rule.expression).series}
+    wanted = {name for rule in alerts(ALERTS.read_text("utf-8")) for name in query_terms(rule.expression).series}
     assert wanted - exported == {"amends_api_errors_total", "amends_saga_unproven_total"}, "neither has happened"
 
 

@@ -124,10 +124,10 @@ async def test_unreadable_saga_dead_letters_are_counted_once(sink: Receiver, tmp
 
 
 async def retry_all(coordinator: Inside) -> None:
-    desk = operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel)
-    for letter in (await desk.ListDeadLetters(operator_service_pb2.ListDeadLettersRequest())).dead_letters:
+    stub = operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel)
+    for letter in (await stub.ListDeadLetters(operator_service_pb2.ListDeadLettersRequest())).dead_letters:
         request = operator_service_pb2.RetryDeadLetterRequest(dead_letter_id=letter.dead_letter_id, reason="mended")
-        await desk.RetryDeadLetter(request)
+        await stub.RetryDeadLetter(request)
 
 
 async def test_gauges_and_ledger_batches_are_measured(sink: Receiver, tmp_path: Path) -> None:

@@ -11,8 +11,9 @@ from amends_coordinator.system import SystemClock
 from amends_coordinator.telemetry.exports import Exports
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.integration.telemetry.desk import NO
-from tests.integration.telemetry.page import free_port, page_at
+from tests.integration.telemetry.page import scrape
 from tests.support.api.samples import compiled_errand, failed_saga
+from tests.support.processes import free_port
 from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import steps
@@ -123,7 +124,7 @@ async def test_prometheus_exporter(otel, tmp_path):
     port = free_port()
     otel(METRICS_EXPORTER="prometheus", EXPORTER_PROMETHEUS_PORT=str(port))
     async with inside(tmp_path):
-        assert ("amends_node_fenced_total", frozenset()) in await page_at(port)
+        assert ("amends_node_fenced_total", frozenset()) in await scrape(port)
 
 
 def test_amends_settings_take_precedence(otel):

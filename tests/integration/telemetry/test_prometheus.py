@@ -13,7 +13,8 @@ from amends.v1 import saga_service_pb2
 from amends_coordinator.bootstrap import serve
 from amends_coordinator.settings import Settings, SettingsError
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.integration.telemetry.page import Page, free_port, page_at, value
+from tests.integration.telemetry.page import Samples, scrape, value
+from tests.support.processes import free_port
 from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import steps
@@ -34,8 +35,8 @@ def settings(port: int) -> dict[str, object]:
     return {"prometheus_port": port, "metrics_interval_s": 0.1, "participant_lease_s": 3_600}
 
 
-async def page_once(port: int, condition: Callable[[Page], bool]) -> Page:
-    while not condition(page := await page_at(port)):
+async def scrape_until(port: int, condition: Callable[[Samples], bool]) -> Samples:
+    while not condition(page := await scrape(port)):
         await pause()
     return page
 
@@ -51,10 +52,10 @@ async def test_metrics_match_the_ledger(tmp_path: Path) -> None:
                 await coordinator.client.run(
                     steps("a"), ScenarioInput(amount=1), saga_id=f"order-{number}", timeout=BOUND
                 )
-            page = await page_once(port, lambda page: value(page, "amends_saga_ended_total", **RAN) == 3)
+            page = await scrape_until(port, lambda page: value(page, "amends_saga_ended_total", **RAN) == 3)
             assert value(page, "amends_saga_duration_seconds_count", **RAN) == 3
-            await page_once(port, lambda page: 0 < value(page, "amends_sweeper_last_pass_age_seconds") < 60)
-            await page_once(port, lambda page: ("amends_dead_letter_open", frozenset()) in page)
+            await scrape_until(port, lambda page: 0 < value(page, "amends_sweeper_last_pass_age_seconds") < 60)
+            await scrape_until(port, lambda page: ("amends_dead_letter_open", frozenset()) in page)
 
 
 async def test_api_errors_are_counted_for_known_methods(tmp_path: Path) -> None:
@@ -68,7 +69,7 @@ async def test_api_errors_are_counted_for_known_methods(tmp_path: Path) -> None:
         unknown: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = coordinator.channel.unary_unary("/amends.v1.S/Odd")
         with pytest.raises(grpc.aio.AioRpcError):
             await unknown(b"")
-        page = await page_at(port)
+        page = await scrape(port)
         counted = {
             tuple(sorted(labels)): count for (name, labels), count in page.items() if name == "amends_api_errors_total"
         }
@@ -82,7 +83,7 @@ async def test_alerted_counters_start_at_zero(tmp_path: Path) -> None:
     """An alert on increase would otherwise miss the first event."""
     port = free_port()
     async with inside(tmp_path, **settings(port)):
-        page = await page_at(port)
+        page = await scrape(port)
         for name in ("node_fenced", "ledger_unavailable", "driver_failed", "call_late_answer"):
             assert page[f"amends_{name}_total", frozenset()] == 0
 
@@ -98,6 +99,6 @@ async def test_port_in_use_is_reported(tmp_path: Path) -> None:
 async def test_shutdown_releases_the_port(tmp_path: Path) -> None:
     port = free_port()
     async with inside(tmp_path, **settings(port)):
-        await page_at(port)
+        await scrape(port)
     with socket.create_server(("127.0.0.1", port)):
         pass

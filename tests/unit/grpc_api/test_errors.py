@@ -1,4 +1,4 @@
-"""What a client is told: every reason in the table, with the status and the detail that says what to do."""
+"""Status codes, reasons and details of API errors."""
 
 from __future__ import annotations
 
@@ -6,9 +6,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 import pytest
-
-# googleapis-common-protos ships no marker for mypy.
-from google.rpc import error_details_pb2  # type: ignore[import-untyped]  # ships no types
+from google.rpc import error_details_pb2
 
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
@@ -19,9 +17,9 @@ from amends_coordinator.grpc_api.errors import (
     RULES,
     DeadLetterNotFoundError,
     DefinitionNotFoundError,
-    NotYetError,
     SagaIdInUseError,
     SagaNotFoundError,
+    UnimplementedError,
     status_of,
 )
 from amends_coordinator.grpc_api.validation import InvalidRequestError
@@ -69,7 +67,7 @@ CASES = [
             (Refusal.ACTION_HAPPENED, "FAILED_PRECONDITION", "ACTION_HAPPENED", "PreconditionFailure"),
         ]
     ),
-    (NotYetError("a.B/C"), "UNIMPLEMENTED", "NOT_YET", ""),
+    (UnimplementedError("a.B/C"), "UNIMPLEMENTED", "NOT_YET", ""),
     (ValueError("secret"), "INTERNAL", "COORDINATOR_FAULT", ""),
     (WriteRefusedError("secret"), "INTERNAL", "COORDINATOR_FAULT", ""),
     (DescriptorError("secret"), "INTERNAL", "COORDINATOR_FAULT", ""),
@@ -78,7 +76,7 @@ CASES = [
 
 @pytest.mark.parametrize(("error", "code", "reason", "detail"), CASES, ids=lambda case: type(case).__name__)
 def test_status_reason_and_detail(error: Exception, code: str, reason: str, detail: str) -> None:
-    """Errors carry ErrorInfo and the standard detail that says what to do; no driver's or bug's text leaves (S11)."""
+    """No status contains the text of a driver error or a bug (S11)."""
     status = status_of(error)
     info = error_details_pb2.ErrorInfo()
     assert status.details[0].Unpack(info)
@@ -89,19 +87,16 @@ def test_status_reason_and_detail(error: Exception, code: str, reason: str, deta
     assert status.message
 
 
-def test_every_reason_is_given() -> None:
-    """No documented reason is left without an error that gives it."""
+def test_every_documented_reason_has_a_rule() -> None:
     given = {rule.reason for rule in RULES}
     assert given == set(ErrorReason.values()) - {ErrorReason.ERROR_REASON_UNSPECIFIED}
 
 
-def test_every_refusal_is_told() -> None:
-    """No verb is refused without a documented reason of its own."""
+def test_every_command_refusal_has_a_rule() -> None:
     assert set(REFUSALS) == set(Refusal)
 
 
-def test_every_fault_has_its_path() -> None:
-    """A malformed request or definition reports all its faults at once with their paths."""
+def test_every_violation_has_its_path() -> None:
     bad = error_details_pb2.BadRequest()
     assert status_of(InvalidDefinitionError(FAULTS)).details[1].Unpack(bad)
     assert [(each.field, each.description) for each in bad.field_violations] == [
@@ -109,8 +104,7 @@ def test_every_fault_has_its_path() -> None:
     ]
 
 
-def test_contradictions_and_delays_are_filled_in() -> None:
-    """PreconditionFailure names each contradiction; RetryInfo has a delay above zero."""
+def test_conflicts_and_retry_delays_are_in_the_details() -> None:
     failure, retry = error_details_pb2.PreconditionFailure(), error_details_pb2.RetryInfo()
     _unpack(DescriptorConflictError(["a", "b"]), failure)
     _unpack(LedgerUnavailableError(""), retry)
@@ -118,8 +112,7 @@ def test_contradictions_and_delays_are_filled_in() -> None:
     assert retry.retry_delay.seconds > 0
 
 
-def test_a_quota_names_its_limit_and_when_to_come_back() -> None:
-    """QuotaFailure says which limit is reached and which setting raises it, RetryInfo when to ask again."""
+def test_quota_error_names_its_limit_and_retry_delay() -> None:
     quota, retry = error_details_pb2.QuotaFailure(), error_details_pb2.RetryInfo()
     status = status_of(TooManyWatchersError(7))
     assert status.code == grpc.StatusCode.RESOURCE_EXHAUSTED.value[0]
@@ -132,8 +125,7 @@ def test_a_quota_names_its_limit_and_when_to_come_back() -> None:
     assert retry.retry_delay.seconds > 0
 
 
-def test_long_messages_are_cut() -> None:
-    """A status travels in headers, which have a limit."""
+def test_long_messages_are_truncated() -> None:
     assert len(status_of(PayloadError("x" * 10_000)).message) <= 2_048
 
 

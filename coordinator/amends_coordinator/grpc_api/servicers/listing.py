@@ -196,7 +196,7 @@ class _Dependencies(NamedTuple):
     services: frozenset[str]
 
 
-class ServedSagas:
+class ParticipantFilter:
     """Resolves the `participant` filter of `ListSagas`.
 
     Definitions cover named participants and discovery by service; they are immutable, so each is read once. The ledger

@@ -49,9 +49,9 @@ class OperatorService:
     """See operator_service.proto for each method's contract."""
 
     def __init__(
-        self, *, operating: SagaCommands, ledger: Ledger, definitions: KnownDefinitions, payload_limit_bytes: int
+        self, *, commands: SagaCommands, ledger: Ledger, definitions: KnownDefinitions, payload_limit_bytes: int
     ) -> None:
-        self._operating = operating
+        self._commands = commands
         self._ledger = ledger
         self._definitions = definitions
         self._payload_limit_bytes = payload_limit_bytes
@@ -85,7 +85,7 @@ class OperatorService:
         actor = command_actor(checks, request, context)
         checks.raise_if_any()
         await self._letter(letter_id)
-        stored = await self._operating.retry(letter_id, actor, forced=request.forced)
+        stored = await self._commands.retry(letter_id, actor, forced=request.forced)
         return pb.RetryDeadLetterResponse(saga=await self._message(stored))
 
     async def ResolveDeadLetter(
@@ -104,7 +104,7 @@ class OperatorService:
         checks.raise_if_any()
         found = await self._letter(letter_id)
         response = await self._response(request.response, found) if request.HasField("response") else None
-        stored = await self._operating.resolve(
+        stored = await self._commands.resolve(
             letter_id, actor, resolution=resolution or Resolution.HAPPENED, response=response
         )
         return pb.ResolveDeadLetterResponse(saga=await self._message(stored))
@@ -114,7 +114,7 @@ class OperatorService:
         saga_id = checks.saga_id("saga_id", request.saga_id)
         actor = command_actor(checks, request, context, reason_required=False)
         checks.raise_if_any()
-        stored = await self._operating.run_now(saga_id, actor)
+        stored = await self._commands.run_now(saga_id, actor)
         return pb.RunSagaNowResponse(saga=await self._found(saga_id, stored))
 
     async def TerminateSaga(self, request: pb.TerminateSagaRequest, context: Context) -> pb.TerminateSagaResponse:
@@ -122,7 +122,7 @@ class OperatorService:
         saga_id = checks.saga_id("saga_id", request.saga_id)
         actor = command_actor(checks, request, context)
         checks.raise_if_any()
-        stored = await self._operating.terminate(saga_id, actor)
+        stored = await self._commands.terminate(saga_id, actor)
         return pb.TerminateSagaResponse(saga=await self._found(saga_id, stored))
 
     async def ListAuditEntries(self, request: pb.ListAuditEntriesRequest, _: Context) -> pb.ListAuditEntriesResponse:
@@ -200,9 +200,9 @@ def command_actor(checks: Checks, request: _Command, context: Context, *, reason
     """Validate who sent a command and why. Without authentication, only the peer address is certain."""
     if reason_required and not request.reason.strip():
         checks.fault("reason", "is required for the audit log")
-    checks.words("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
+    checks.free_text("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
     claim = request.claimed_actor or next(
         (str(value) for key, value in context.invocation_metadata() or () if key == CLAIM_KEY), ""
     )
-    checks.words("claimed_actor" if request.claimed_actor else CLAIM_KEY, claim, limit_bytes=CLAIM_LIMIT_BYTES)
+    checks.free_text("claimed_actor" if request.claimed_actor else CLAIM_KEY, claim, limit_bytes=CLAIM_LIMIT_BYTES)
     return Actor(actor=f"unauthenticated:{context.peer()}", claimed_actor=claim, reason=request.reason)

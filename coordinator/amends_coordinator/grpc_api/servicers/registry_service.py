@@ -16,7 +16,7 @@ from amends_coordinator.engine.registry.errors import (
 )
 from amends_coordinator.grpc_api.mapping import participant_message
 from amends_coordinator.grpc_api.response_size import fitting_page
-from amends_coordinator.grpc_api.servicers.static_requests import checked_static
+from amends_coordinator.grpc_api.servicers.static_requests import parse_static
 from amends_coordinator.grpc_api.validation import NAME, SAGA_ID, Checks, InvalidRequestError, encoded_token
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class RegistryService:
         checks = Checks()
         if request.HasField("instance"):
             checks.fault("instance", "cannot be combined with connection: a static participant has no instances")
-        static = checked_static(checks, request, limit_bytes=self._payload_limit_bytes)
+        static = parse_static(checks, request, limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
         return await self._statics.add(static)
 

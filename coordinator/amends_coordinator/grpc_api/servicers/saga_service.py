@@ -18,7 +18,7 @@ from amends_coordinator.grpc_api.mapping import (
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES, payload_response
-from amends_coordinator.grpc_api.servicers.listing import ServedSagas, definition_page, saga_page, saga_query
+from amends_coordinator.grpc_api.servicers.listing import ParticipantFilter, definition_page, saga_page, saga_query
 from amends_coordinator.grpc_api.servicers.operator_service import command_actor
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import (
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
-    from amends_coordinator.grpc_api.servicers.starting import Starting
+    from amends_coordinator.grpc_api.servicers.starting import StartHandler
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.engine import SagaCommands, SagaRunner
     from amends_coordinator.ports.ledger import Ledger
@@ -49,22 +49,22 @@ class SagaService:
     def __init__(
         self,
         *,
-        driving: SagaRunner,
-        operating: SagaCommands,
+        runner: SagaRunner,
+        commands: SagaCommands,
         ledger: Ledger,
         registry: Registry,
         definitions: KnownDefinitions,
-        starting: Starting,
+        starts: StartHandler,
         clock: Clock,
         ledger_name: str,
     ) -> None:
-        self._driving = driving
-        self._operating = operating
+        self._runner = runner
+        self._commands = commands
         self._ledger = ledger
         self._registry = registry
         self._definitions = definitions
-        self._starting = starting
-        self._served_sagas = ServedSagas(ledger=ledger, registry=registry)
+        self._starts = starts
+        self._participant_filter = ParticipantFilter(ledger=ledger, registry=registry)
         self._clock = clock
         self._ledger_name = ledger_name
         self._resolving = asyncio.Lock()
@@ -101,7 +101,7 @@ class SagaService:
         return await definition_page(self._ledger, size=size, before=before)
 
     async def StartSaga(self, request: pb.StartSagaRequest, context: Context) -> pb.StartSagaResponse:
-        return await self._starting.start(request, trace_context(context.invocation_metadata()))
+        return await self._starts.start(request, trace_context(context.invocation_metadata()))
 
     async def GetSaga(self, request: pb.GetSagaRequest, _: Context) -> pb.GetSagaResponse:
         checks = Checks()
@@ -121,7 +121,7 @@ class SagaService:
         checks = Checks()
         query = saga_query(checks, request, now=self._clock.now())
         checks.raise_if_any()
-        served_by = await self._served_sagas.by(query.participant) if query.participant else None
+        served_by = await self._participant_filter.by(query.participant) if query.participant else None
         return await saga_page(self._ledger, self._definitions, query, served_by)
 
     async def WaitSaga(self, request: pb.WaitSagaRequest, _: Context) -> pb.WaitSagaResponse:
@@ -130,7 +130,7 @@ class SagaService:
         timeout = request.wait_timeout if request.HasField("wait_timeout") else None
         timeout_s = checks.wait_seconds("wait_timeout", timeout)
         checks.raise_if_any()
-        stored = await self._driving.wait(saga_id, timeout_s=timeout_s)
+        stored = await self._runner.wait(saga_id, timeout_s=timeout_s)
         if stored is None:
             raise SagaNotFoundError(saga_id)
         return pb.WaitSagaResponse(saga=saga_with_dead_letters(stored, await self._definitions.of(stored)))
@@ -141,7 +141,7 @@ class SagaService:
         known_version = checks.count("known_write_count", request.known_write_count)
         checks.raise_if_any()
         definition: CompiledDefinition | None = None
-        async with aclosing(self._driving.watch(saga_id, known_version=known_version)) as changes:
+        async with aclosing(self._runner.watch(saga_id, known_version=known_version)) as changes:
             try:
                 async for stored in changes:
                     # Loaded once: it never changes, and a ledger outage must not end the stream.
@@ -155,7 +155,7 @@ class SagaService:
         saga_id = checks.saga_id("saga_id", request.saga_id)
         actor = command_actor(checks, request, context, reason_required=False)
         checks.raise_if_any()
-        stored = await self._operating.abort(saga_id, actor)
+        stored = await self._commands.abort(saga_id, actor)
         if stored is None:
             raise SagaNotFoundError(saga_id)
         definition = await self._definitions.of(stored)

@@ -18,13 +18,13 @@ import grpc
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1.saga_service_pb2 import StartSagaRequest
 from amends_coordinator.definitions.errors import Violation
-from amends_coordinator.grpc_api.handlers import parsed
+from amends_coordinator.grpc_api.handlers import parse_request
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 
 if TYPE_CHECKING:
-    from amends_coordinator.grpc_api.handlers import Context, Edge
-    from amends_coordinator.grpc_api.servicers.starting import Starting
+    from amends_coordinator.grpc_api.handlers import Context, RequestBoundary
+    from amends_coordinator.grpc_api.servicers.starting import StartHandler
     from amends_coordinator.grpc_api.trace_context import TraceContext
 
 SERVICE = pb.DESCRIPTOR.services_by_name["StartService"].full_name
@@ -41,9 +41,9 @@ YIELD_EVERY = 32  # starts accepted before other tasks get to run
 class StartStreams:
     """Serves the streams of all clients."""
 
-    def __init__(self, starting: Starting, edge: Edge, *, capacity: int = CAPACITY) -> None:
-        self._starting = starting
-        self._edge = edge
+    def __init__(self, starts: StartHandler, boundary: RequestBoundary, *, capacity: int = CAPACITY) -> None:
+        self._starts = starts
+        self._boundary = boundary
         self._capacity = capacity
 
     def handler(self) -> grpc.GenericRpcHandler:
@@ -52,14 +52,14 @@ class StartStreams:
         return grpc.method_handlers_generic_handler(SERVICE, {OPEN_STARTS: opened})
 
     async def _open(self, _: object, context: Context) -> None:
-        stream = _Stream(context, self._starting, self._edge, capacity=self._capacity)
+        stream = _Stream(context, self._starts, self._boundary, capacity=self._capacity)
         try:
-            self._edge.gate.require_open()
+            self._boundary.tracker.require_open()
             await stream.run()
         except grpc.aio.AbortError:
             raise
         except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
-            await self._edge.refuse(context, error, method=f"{SERVICE}/{OPEN_STARTS}")
+            await self._boundary.refuse(context, error, method=f"{SERVICE}/{OPEN_STARTS}")
 
 
 class _Result(NamedTuple):
@@ -77,10 +77,10 @@ class _Result(NamedTuple):
 class _Stream:
     """One client's stream."""
 
-    def __init__(self, context: Context, starting: Starting, edge: Edge, *, capacity: int) -> None:
+    def __init__(self, context: Context, starts: StartHandler, boundary: RequestBoundary, *, capacity: int) -> None:
         self._context = context
-        self._starting = starting
-        self._edge = edge
+        self._starts = starts
+        self._boundary = boundary
         self._capacity = capacity
         self._in_flight: dict[int, asyncio.Task[None]] = {}
         self._results: deque[_Result] = deque()
@@ -94,7 +94,7 @@ class _Stream:
         hello = pb.OpenStartsResponse(frame_version=pb.FRAME_VERSION_1, capacity=self._capacity)
         await self._context.write(hello.SerializeToString())
         reading = asyncio.create_task(self._read(), name="read starts")
-        closing = asyncio.create_task(self._edge.gate.closed.wait(), name="wait for shutdown")
+        closing = asyncio.create_task(self._boundary.tracker.closed.wait(), name="wait for shutdown")
         for task in (reading, closing):
             task.add_done_callback(lambda _: self._changed.set())
         try:
@@ -122,7 +122,7 @@ class _Stream:
             data = await self._context.read()
             if data is grpc.aio.EOF:
                 return
-            frame = parsed(pb.OpenStartsRequest, data)
+            frame = parse_request(pb.OpenStartsRequest, data)
             for start_id in frame.cancelled_start_ids:
                 start = self._in_flight.get(start_id)
                 if start is not None:
@@ -154,12 +154,12 @@ class _Stream:
         task = self._in_flight[start_id]
         timer = self._loop.call_later(timeout_s, task.cancel)
         try:
-            self._edge.gate.enter()
+            self._boundary.tracker.enter()
             try:
-                response = await self._starting.start(parsed(StartSagaRequest, data), trace)
+                response = await self._starts.start(parse_request(StartSagaRequest, data), trace)
                 self._respond(start_id, response.SerializeToString())
             finally:
-                self._edge.gate.leave()
+                self._boundary.tracker.leave()
         except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
             self._refuse(start_id, error)
         finally:
@@ -177,7 +177,7 @@ class _Stream:
         self._put(_Result(start_id, response=response) if fits else _Result(start_id))
 
     def _refuse(self, start_id: int, error: Exception) -> None:
-        status = self._edge.refusal(error, method=START_SAGA).SerializeToString()
+        status = self._boundary.refusal(error, method=START_SAGA).SerializeToString()
         self._put(_Result(start_id, status=status))
 
     def _put(self, result: _Result) -> None:

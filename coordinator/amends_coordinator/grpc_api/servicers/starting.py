@@ -24,19 +24,19 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Ledger, StoredSaga
 
 
-class Starting:
+class StartHandler:
     """Validates and stores a start, then optionally waits for the saga to end."""
 
     def __init__(
         self,
         *,
-        driving: SagaRunner,
+        runner: SagaRunner,
         ledger: Ledger,
         definitions: KnownDefinitions,
         payload_limit_bytes: int,
         propagators: frozenset[str] = PROPAGATORS,
     ) -> None:
-        self._driving = driving
+        self._runner = runner
         self._ledger = ledger
         self._definitions = definitions
         self._payload_limit_bytes = payload_limit_bytes
@@ -53,7 +53,7 @@ class Starting:
             return response
         # The client must learn that the saga is durable, even if waiting fails.
         with suppress(LedgerUnavailableError):
-            stored = await self._driving.wait(stored.saga.id, timeout_s=wait_s) or stored
+            stored = await self._runner.wait(stored.saga.id, timeout_s=wait_s) or stored
         write_with_dead_letters(response.saga, stored, definition)
         return response
 
@@ -70,7 +70,7 @@ class Starting:
             if existing is None:
                 raise
             return await self._existing(request, existing)
-        started = await self._driving.start(
+        started = await self._runner.start(
             StartRequest(
                 saga_id=SagaId(request.saga_id) if request.saga_id else None,
                 definition=definition,

@@ -30,7 +30,7 @@ RESERVED_HEADERS = frozenset(
 """Headers that HTTP, gRPC or the coordinator sets on every call."""
 
 
-def checked_static(checks: Checks, request: pb.RegisterParticipantRequest, *, limit_bytes: int) -> StaticRequest:
+def parse_static(checks: Checks, request: pb.RegisterParticipantRequest, *, limit_bytes: int) -> StaticRequest:
     """Parse a static participant, recording violations in `checks`. Header names are converted to lower case."""
     connection = request.connection
     _check_target(checks, connection.target)
