@@ -29,7 +29,7 @@ from amends_coordinator.grpc_api.server import Api, ApiServer, ApiSettings
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.system import SystemClock, SystemIds
 from scenario.v1 import scenario_pb2
-from tests.integration.api.driving import FakeRunner
+from tests.integration.api.fake_runner import FakeRunner
 from tests.support.api.samples import SERVICE, ManualClock, errand, scenario_files
 from tests.support.engine.rig import Participants, Telemetry
 

@@ -1,1 +1,1 @@
-"""What a person sees with grpcurl, and what reflection tells any client."""
+"""The API as grpcurl and `buf curl` see it."""

@@ -1,1 +1,1 @@
-"""Traces and metrics as a backend sees them: a real OTLP receiver in the test's process."""
+"""Traces, metrics and alerts, checked against real backends."""

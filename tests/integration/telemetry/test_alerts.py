@@ -23,8 +23,6 @@ import pytest
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.metrics import OUTCOMES
-from tests.integration.telemetry.desk import STUCK, AlertScenario, alert_scenario
-from tests.integration.telemetry.page import Samples, scrape, value
 from tests.integration.telemetry.queries import (
     ALERTS,
     ALERTS_TEST,
@@ -34,6 +32,8 @@ from tests.integration.telemetry.queries import (
     dashboard_queries,
     query_terms,
 )
+from tests.integration.telemetry.scenario import STUCK, AlertScenario, alert_scenario
+from tests.integration.telemetry.scrape import Samples, scrape, value
 from tests.support.processes import free_port, spawn_async
 from tests.support.waiting import pause
 

@@ -13,9 +13,9 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.integration.telemetry.desk import NO, run
-from tests.integration.telemetry.page import scrape
 from tests.integration.telemetry.queries import ALERTS, DEPLOY, alerts, query_terms
+from tests.integration.telemetry.scenario import NO, run
+from tests.integration.telemetry.scrape import scrape
 from tests.support.processes import free_port, spawn_async
 from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import raw_steps

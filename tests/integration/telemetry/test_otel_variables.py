@@ -10,8 +10,8 @@ from amends_coordinator.settings import Settings, SettingsError
 from amends_coordinator.system import SystemClock
 from amends_coordinator.telemetry.exports import Exports
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.integration.telemetry.desk import NO
-from tests.integration.telemetry.page import scrape
+from tests.integration.telemetry.scenario import NO
+from tests.integration.telemetry.scrape import scrape
 from tests.support.api.samples import compiled_errand, failed_saga
 from tests.support.processes import free_port
 from tests.support.scenarios.inside import inside

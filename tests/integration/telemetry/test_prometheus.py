@@ -13,7 +13,7 @@ from amends.v1 import saga_service_pb2
 from amends_coordinator.bootstrap import serve
 from amends_coordinator.settings import Settings, SettingsError
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.integration.telemetry.page import Samples, scrape, value
+from tests.integration.telemetry.scrape import Samples, scrape, value
 from tests.support.processes import free_port
 from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import raw_steps

@@ -11,7 +11,7 @@ import pytest
 from amends import Committed, Compensated, Retry
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.integration.telemetry.desk import SOON
+from tests.integration.telemetry.scenario import SOON
 from tests.support.scenarios.inside import Inside, inside
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, steps

@@ -1,1 +1,1 @@
-"""Unit tests of the API: what a request may say, and what it is answered."""
+"""Unit tests of the API and the participant registry."""
