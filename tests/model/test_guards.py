@@ -12,9 +12,10 @@ from dataclasses import dataclass, replace
 from types import ModuleType
 
 import pytest
+from msgspec import structs
 
+from amends_coordinator.core import budget, decide, forward, guards, settle
 from amends_coordinator.core import command_rules as operate
-from amends_coordinator.core import decide, forward, guards
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.events import AttemptEnded
 from amends_coordinator.core.model.plan import StepPlan
@@ -68,6 +69,14 @@ def _what_succeeded(intent: Intent) -> bool:
     return intent.state is IntentState.SUCCEEDED
 
 
+def _only_if_declared_none(step, intent, _):
+    return intent.unsettled and step.guarantee is NONE
+
+
+def _charge_pauses(intent, retry, answer, at):
+    return budget.charge(intent, retry, answer, structs.replace(at, interrupted=False))
+
+
 CALM = Scenario(shape="C-C", outages=False, crashes=False, timeouts=False)
 ALONE = Scenario(shape="C", guarantee=KEY)
 WITHOUT = (
@@ -78,19 +87,20 @@ WITHOUT = (
     Without("may_be_guessed", _always, Scenario(shape="P", lookup=False, guarantee=KEY), "S6"),
     Without("may_repeat_action", _always, Scenario(shape="C", rounds=2, guarantee=NONE, at_most_once=True), "S2"),
     Without("key_expired", _never, replace(ALONE, window=True, aborts=False, timeouts=False), "S2"),
-    Without("finds_its_work", _always, Scenario(shape="C", needs_response=True), "S4"),
+    Without("can_compensate", _always, Scenario(shape="C", needs_response=True), "S4"),
     Without("settles_late", _always, replace(ALONE, settle=True), "S4"),
     Without("settled_time", _at_once, replace(ALONE, settle=True), "S4"),
     Without("abort_applies", _while_running, Scenario(shape="C-P"), "S6"),
     Without("soft_abort_applies", _always, Scenario(shape="C-P", soft_aborts=True), "S6"),
-    Without("calls_have_landed", _always, Scenario(shape="(C|C)"), "S5"),
-    Without("parked_holds_back", _never, replace(CALM, policy=FailurePolicy.HALT), "S5"),
-    Without("stalled_is_passed_over", _never, replace(CALM, outages=True), "L1"),
-    Without("nothing_was_there", _not_found, replace(CALM, guarantee=KEY), "S4"),
+    Without("no_forward_call_in_flight", _always, Scenario(shape="(C|C)"), "S5"),
+    Without("parked_blocks_older", _never, replace(CALM, policy=FailurePolicy.HALT), "S5"),
+    Without("stalled_is_skipped", _never, replace(CALM, outages=True), "L1"),
+    Without("found_nothing_to_undo", _not_found, replace(CALM, guarantee=KEY), "S4"),
     Without("rests_on_assumption", _never, ALONE, "S4"),
     Without("may_double", _never, Scenario(shape="C", guarantee=NONE), "S3"),
+    Without("may_double", _only_if_declared_none, Scenario(shape="C", guarantee=NONE, undeclared=True), "S3"),
     Without("may_have_been_sent", _never, Scenario(shape="C"), "S12"),
-    Without("owes_undoing", _what_succeeded, Scenario(shape="C", lookup=False), "S4"),
+    Without("needs_compensation", _what_succeeded, Scenario(shape="C", lookup=False), "S4"),
     Without("letter_is_open", _always, Scenario(shape="R", operator=True), "S8"),
     Without("may_retry_compensation", _always, replace(CALM, operator=True), "S5"),
     Without("may_waive_compensation", _always, replace(CALM, shape="C", operator=True), "S4"),
@@ -124,10 +134,12 @@ STOPPED = Scenario(
 )
 UNBUILT = Scenario(shape="(C|C)", lookup=False, bindings=True, crashes=False, aborts=False, timeouts=False)
 PLANTED = (
+    (settle, "charge", _charge_pauses, replace(ALONE, clock_faults=True), "S12"),
+    (decide, "_clamp_future_times", _nothing, replace(ALONE, clock_faults=True), "L1"),
     (forward, "waits_for_calls", _never, replace(CALM, shape="(C|C)", operator=True, terminate=True), "S5"),
     (operate, "_require_predecessors", _nothing, STOPPED, "S3"),
-    (decide, "_take_back", _nothing, UNBUILT, "S6"),
-    (decide, "_give_up_forgotten", _nothing, replace(ALONE, shape="(C|C)", window=True, rounds=2), "S2"),
+    (decide, "_withdraw_attempts", _nothing, UNBUILT, "S6"),
+    (decide, "_give_up_expired", _nothing, replace(ALONE, shape="(C|C)", window=True, rounds=2), "S2"),
 )
 
 

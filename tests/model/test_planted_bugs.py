@@ -32,7 +32,7 @@ def guess_the_pivot(monkeypatch: pytest.MonkeyPatch) -> None:
     def guess(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
         if step.kind is not StepKind.PIVOT:
             return original(draft, step, action)
-        draft.move(structs.replace(action, unsettled=False), IntentMove.REFUSED_FOR_GOOD)
+        draft.move(structs.replace(action, unsettled=False), IntentMove.REJECT)
         return settle.failure_of(draft, action, Answer(outcome=Outcome.REJECTED))
 
     monkeypatch.setattr(settle, "_decide_unknown", guess)

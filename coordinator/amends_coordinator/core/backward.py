@@ -55,7 +55,7 @@ def advance_rollback(draft: Draft) -> None:
     _cancel_after_grace(draft)
     retry_due_calls(draft)
     statuses = undo_statuses(draft)
-    if guards.calls_have_landed(draft.intents):
+    if guards.no_forward_call_in_flight(draft.intents):
         _announce_compensations(draft, statuses)
     owed = sum(state is not UndoStatus.DONE for state in statuses.values())
     draft.change(compensations_owed=owed)
@@ -96,7 +96,7 @@ def _undo_status(draft: Draft, step: StepPlan) -> UndoStatus:
     for call in (action, lookup):
         if call is not None and call.state is IntentState.PENDING:
             return _pending_status(draft, step, call)
-    if not guards.owes_undoing(action) or step.compensation is None:
+    if not guards.needs_compensation(action) or step.compensation is None:
         return UndoStatus.DONE
     compensation = draft.intent(step.name, Direction.COMPENSATION)
     if compensation is None:
@@ -107,7 +107,7 @@ def _undo_status(draft: Draft, step: StepPlan) -> UndoStatus:
 
 
 def _pending_status(draft: Draft, step: StepPlan, call: Intent) -> UndoStatus:
-    if call.direction is Direction.ACTION or not guards.stalled_is_passed_over(draft.plan.failure_policy):
+    if call.direction is Direction.ACTION or not guards.stalled_is_skipped(draft.plan.failure_policy):
         return UndoStatus.IN_PROGRESS
     return UndoStatus.STALLED if stalled(call, step.call(call.direction).retry) else UndoStatus.IN_PROGRESS
 
@@ -142,7 +142,7 @@ def _cancel_after_grace(draft: Draft) -> None:
 def _announce_compensations(draft: Draft, statuses: dict[StepName, UndoStatus]) -> None:
     """Walk the steps in reverse. A step that is not yet compensated blocks the steps it depends on."""
     blocked: set[StepName] = set()
-    halted = guards.parked_holds_back(draft.plan.failure_policy) and UndoStatus.PARKED in statuses.values()
+    halted = guards.parked_blocks_older(draft.plan.failure_policy) and UndoStatus.PARKED in statuses.values()
     for step in reversed(draft.plan.steps):
         state = statuses[step.name]
         is_blocked = any(name in blocked for name in draft.plan.dependents[step.name])
@@ -156,7 +156,7 @@ def _announce_compensations(draft: Draft, statuses: dict[StepName, UndoStatus]) 
 
 def _unblocks_older(draft: Draft, state: UndoStatus) -> bool:
     if state is UndoStatus.PARKED:
-        return not guards.parked_holds_back(draft.plan.failure_policy)
+        return not guards.parked_blocks_older(draft.plan.failure_policy)
     return state in (UndoStatus.DONE, UndoStatus.STALLED)
 
 

@@ -320,7 +320,7 @@ def _terminate_backward(draft: Draft, step: StepPlan) -> None:
         draft.move(action, IntentMove.DROP)
     elif action.state is IntentState.PENDING or (action.state is IntentState.UNKNOWN and had_lookup):
         _park_terminated(draft, _cancel_attempt(draft, action))
-    elif step.compensation is not None and guards.owes_undoing(action):
+    elif step.compensation is not None and guards.needs_compensation(action):
         owed = compensation or new_intent(draft, step, Direction.COMPENSATION)
         if owed.state is IntentState.PENDING:
             _park_terminated(draft, owed if compensation is None else _cancel_attempt(draft, owed))

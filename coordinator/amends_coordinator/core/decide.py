@@ -130,18 +130,18 @@ def _fail_binding(draft: Draft, event: BindingFailed) -> None:
     unsent = draft.put(intent, attempt=0, attempts=(), last_error=message)
     failure: Failure | None = None
     if event.direction is ACTION and event.step not in draft.plan.forward_only:
-        draft.move(unsent, IntentMove.REFUSED_FOR_GOOD)
+        draft.move(unsent, IntentMove.REJECT)
         failure = Failure(step=event.step, reason="BINDING_FAILED", status_code="", message=message, time=draft.at.now)
     elif event.direction is Direction.LOOKUP:
         failure = give_up_lookup(draft, draft.plan.by_name[event.step], unsent)
     else:
         draft.park(unsent, DeadLetterReason.REFUSED)
     if failure is not None and draft.saga.state is RUNNING:
-        _take_back(draft, event.siblings)
+        _withdraw_attempts(draft, event.siblings)
         roll_back(draft, failure)
 
 
-def _take_back(draft: Draft, keys: Iterable[tuple[StepName, Direction]]) -> None:
+def _withdraw_attempts(draft: Draft, keys: Iterable[tuple[StepName, Direction]]) -> None:
     """Withdraw attempts that were announced but will not be sent, because the saga now rolls back."""
     for key in keys:
         intent = draft.intent(*key)
@@ -182,7 +182,7 @@ def _report_failure(draft: Draft, event: DriverFailed) -> None:
         draft.open_dead_letter(None, None, reason, event.message)
 
 
-def _give_up_forgotten(draft: Draft) -> None:
+def _give_up_expired(draft: Draft) -> None:
     """Stop retrying calls whose idempotency key expired during their backoff."""
     for found in draft.pending:
         if found.next_attempt_time is None or found.direction is Direction.LOOKUP:
@@ -246,7 +246,7 @@ def _advance(draft: Draft) -> None:
     if draft.at.now >= draft.saga.deadline_time:
         _apply_timeout(draft)
     if draft.plan.has_idempotency_window:
-        _give_up_forgotten(draft)
+        _give_up_expired(draft)
     state = draft.saga.state
     if state is RUNNING:
         advance_forward(draft)

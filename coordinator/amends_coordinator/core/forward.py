@@ -62,7 +62,7 @@ def waits_for_calls(draft: Draft, intent: Intent) -> bool:
         other.waiting and other.direction is not Direction.COMPENSATION and _is_due(other, draft)
         for other in draft.intents
     )
-    return is_due or not guards.calls_have_landed(draft.intents)
+    return is_due or not guards.no_forward_call_in_flight(draft.intents)
 
 
 def _is_due(intent: Intent, draft: Draft) -> bool:

@@ -74,7 +74,7 @@ def key_expired(call: CallPlan, intent: Intent, now: Instant) -> bool:
     return window_us > 0 and intent.unsettled and not intent.key_forced and now > intent.created_time + window_us
 
 
-def finds_its_work(step: StepPlan, action: Intent) -> bool:
+def can_compensate(step: StepPlan, action: Intent) -> bool:
     """Whether the compensation can identify its work. It is never called with an id from a missing response."""
     compensation = step.compensation
     return compensation is not None and (action.response is not None or compensation.finds_unanswered_work)
@@ -111,22 +111,22 @@ def soft_abort_applies(plan: Plan, step: StepPlan) -> bool:
     return step.kind is not StepKind.PIVOT and step.name not in plan.forward_only
 
 
-def calls_have_landed(intents: Iterable[Intent]) -> bool:
+def no_forward_call_in_flight(intents: Iterable[Intent]) -> bool:
     """Whether no action or lookup is in flight, which compensations require (S5)."""
     return not any(i.in_flight and i.direction is not Direction.COMPENSATION for i in intents)
 
 
-def parked_holds_back(policy: FailurePolicy) -> bool:
+def parked_blocks_older(policy: FailurePolicy) -> bool:
     """Whether a parked compensation blocks those of earlier steps."""
     return policy is FailurePolicy.HALT
 
 
-def stalled_is_passed_over(policy: FailurePolicy) -> bool:
+def stalled_is_skipped(policy: FailurePolicy) -> bool:
     """Whether a call that could not be sent for its whole budget stops blocking older compensations."""
     return policy is FailurePolicy.CONTINUE
 
 
-def nothing_was_there(step: StepPlan, action: Intent, answer: Answer) -> bool:
+def found_nothing_to_undo(step: StepPlan, action: Intent, answer: Answer) -> bool:
     """Whether a compensation found nothing to undo. This is accepted only if the action's outcome is unknown.
 
     The status code decides, because the step may list codes that are not refusals.
@@ -156,7 +156,7 @@ def may_have_been_sent(intent: Intent) -> bool:
     return intent.in_flight
 
 
-def owes_undoing(intent: Intent) -> bool:
+def needs_compensation(intent: Intent) -> bool:
     """Whether an action happened or may have happened."""
     if intent.state is IntentState.RESOLVED:
         return intent.resolution is Resolution.HAPPENED

@@ -34,7 +34,7 @@ def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) 
         schedule_lookup(draft, step)
         return None
     if guards.may_be_rejected(draft.plan, step) and guards.is_proof(intent, answer.outcome):
-        draft.move(intent, IntentMove.REFUSED_FOR_GOOD, unsettled=False)
+        draft.move(intent, IntentMove.REJECT, unsettled=False)
         return failure_of(draft, intent, answer)
     charged = charge(intent, step.action.retry, answer, draft.at)
     intent = _apply_charge(draft, intent, answer, charged)
@@ -53,7 +53,7 @@ def give_up_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer)
         draft.park(intent, reason_to_park(answer))
         return None
     if not intent.unsettled or step.kind is StepKind.READ_ONLY:
-        draft.move(intent, IntentMove.REFUSED_FOR_GOOD)
+        draft.move(intent, IntentMove.REJECT)
         return failure_of(draft, intent, answer)
     return settle_unknown(draft, step, intent)
 
@@ -112,7 +112,7 @@ def settle_compensation(draft: Draft, step: StepPlan, intent: Intent, answer: An
     if answer.outcome is Outcome.SUCCEEDED:
         draft.move(intent, IntentMove.ANSWERED_OK, response=answer.response)
         return
-    if guards.nothing_was_there(step, action_of(draft, step), answer):
+    if guards.found_nothing_to_undo(step, action_of(draft, step), answer):
         draft.move(intent, IntentMove.FOUND_NOTHING)
         return
     call = step.call(Direction.COMPENSATION)
@@ -175,23 +175,23 @@ def _action_succeeded(draft: Draft, step: StepPlan, action: Intent, answer: Answ
 def _settle_not_found(draft: Draft, step: StepPlan, lookup: Intent, action: Intent, answer: Answer) -> Failure | None:
     """NOT_FOUND is proof only if it is sealed or no attempt of the action was unknown."""
     if not guards.may_be_rejected(draft.plan, step):
-        draft.move(lookup, IntentMove.REFUSED_FOR_GOOD)
+        draft.move(lookup, IntentMove.REJECT)
         return _repeat_refused_action(draft, step, action, answer)
     if guards.is_proof(action, answer.outcome):
-        draft.move(lookup, IntentMove.REFUSED_FOR_GOOD)
-        draft.move(action, IntentMove.REFUSED_FOR_GOOD, unsettled=False)
+        draft.move(lookup, IntentMove.REJECT)
+        draft.move(action, IntentMove.REJECT, unsettled=False)
         return failure_of(draft, action, answer)
     if guards.settles_late(step, action, lookup):
         draft.change(unproven=True)
-        draft.move(lookup, IntentMove.REFUSED_FOR_GOOD)
-        draft.move(action, IntentMove.REFUSED_FOR_GOOD)
+        draft.move(lookup, IntentMove.REJECT)
+        draft.move(action, IntentMove.REJECT)
         return failure_of(draft, action, answer)
     if _later_lookup_can_settle(draft, step, action):
         later = guards.settled_time(step, action) + 1 - draft.at.now
         delay = backoff_us(step.call(Direction.LOOKUP).retry, lookup.attempt, draft.at.fraction)
         schedule_retry(draft, lookup, max(later, delay))
         return None
-    draft.move(lookup, IntentMove.REFUSED_FOR_GOOD)
+    draft.move(lookup, IntentMove.REJECT)
     if action.state is not IntentState.UNKNOWN:
         return None  # parked: the operator who requested the lookup decides
     return _decide_unknown(draft, step, action)
@@ -236,7 +236,7 @@ def _decide_unknown(draft: Draft, step: StepPlan, action: Intent) -> Failure | N
     if not guards.may_be_guessed(step) or step.on_unknown is OnUnknown.PARK:
         draft.park(action, DeadLetterReason.OUTCOME_UNKNOWN)
         return None
-    if not guards.finds_its_work(step, action):
+    if not guards.can_compensate(step, action):
         draft.park(action, DeadLetterReason.OUTCOME_UNKNOWN)
     elif action.state is IntentState.PENDING:
         draft.move(action, IntentMove.GIVEN_UP)

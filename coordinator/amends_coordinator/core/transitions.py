@@ -23,7 +23,7 @@ class IntentMove(FastStrEnum):
     """Why an intent's state changes."""
 
     ANSWERED_OK = "the participant returned OK"
-    REFUSED_FOR_GOOD = "the participant rejected the call"
+    REJECT = "the participant rejected the call"
     GIVEN_UP = "retries ended with an unknown outcome"
     FOUND_NOTHING = "the compensation found nothing to undo"
     PARK = "an operator must decide"
@@ -42,14 +42,14 @@ SAGA_TRANSITIONS: dict[tuple[SagaState, SagaMove], SagaState] = {
 
 INTENT_TRANSITIONS: dict[tuple[IntentState, IntentMove], IntentState] = {
     (IntentState.PENDING, IntentMove.ANSWERED_OK): IntentState.SUCCEEDED,
-    (IntentState.PENDING, IntentMove.REFUSED_FOR_GOOD): IntentState.REJECTED,
+    (IntentState.PENDING, IntentMove.REJECT): IntentState.REJECTED,
     (IntentState.PENDING, IntentMove.GIVEN_UP): IntentState.UNKNOWN,
     (IntentState.PENDING, IntentMove.FOUND_NOTHING): IntentState.NOTHING_TO_UNDO,
     (IntentState.PENDING, IntentMove.PARK): IntentState.PARKED,
     (IntentState.PENDING, IntentMove.DROP): IntentState.DROPPED,
     # A lookup settles an action that has no attempts left.
     (IntentState.UNKNOWN, IntentMove.ANSWERED_OK): IntentState.SUCCEEDED,
-    (IntentState.UNKNOWN, IntentMove.REFUSED_FOR_GOOD): IntentState.REJECTED,
+    (IntentState.UNKNOWN, IntentMove.REJECT): IntentState.REJECTED,
     (IntentState.UNKNOWN, IntentMove.PARK): IntentState.PARKED,
     # A retriable action whose lookup found nothing is repeated.
     (IntentState.UNKNOWN, IntentMove.CALL_AGAIN): IntentState.PENDING,
@@ -57,7 +57,7 @@ INTENT_TRANSITIONS: dict[tuple[IntentState, IntentMove], IntentState] = {
     (IntentState.PARKED, IntentMove.CALL_AGAIN): IntentState.PENDING,
     (IntentState.PARKED, IntentMove.GIVEN_UP): IntentState.UNKNOWN,
     (IntentState.PARKED, IntentMove.ANSWERED_OK): IntentState.SUCCEEDED,
-    (IntentState.PARKED, IntentMove.REFUSED_FOR_GOOD): IntentState.REJECTED,
+    (IntentState.PARKED, IntentMove.REJECT): IntentState.REJECTED,
     (IntentState.PARKED, IntentMove.RESOLVE): IntentState.RESOLVED,
     # A saga terminated past its point of no return can still roll back. Its unstarted steps are dropped.
     (IntentState.PARKED, IntentMove.DROP): IntentState.DROPPED,

@@ -150,7 +150,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         ended = max(last.end_time - now, -_oldest(step, intent.direction))
     created = max(intent.created_time - now, -window_us - _oldest(step, Direction.ACTION)) if window_us else 0
     is_action = intent.direction is Direction.ACTION
-    doubles = step.guarantee is Guarantee.NONE or window_us
+    doubles = step.guarantee is Guarantee.NONE or window_us or not call.guarantee_declared
     matters = intent.direction is not Direction.LOOKUP and (is_action or (doubles and is_open))
     waits = None if intent.next_attempt_time is None else max(0, intent.next_attempt_time - now)
     return IntentKey(

@@ -20,9 +20,9 @@ from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.model.answers import OK
 from tests.model.explore import inputs
 from tests.model.explore.canonical import SagaKey, key_of, saga_from
-from tests.model.explore.inputs import NOW, answer_times, describe, moment
+from tests.model.explore.inputs import LONG_US, NOW, answer_times, describe, moment
 from tests.model.explore.rules import Move, violations
-from tests.model.explore.shapes import FAR_US, WINDOW_US, Scenario, plan_of
+from tests.model.explore.shapes import FAR_US, WINDOW_US, Scenario, plan_of, without_declarations
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -72,6 +72,8 @@ class Graph:
         self.scenario = scenario
         self.plan = plan_of(scenario) if plan is None else plan
         self.steps = (*self.plan.steps, *self.plan.on_compensated)
+        if scenario.undeclared:  # participants follow `steps`, the core follows `plan`
+            self.plan = without_declarations(self.plan)
         self.sagas: list[Saga] = []
         self.facts: list[Facts] = []
         self.broken: list[tuple[str, str]] = []
@@ -92,8 +94,11 @@ class Graph:
             saga = self.sagas[number]
             intent = self._in_flight(saga, place)
             edges: list[Edge] = []
-            for time in answer_times(intent, self.scenario):
-                event = AttemptEnded(moment(time), intent.step, intent.direction, intent.attempt, answer)
+            contexts = [moment(time) for time in answer_times(intent, self.scenario)]
+            if self.scenario.clock_faults:
+                contexts.append(moment(LONG_US, interrupted=True))
+            for at in contexts:
+                event = AttemptEnded(at, intent.step, intent.direction, intent.attempt, answer)
                 edges.extend(self._decided(saga, event, describe(event)))
             found = self._answers[number, place, answer] = tuple(edges)
         return found
@@ -183,6 +188,16 @@ class Graph:
         self._require_illegal(saga, Started(NOW), "S9: the saga starts a second time")
         self._probe_abort(saga)
         self._probe_timers(saga)
+        if self.scenario.clock_faults and saga.due_time is not None:
+            self._probe_earlier_clock(saga)
+
+    def _probe_earlier_clock(self, saga: Saga) -> None:
+        """After a restart with an earlier clock, no call waits for the clock to catch up."""
+        event, label = Adopted(moment(-10 * LONG_US)), "a node with an earlier clock adopts the saga"
+        decision = decide(saga, event)
+        self._check(Move(saga, event, decision), label, is_command=False)
+        if any(i.waiting and i.next_attempt_time > event.at.now + LONG_US for i in decision.saga.intents):
+            self.broken.append(("L1: a retry waits for a time of the old clock", label))
 
     def _probe_call(self, saga: Saga, step: StepName, direction: Direction) -> None:
         """Answers to closed or future attempts are dropped. Only a first attempt's binding can fail."""

@@ -38,13 +38,14 @@ if TYPE_CHECKING:
     from tests.model.explore.shapes import Scenario
 
 PERSON = "somebody"
+STATIC = frozenset({"shop.Shop"})
 LONG_US = 20 * TICK_US
 """An outage longer than every retry budget and idempotency window."""
 
 
-def moment(now: int, jitter: float = 0.0) -> EventContext:
+def moment(now: int, jitter: float = 0.0, *, interrupted: bool = False) -> EventContext:
     """Return the event context for a time."""
-    return EventContext(Instant(now), NODE, jitter, GRACE_US)
+    return EventContext(Instant(now), NODE, jitter, GRACE_US, interrupted, STATIC)
 
 
 NOW = moment(0)
@@ -125,7 +126,8 @@ def describe(what: Event | Command | str) -> str:
         case str():
             return what
         case AttemptEnded():
-            return f"{what.step} {what.direction.lower()}: {_describe_answer(what)}"
+            pause = " after a pause" if what.at.interrupted else ""
+            return f"{what.step} {what.direction.lower()}: {_describe_answer(what)}{pause}"
         case Adopted():
             return "a restarted node adopts the saga" + (" after a long time" if what.at.now else "")
         case Woken():

@@ -312,6 +312,21 @@ def own_faults_roll_nothing_back(move: Move) -> Iterator[str]:
         yield "a crash alone has rolled a healthy saga back"
 
 
+def pauses_cost_nothing(move: Move) -> Iterator[str]:
+    """A call that a pause left unanswered is retried, unless that is unsafe or the saga rolls back anyway."""
+    cause = move.cause
+    if not (isinstance(cause, AttemptEnded) and cause.at.interrupted and cause.answer.outcome is Outcome.UNKNOWN):
+        return
+    before, after = (saga.intent(cause.step, cause.direction) for saga in (move.before, move.saga))
+    healthy = (
+        move.before.state is SagaState.RUNNING
+        and not move.before.abort_requested
+        and cause.at.now < move.before.deadline_time
+    )
+    if (healthy or cause.direction is not Direction.ACTION) and not _runs_once(move, before) and not after.waiting:
+        yield f"a pause ended the retries of {after.key}"
+
+
 def _runs_once(move: Move, intent: Intent) -> bool:
     """Whether a call may have run and cannot be retried, because of `at_most_once` or an expired key."""
     step = move.saga.plan.by_name[intent.step]
@@ -475,6 +490,7 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("L1", in_flight_matches_calls),
     ("L1", ended_sagas_are_not_due),
     ("S12", own_faults_roll_nothing_back),
+    ("S12", pauses_cost_nothing),
     ("S12", lost_calls_are_known),
 )
 COMMAND_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (

@@ -128,12 +128,24 @@ def _arbitrary() -> list[Scenario]:
     ]
 
 
-EVERYTHING = (*_alone(), *_chains(), *_branches(), *_arbitrary())
+def _environment() -> list[Scenario]:
+    """Clock faults, and static participants that neither declare nor keep a guarantee."""
+    clock = replace(PLAIN, clock_faults=True, rounds=2)
+    return [
+        *(replace(clock, shape=shape) for shape in KINDS_ALONE),
+        replace(
+            clock, shape="C", guarantee=Guarantee.KEY, rounds=1, settle=True, window=True, aborts=False, timeouts=False
+        ),
+        *(replace(PLAIN, shape=shape, guarantee=Guarantee.NONE, undeclared=True, rounds=2) for shape in "CPR"),
+    ]
+
+
+EVERYTHING = (*_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
 
 
 def _is_in_the_slice(scenario: Scenario) -> bool:
     """Select every option with one guarantee, every guarantee on chains, and every command on parallel steps."""
-    if scenario.arbitrary:
+    if scenario.arbitrary or scenario.undeclared or scenario.clock_faults:
         return True
     if scenario.shape in KINDS_ALONE:
         return scenario.guarantee is Guarantee.BARRIER or (scenario.elsewhere and scenario.guarantee is Guarantee.KEY)

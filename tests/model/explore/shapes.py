@@ -5,7 +5,7 @@ An attempt takes one tick and its backoff one more. A retry budget lasts for `ro
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.plan import CallPlan, Plan, RetryPlan, StepPlan
@@ -49,6 +49,8 @@ class Scenario:
         elsewhere: Lookups go to another participant, which has a barrier and never saw the action.
         late: Timers and answers may also arrive after every budget and window has expired.
         arbitrary: Participants ignore their guarantee and give any answer (see evidence.py).
+        undeclared: Participants keep `guarantee`, but the core sees only the default, KEY.
+        clock_faults: The coordinator pauses during a call, or restarts with an earlier clock.
     """
 
     shape: str
@@ -79,6 +81,8 @@ class Scenario:
     elsewhere: bool = False
     late: bool = False
     arbitrary: bool = False
+    undeclared: bool = False
+    clock_faults: bool = False
 
     def __str__(self) -> str:
         chosen = [self.shape, self.guarantee.value.lower()]
@@ -153,3 +157,13 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         at_most_once=scenario.at_most_once,
         response_read=scenario.needs_response and may_be_undone,
     )
+
+
+def without_declarations(plan: Plan) -> Plan:
+    """Return the plan of a definition that declares no guarantees."""
+    steps = []
+    for step in plan.steps:
+        action = replace(step.action, guarantee_declared=False)
+        compensation = step.compensation and replace(step.compensation, guarantee_declared=False)
+        steps.append(replace(step, guarantee=Guarantee.KEY, action=action, compensation=compensation))
+    return replace(plan, steps=tuple(steps))
