@@ -26,6 +26,7 @@ const (
 	firstPause        = 100 * time.Millisecond
 	longestPause      = 2 * time.Second
 	connectTimeout    = 5 * time.Second
+	reconnectRenewal  = 500 * time.Millisecond
 )
 
 // With it a connection is given up that nobody acknowledges for ten seconds: a machine that vanished, or a NAT that
@@ -99,6 +100,10 @@ func waitConnected(ctx context.Context, connection *grpc.ClientConn, wait time.D
 	defer cancel()
 	if connection.GetState() == connectivity.Ready {
 		connection.WaitForStateChange(ctx, connectivity.Ready)
+		select { // a proxy may disconnect after every call, which must not cause a busy loop
+		case <-time.After(reconnectRenewal):
+		case <-ctx.Done():
+		}
 	} else {
 		<-ctx.Done()
 	}

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"strings"
+	"unicode/utf8"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
@@ -78,17 +80,17 @@ func answered(ctx context.Context, participant string, err error) error {
 		if no.sealed {
 			setTrailer(ctx, sealedTrailer, "1")
 		}
-		refusal := status.New(no.Code, no.Message)
-		reason := &errdetails.ErrorInfo{Domain: participant, Reason: no.Reason}
+		refusal := status.New(no.Code, truncate(no.Message, messageLimitBytes))
+		reason := &errdetails.ErrorInfo{Domain: participant, Reason: truncate(no.Reason, reasonLimitBytes)}
 		if detailed, problem := refusal.WithDetails(reason); problem == nil {
 			refusal = detailed
 		}
 		return refusal.Err()
 	case errors.As(err, &later):
 		setTrailer(ctx, executedTrailer, "no")
-		return status.Error(codes.Unavailable, later.Message)
+		return status.Error(codes.Unavailable, truncate(later.Message, messageLimitBytes))
 	case errors.As(err, &nothingKnown):
-		return status.Error(codes.Aborted, nothingKnown.message)
+		return status.Error(codes.Aborted, truncate(nothingKnown.message, messageLimitBytes))
 	case ctx.Err() != nil:
 		return status.FromContextError(ctx.Err()).Err()
 	default:
@@ -101,4 +103,27 @@ func setTrailer(ctx context.Context, key, value string) {
 	if err := grpc.SetTrailer(ctx, metadata.Pairs(key, value)); err != nil {
 		slog.ErrorContext(ctx, "a trailer was not set", "key", key, "error", err)
 	}
+}
+
+// By default nginx replaces a reply with over 4 KiB of headers by HTTP 502, which makes a rejection an unknown outcome.
+// The message is sent twice: percent-encoded, and in base64 inside the status details.
+const (
+	messageLimitBytes = 1024
+	reasonLimitBytes  = 256
+)
+
+// truncate returns valid UTF-8 that takes at most limit bytes after percent-encoding.
+func truncate(text string, limit int) string {
+	text = strings.ToValidUTF8(text, "?")
+	for i, char := range text {
+		if char >= ' ' && char <= '~' && char != '%' {
+			limit--
+		} else {
+			limit -= 3 * utf8.RuneLen(char)
+		}
+		if limit < 0 {
+			return text[:i]
+		}
+	}
+	return text
 }

@@ -19,6 +19,7 @@ from points.v1.points_pb2 import GiveBackResponse, SpendResponse
 from tests.e2e.participants.go_points import built, points_process
 from tests.e2e.participants.points_calls import BEGUN_WITH, Books, Metadata, Refused, Step
 from tests.support.docs.pages import CHECKOUT, named_files
+from tests.support.nginx import nginx
 from tests.support.participant.serving import NO_COORDINATOR
 from tests.support.waiting import eventually, pause
 
@@ -50,6 +51,7 @@ class Served:
     books: Books
     server: PostgresServer
     database: str
+    address: str
 
     @contextmanager
     def outage(self) -> Generator[None]:
@@ -77,7 +79,7 @@ async def _served(
     database = postgres.url(name)
     serving = in_go(database, data) if request.param == "go" else in_python(database, data)
     async with serving as address, grpc.aio.insecure_channel(address) as channel:
-        yield Served(channel, Books(database), postgres, name)
+        yield Served(channel, Books(database), postgres, name, address)
     postgres.drop_database(name)
 
 
@@ -253,3 +255,15 @@ async def test_step_older_than_purge_horizon_is_unknown(served: Served) -> None:
     assert await other.give_back() == NOBODY_KNOWS
     assert await kept.spend(customer=ann) == done
     assert isinstance(await served.step("young").spend(customer=ann), SpendResponse)
+
+
+@pytest.mark.infrastructure
+async def test_long_rejection_passes_nginx(served):
+    """S4: a stored message and reason of any length are replayed within nginx's header buffer."""
+    rejected = await served.step("long").spend(0)
+    assert rejected.sealed
+    with closing(served.server.connect(served.database)) as connection:
+        connection.execute("UPDATE amends_barrier SET message = %s, reason = %s WHERE saga = 'long'", ["я" * 5_000] * 2)
+    with nginx(served.address) as proxy:
+        async with grpc.aio.insecure_channel(proxy.address) as channel:
+            assert await Step(channel, Metadata(saga_id="long")).spend(0) == rejected
