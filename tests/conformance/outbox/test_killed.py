@@ -12,7 +12,10 @@ import pytest
 from amends.outbox import Relay
 from tests.conformance.outbox.process import OPTIONS, Journal
 from tests.conformance.outbox.rigs import Rig
+from tests.support.processes import spawn_async
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 KEYS = ("a", "b", "c")
 
@@ -20,8 +23,7 @@ KEYS = ("a", "b", "c")
 async def killed(url: str, journal: Path, limit: int) -> None:
     """Run the process until it has killed itself."""
     arguments = ("-m", "tests.conformance.outbox.process", url, str(journal), str(limit))
-    process = await asyncio.create_subprocess_exec(sys.executable, *arguments)
-    async with asyncio.timeout(30):
+    async with spawn_async(sys.executable, *arguments) as process, asyncio.timeout(30):
         assert await process.wait() == -signal.SIGKILL
 
 

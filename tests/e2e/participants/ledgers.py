@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
+from dataclasses import replace
 
 from shop.demo.books import THINGS, Books, ServiceCall, Standing
 from shop.demo.claims import COMMITTED, COMPENSATED, Claim, ClaimedCall

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.conformance.barrier.conftest import barred_postgres, empty_postgres, rig, sqlite_url
+from tests.support.barrier.fixtures import barred_postgres, empty_postgres, rig, sqlite_url
 from tests.support.scenarios.logs import no_traceback
 from tests.support.timelines.databases import ledger_url
 

@@ -18,11 +18,10 @@ from amends.v1 import saga_pb2
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.e2e.scenarios.chaos import UnreliableSteps
-from tests.e2e.scenarios.test_lookups import DoFindable, Find
 from tests.support.scenarios.inside import announcement, inside
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.scenarios.raw import served
-from tests.support.scenarios.sagas import Do, Undo
+from tests.support.scenarios.sagas import Do, DoFindable, Find, Undo
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
@@ -167,10 +166,10 @@ def judge(saga: saga_pb2.Saga, steps: UnreliableSteps) -> None:
         assert all(key in steps.done for key in keys.values()), where
         assert not undone, where
     elif saga.state == saga_pb2.Saga.STATE_COMPENSATED:
-        assert done <= undone, f"S4: {done - undone} stand: {where}"
+        assert done <= undone, f"S4: {done - undone} were not compensated: {where}"
         assert not saga.point_of_no_return_passed, where
     elif saga.state == saga_pb2.Saga.STATE_COMPENSATION_FAILED:
-        assert done - undone <= asked, f"S4: nobody is told of {done - undone - asked}: {where}"
+        assert done - undone <= asked, f"S4: no dead letter for {done - undone - asked}: {where}"
         assert asked, where
     else:
         assert saga.point_of_no_return_passed, where

@@ -11,8 +11,8 @@ from amends import Committed
 from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.settings import SettingsError
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.e2e.scenarios.test_third_party import BOUND, acme, charging
 from tests.support.api.samples import files_of
+from tests.support.scenarios.acme import BOUND, acme, charging
 from tests.support.scenarios.inside import Inside, inside
 from tests.support.waiting import pause
 

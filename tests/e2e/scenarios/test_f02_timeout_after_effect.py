@@ -17,7 +17,7 @@ from tests.support.timelines.stage import staged
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 SEVERAL = Retry(
     initial_delay=timedelta(milliseconds=10),

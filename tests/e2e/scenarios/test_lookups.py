@@ -8,19 +8,16 @@ from typing import TYPE_CHECKING
 import grpc
 import pytest
 
-from amends import Committed, Compensated, CompensationFailed, Retry, Saga, method
+from amends import Committed, Compensated, CompensationFailed, Retry, Saga
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import (
-    DoFindableRequest,
-    FindRequest,
     FindResponse,
     ScenarioInput,
     ScenarioOutput,
 )
-from scenario.v1.scenario_pb2_grpc import StepServiceServicer
 from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import Reply, raw_steps
-from tests.support.scenarios.sagas import Do, Undo
+from tests.support.scenarios.sagas import Do, DoFindable, Find, Undo
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
@@ -30,8 +27,6 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.scenario
 
-DoFindable = method(StepServiceServicer.DoFindable, DoFindableRequest, FindResponse)
-Find = method(StepServiceServicer.Find, FindRequest, FindResponse)
 
 BOUND = timedelta(seconds=30)
 SHORT = Retry(

@@ -14,12 +14,11 @@ from amends._definition.options import Guarantee, OnUnknown
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import DoResponse, FindResponse, ScenarioInput, ScenarioOutput
-from tests.e2e.scenarios.test_lookups import DoFindable, Find
 from tests.support.api.refusals import refused
 from tests.support.scenarios.desk import Desk, intent_of, resolution, state_of
 from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
-from tests.support.scenarios.sagas import Do, Undo
+from tests.support.scenarios.sagas import Do, DoFindable, Find, Undo
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping

@@ -14,8 +14,8 @@ from amends import Committed, Retry, Saga
 from amends.v1 import registry_service_pb2 as pb
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.e2e.scenarios.test_third_party import ATTEMPT, BOUND, CreateCharge, RefundCharge, acme
 from tests.support.api.samples import files_of
+from tests.support.scenarios.acme import ATTEMPT, BOUND, CreateCharge, RefundCharge, acme
 from tests.support.scenarios.certificates import HOST, Authority
 from tests.support.scenarios.inside import inside
 from tests.support.waiting import pause

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,6 +17,7 @@ from amends import CompensationFailed, ParticipantServer, Retry, SagaClient
 from amends.cli.app import app
 from amends.cli.commands.node import dev_ledger
 from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.processes import spawn
 from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.sagas import steps
 from tests.support.scenarios.steps import ScriptedSteps
@@ -32,9 +33,10 @@ class Dev:
 
     def __init__(self, folder: Path, *arguments: str) -> None:
         self.log = folder / "dev.log"
+        self.cleanup = ExitStack()
         with self.log.open("wb") as out:
-            self.process = subprocess.Popen(
-                [*AMENDS, "dev", "--port", "0", *arguments], cwd=folder, stdout=out, stderr=out
+            self.process = self.cleanup.enter_context(
+                spawn([*AMENDS, "dev", "--port", "0", *arguments], cwd=folder, stdout=out, stderr=out)
             )
 
     @property
@@ -57,11 +59,8 @@ class Dev:
 @contextmanager
 def dev(folder: Path, *arguments: str) -> Generator[Dev]:
     started = Dev(folder, *arguments)
-    try:
+    with started.cleanup:
         yield started
-    finally:
-        started.process.kill()
-        started.process.wait()
 
 
 def script(folder: Path, text: str) -> None:

@@ -31,6 +31,7 @@ from tests.integration.cli.api import SagaApi
 from tests.integration.cli.test_dev import dev, participant, script
 from tests.integration.cli.test_watching import changes
 from tests.support.cli.sagas import committed_saga, stuck_saga
+from tests.support.processes import spawn
 from tests.support.scenarios.sagas import steps
 
 AMENDS = [sys.executable, "-c", "import sys; from amends.cli import main; sys.exit(main())"]
@@ -58,12 +59,15 @@ class Terminal:
         self._here, there = pty.openpty()
         fcntl.ioctl(there, termios.TIOCSWINSZ, struct.pack("HHHH", ROWS, COLUMNS, 0, 0))
         environment = {name: value for name, value in os.environ.items() if name not in {"COLUMNS", "LINES"}}
-        self.process = subprocess.Popen(
-            [*AMENDS, *arguments],
-            stdin=there,
-            stdout=there,
-            stderr=there,
-            env={**environment, "TERM": "xterm-256color", "LC_ALL": "C.UTF-8"},
+        self._cleanup = ExitStack()
+        self.process = self._cleanup.enter_context(
+            spawn(
+                [*AMENDS, *arguments],
+                stdin=there,
+                stdout=there,
+                stderr=there,
+                env={**environment, "TERM": "xterm-256color", "LC_ALL": "C.UTF-8"},
+            )
         )
         os.close(there)
         self.text = ""
@@ -91,8 +95,7 @@ class Terminal:
         return True
 
     def close(self) -> None:
-        self.process.kill()
-        self.process.wait()
+        self._cleanup.close()
         os.close(self._here)
 
 
@@ -130,15 +133,12 @@ def test_ctrl_c_on_another_thread_wakes_an_idle_watch(api: SagaApi, command: lis
     begun = stuck_saga()
     api.changes[begun.saga_id], api.stays_open = [begun], {begun.saga_id}
     arguments = ["saga", *command, "--coordinator", api.address]
-    with subprocess.Popen(
+    with spawn(
         [sys.executable, "-c", PRESSED_IN_A_THREAD, *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as watching:
         assert watching.stdout is not None
         assert watching.stdout.readline()
-        try:
-            watching.communicate(b"now\n", timeout=BOUND_S / 6)
-        finally:
-            watching.kill()
+        watching.communicate(b"now\n", timeout=BOUND_S / 6)
     assert watching.returncode == 130
 
 

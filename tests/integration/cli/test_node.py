@@ -14,6 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from amends.cli.app import app
+from tests.support.processes import spawn
 
 AMENDS = [sys.executable, "-c", "import sys; from amends.cli import main; sys.exit(main())"]
 WITHOUT = "import sys; sys.modules[{module!r}] = None; from amends.cli import main; sys.exit(main())"
@@ -25,20 +26,17 @@ def amends(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @contextmanager
 def serving(*arguments: str) -> Generator[tuple[subprocess.Popen[str], str]]:
-    with subprocess.Popen(
+    with spawn(
         [*AMENDS, "serve", "--port", "0", *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         text=True,
     ) as process:
-        try:
-            assert process.stdout is not None
-            # Log lines go the same way; the end of the stream ends the wait, and pytest-timeout bounds it.
-            line = next((line for line in process.stdout if line.startswith("listening on ")), "")
-            assert line, f"it ended with {process.wait()}"
-            yield process, line.removeprefix("listening on ").strip()
-        finally:
-            process.kill()
+        assert process.stdout is not None
+        # Log lines go the same way; the end of the stream ends the wait, and pytest-timeout bounds it.
+        line = next((line for line in process.stdout if line.startswith("listening on ")), "")
+        assert line, f"it ended with {process.wait()}"
+        yield process, line.removeprefix("listening on ").strip()
 
 
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGINT])

@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 from acme.v1 import charges_pb2
 from amends.cli.app import app
 from amends.v1 import registry_service_pb2 as pb
-from tests.e2e.scenarios.test_third_party import acme
 from tests.support.api.samples import files_of
+from tests.support.scenarios.acme import acme
 from tests.support.scenarios.inside import announcement
 from tests.support.scenarios.processes import coordinator
 

@@ -17,6 +17,7 @@ from typer.testing import CliRunner
 
 from amends.cli.app import app
 from tests.support.postgres import PostgresServer
+from tests.support.processes import spawn
 from tests.support.waiting import eventually_blocking
 
 AMENDS = [sys.executable, "-m", "amends.cli"]
@@ -39,18 +40,15 @@ def serving(url: str, log: Path, **settings: str) -> Generator[tuple[subprocess.
     environment = {**os.environ, **QUICK, **settings, "AMENDS_LEDGER_URL": url}
     with (
         log.open("wb") as text,
-        subprocess.Popen([*AMENDS, "serve", "--port", "0"], stdout=text, stderr=text, env=environment) as process,
+        spawn([*AMENDS, "serve", "--port", "0"], stdout=text, stderr=text, env=environment) as process,
     ):
-        try:
-            eventually_blocking(
-                lambda: "listening on " in log.read_text() or process.poll() is not None,
-                what="the coordinator listens",
-                bound_s=60,
-            )
-            assert process.poll() is None, log.read_text()
-            yield process, log.read_text().partition("listening on ")[2].split()[0]
-        finally:
-            process.kill()
+        eventually_blocking(
+            lambda: "listening on " in log.read_text() or process.poll() is not None,
+            what="the coordinator listens",
+            bound_s=60,
+        )
+        assert process.poll() is None, log.read_text()
+        yield process, log.read_text().partition("listening on ")[2].split()[0]
 
 
 def listed(runner: CliRunner, address: str) -> tuple[int, str]:

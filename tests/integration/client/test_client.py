@@ -50,7 +50,7 @@ from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as api
 from tests.support.client.coordinator import FakeCoordinator, Refusal, error_info, serving
 from tests.support.client.listed import CallingClient, FakeStartService, ListingClient
-from tests.unit.sdk_initiator.travel import Quote, whole_saga
+from tests.support.client.travel import Quote, whole_saga
 from typed.v1.typed_pb2 import BookRequest, PlanTrip, TripPlanned
 
 State = saga_pb2.Saga

@@ -18,8 +18,8 @@ from amends.v1 import saga_service_pb2 as api
 from amends.v1.saga_service_pb2 import StartSagaRequest
 from tests.support.client.coordinator import Context, FakeCoordinator, Refusal, error_info, serving
 from tests.support.client.listed import FakeStartService, ListingClient
+from tests.support.client.travel import whole_saga
 from tests.support.waiting import eventually, pause
-from tests.unit.sdk_initiator.travel import whole_saga
 from typed.v1.typed_pb2 import PlanTrip
 
 if TYPE_CHECKING:

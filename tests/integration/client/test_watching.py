@@ -19,8 +19,8 @@ from amends import (
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as api
 from tests.support.client.coordinator import FakeCoordinator, Refusal, error_info, serving
+from tests.support.client.travel import whole_saga
 from tests.support.waiting import eventually
-from tests.unit.sdk_initiator.travel import whole_saga
 
 State = saga_pb2.Saga
 

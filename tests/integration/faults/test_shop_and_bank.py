@@ -12,6 +12,8 @@ from tests.support.faults.shop_world import ORDER
 if TYPE_CHECKING:
     from amends.testing import MatrixCase
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.fault_matrix(ORDER, every=9)
 def test_an_order_leaves_the_shop_consistent(fault_case: MatrixCase) -> None:

@@ -17,7 +17,6 @@ from grpc_health.v1 import health_pb2  # type: ignore[import-untyped] # ships no
 from amends import CannotListenError, InvalidParticipantError, NotStartedError, ParticipantServer
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
-from tests.conftest import CHECKOUT
 from tests.support.participant.calls import (
     NO_COORDINATOR,
     SERVICE,
@@ -27,6 +26,7 @@ from tests.support.participant.calls import (
     as_step,
 )
 from tests.support.participant.registry import Registry, serving_registry
+from tests.support.processes import CHECKOUT, spawn_async
 
 
 async def health_of(channel: grpc.aio.Channel, service: str) -> str:
@@ -158,7 +158,7 @@ async def test_stuck_thread_does_not_block_stop(caplog: pytest.LogCaptureFixture
 @asynccontextmanager
 async def participant_process(coordinator: str) -> AsyncGenerator[asyncio.subprocess.Process]:
     """A participant in a process of its own, killed at the end if it is still there."""
-    process = await asyncio.create_subprocess_exec(
+    async with spawn_async(
         sys.executable,
         *("-W", "error", "-m", "tests.integration.participant.process", coordinator),
         cwd=CHECKOUT,
@@ -166,13 +166,8 @@ async def participant_process(coordinator: str) -> AsyncGenerator[asyncio.subpro
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-    )
-    try:
+    ) as process:
         yield process
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.communicate()
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)

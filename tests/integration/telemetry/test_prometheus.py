@@ -100,5 +100,6 @@ async def test_shutdown_releases_the_port(tmp_path: Path) -> None:
     port = free_port()
     async with inside(tmp_path, **settings(port)):
         await scrape(port)
-    with socket.create_server(("127.0.0.1", port)):
-        pass
+    with socket.socket() as probe:
+        assert probe.connect_ex(("127.0.0.1", port)) != 0
+    socket.create_server(("127.0.0.1", port)).close()

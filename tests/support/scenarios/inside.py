@@ -25,13 +25,17 @@ STOP_BOUND_S = 20
 
 
 @dataclass(slots=True)
-class Faults:
+class LoopErrors:
     """Collects asyncio's reports of unretrieved exceptions and destroyed tasks."""
 
-    told: list[dict[str, Any]] = field(default_factory=list[dict[str, Any]])  # Any: asyncio's own context
+    reports: list[dict[str, Any]] = field(default_factory=list[dict[str, Any]])  # Any: asyncio's own context
 
-    def hear(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        self.told.append(context)
+    def record(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        # grpc.aio shares one completion queue among all event loops. If an operation of an earlier test completes
+        # after that test's loop has closed, the error is reported on this loop.
+        if "PollerCompletionQueue" in context["message"] and str(context.get("exception")) == "Event loop is closed":
+            return
+        self.reports.append(context)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,8 +82,8 @@ async def inside(data: Path, **given: object) -> AsyncGenerator[Inside]:
         "connect_gate_s": 0.2,
         "stop_grace_s": 1,
     }
-    faults = Faults()
-    asyncio.get_running_loop().set_exception_handler(faults.hear)
+    faults = LoopErrors()
+    asyncio.get_running_loop().set_exception_handler(faults.record)
     stopping, ready = asyncio.Event(), asyncio.Queue[str]()
     serving = asyncio.create_task(serve(Settings.load(**(quick | given)), ready=ready.put_nowait, stopping=stopping))
     try:
@@ -95,7 +99,7 @@ async def inside(data: Path, **given: object) -> AsyncGenerator[Inside]:
     finally:
         stopping.set()
         await asyncio.wait_for(serving, STOP_BOUND_S)
-    assert not faults.told, f"asyncio complained: {faults.told}"
+    assert not faults.reports, f"asyncio reported errors: {faults.reports}"
 
 
 async def _first(ready: asyncio.Queue[str], serving: asyncio.Task[None]) -> str:

@@ -104,7 +104,7 @@ def _compensated(saga: saga_pb2.Saga, done: list[Entry], undone: list[Entry]) ->
     by_hand = {intent.step for intent in saga.intents if intent.state == saga_pb2.Intent.STATE_RESOLVED}
     steps = {entry.step for entry in undone}
     left = [entry.step for entry in done if entry.step not in steps | by_hand]
-    assert not left or saga.unproven, f"COMPENSATED, yet this stands: {left}"
+    assert not left or saga.unproven, f"COMPENSATED, but these effects remain: {left}"
 
 
 def _unfinished(saga: saga_pb2.Saga, done: list[Entry], undone: list[Entry]) -> None:

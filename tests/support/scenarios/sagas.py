@@ -13,8 +13,11 @@ from typing import TypeAlias
 from amends import Retry, Saga, SagaClient, method
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import (
+    DoFindableRequest,
     DoRequest,
     DoResponse,
+    FindRequest,
+    FindResponse,
     ScenarioInput,
     ScenarioOutput,
     UndoRequest,
@@ -26,6 +29,8 @@ from tests.support.scenarios.processes import Process, coordinator, participant
 from tests.support.waiting import pause
 
 Do = method(StepServiceServicer.Do, DoRequest, DoResponse)
+DoFindable = method(StepServiceServicer.DoFindable, DoFindableRequest, FindResponse)
+Find = method(StepServiceServicer.Find, FindRequest, FindResponse)
 Undo = method(StepServiceServicer.Undo, UndoRequest, UndoResponse)
 
 ScenarioSaga: TypeAlias = Saga[ScenarioInput, ScenarioOutput]

@@ -19,9 +19,8 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, SagaBusyError, StartRequest
 from amends_coordinator.ports.ledger import StoredSaga, SupersededError
 from scenario.v1.scenario_pb2 import FindResponse, ScenarioInput, ScenarioOutput
-from tests.e2e.scenarios.test_lookups import DoFindable, Find
 from tests.support.engine.rig import LOST, Rig, rig, stored
-from tests.support.scenarios.sagas import Undo
+from tests.support.scenarios.sagas import DoFindable, Find, Undo
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from amends._definition.descriptors import step_options
 from amends.v1 import annotations_pb2 as codes
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.validation.registration import resolve
-from tests.unit.sdk_initiator.travel import (
+from tests.support.client.travel import (
     Book,
     CancelBooking,
     Charge,
@@ -149,7 +149,7 @@ def test_the_descriptors_are_complete_and_in_order() -> None:
 
 
 def test_definition_is_identical_across_processes() -> None:
-    code = "from tests.unit.sdk_initiator.travel import whole_saga; print(whole_saga().fingerprint())"
+    code = "from tests.support.client.travel import whole_saga; print(whole_saga().fingerprint())"
     path = [entry for entry in sys.path if entry]
     answers = {
         subprocess.run(

@@ -12,7 +12,7 @@ from amends import DefinitionError, Saga, Step
 from amends._definition.steps import StepKind
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
-from tests.unit.sdk_initiator.travel import Charge, Issue, Mail, Quote, Refund
+from tests.support.client.travel import Charge, Issue, Mail, Quote, Refund
 from typed.v1.typed_pb2 import PlanTrip
 
 AnyStep = Step[Any, Any]  # each has a request and a response type of its own

@@ -10,7 +10,7 @@ import pytest
 
 from amends import AmendsError, NotAValueError, UnknownFieldError
 from amends._definition.references import source_of
-from tests.unit.sdk_initiator.travel import Book, new_saga
+from tests.support.client.travel import Book, new_saga
 
 # `Any`: a reference is anything but what the checkers take it for, and these tests use it in ways they would refuse.
 USES: dict[str, Callable[[Any], object]] = {

@@ -12,7 +12,7 @@ import pytest
 from grpc import StatusCode
 
 from amends import Codes, DefinitionError, Retry, Saga
-from tests.unit.sdk_initiator.travel import (
+from tests.support.client.travel import (
     Book,
     CancelBooking,
     Charge,

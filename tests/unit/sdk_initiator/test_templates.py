@@ -10,7 +10,7 @@ import pytest
 from amends import Call, DefinitionError
 from amends.v1 import saga_definition_pb2
 from amends.v1.saga_definition_pb2 import Binding, DefaultValue, StepField
-from tests.unit.sdk_initiator.travel import Book, CancelBooking, Charge, FindBooking, Issue, Quote, new_saga
+from tests.support.client.travel import Book, CancelBooking, Charge, FindBooking, Issue, Quote, new_saga
 from typed.v1.typed_pb2 import CABIN_FIRST, BookRequest, CancelBookingRequest, Money
 
 

@@ -8,6 +8,10 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 CHECKOUT = Path(__file__).resolve().parents[3]
 
 RUN = """\
