@@ -11,9 +11,9 @@ import grpc
 
 from amends.barrier import statements
 from amends.barrier.errors import BarrierUseError, UndecidedError
-from amends.barrier.rules import Do, Found, Question, lookup_of, rule_for
-from amends.participant._dispatch import wire
-from amends.participant._dispatch.guards import Answer
+from amends.barrier.rules import Query, RowState, Rule, lookup_of, rule_for
+from amends.participant import _wire as wire
+from amends.participant._guards import Answer
 from amends.participant.context import ActionTarget, Direction, ServedCall, StepContext
 from amends.participant.errors import Rejected
 
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
     from amends.barrier.statements import Row
-    from amends.participant._dispatch.guards import Verdict
+    from amends.participant._guards import Verdict
 
 NEVER_PURGED = timedelta(minutes=10)
 """Younger steps skip the horizon check. A purge keeps at least an hour; the difference allows for clock skew."""
 
-MUST_COMMIT = frozenset({Do.NOTHING, Do.ABSENT})
+MUST_COMMIT = frozenset({Rule.NOTHING, Rule.ABSENT})
 """These rules promise that the action never runs, so their rows must be durable before the reply."""
 
 
@@ -52,7 +52,7 @@ class GuardedCall:
         copy = Rejected(refusal.message, reason=refusal.reason, code=refusal.code, sealed=sealed)
         return wire.rejected(copy, participant=self.served.participant)
 
-    def own_row(self, state: Found) -> dict[str, object]:
+    def own_row(self, state: RowState) -> dict[str, object]:
         """Return the row for this call's key."""
         return {
             **self._row(self.step.key, self.step.direction, state),
@@ -60,7 +60,7 @@ class GuardedCall:
             "request_hash": self.request_hash,
         }
 
-    def tombstone(self, state: Found) -> dict[str, object]:
+    def tombstone(self, state: RowState) -> dict[str, object]:
         """Return a tombstone row for the action of this compensation or lookup."""
         return {**self._row(self.action_key, Direction.ACTION, state), "method": ""}
 
@@ -73,7 +73,7 @@ class GuardedCall:
             )
         return self.step.action_key
 
-    def _row(self, key: str, direction: Direction, state: Found) -> dict[str, object]:
+    def _row(self, key: str, direction: Direction, state: RowState) -> dict[str, object]:
         return {
             "ledger": self.step.ledger,
             "key": key,
@@ -89,7 +89,7 @@ class GuardedCall:
 class Claim:
     """The rule that applies, and the existing row that selected it, if any."""
 
-    rule: Do
+    rule: Rule
     row: Row | None
 
 
@@ -100,7 +100,7 @@ def claim(connection: Connection, call: GuardedCall) -> Claim:
         UndecidedError: the key was used for another request, or its row may have been purged.
     """
     if call.step.direction is Direction.ACTION:
-        return _claim_own(connection, call, Question.ACTION)
+        return _claim_own(connection, call, Query.ACTION)
     if call.step.direction is Direction.COMPENSATION:
         return _claim_compensation(connection, call)
     return _claim_lookup(connection, call)
@@ -108,29 +108,29 @@ def claim(connection: Connection, call: GuardedCall) -> Claim:
 
 def _claim_compensation(connection: Connection, call: GuardedCall) -> Claim:
     """Claim the compensation's row, then the action's. If the first claim succeeds, return the action's row."""
-    own = _claim_own(connection, call, Question.UNDO)
-    if own.rule is not Do.RUN or call.step.action_target is not ActionTarget.SAME:
+    own = _claim_own(connection, call, Query.UNDO)
+    if own.rule is not Rule.RUN or call.step.action_target is not ActionTarget.SAME:
         return own
-    action = statements.claim_or_read(connection, call.tombstone(Found.NULL))
+    action = statements.claim_or_read(connection, call.tombstone(RowState.NULL))
     if action is None:
         check_not_purged(connection, call)  # again: a purge may have run since the first claim
-    rule = rule_for(Question.UNDONE_ACTION, action.state if action is not None else Found.NEVER)
-    if rule is Do.NOTHING:
-        done = {"state": Found.DONE.value, "response": b""}
-        statements.transition(connection, call.step.ledger, call.step.key, was=Found.RUNNING, values=done)
+    rule = rule_for(Query.UNDONE_ACTION, action.state if action is not None else RowState.NEVER)
+    if rule is Rule.NOTHING:
+        done = {"state": RowState.DONE.value, "response": b""}
+        statements.transition(connection, call.step.ledger, call.step.key, was=RowState.RUNNING, values=done)
     return Claim(rule, action)
 
 
 def _claim_lookup(connection: Connection, call: GuardedCall) -> Claim:
     """Insert a tombstone unless the action has a row. The lookup of a retriable step only reads."""
-    question = lookup_of(call.step.kind)
-    if question is Question.RETRIABLE_LOOKUP:
+    query = lookup_of(call.step.kind)
+    if query is Query.RETRIABLE_LOOKUP:
         row = statements.read(connection, call.step.ledger, call.action_key)
     else:
-        row = statements.claim_or_read(connection, call.tombstone(Found.NULL))
+        row = statements.claim_or_read(connection, call.tombstone(RowState.NULL))
     if row is None:
         check_not_purged(connection, call)
-    return Claim(rule_for(question, row.state if row is not None else Found.NEVER), row)
+    return Claim(rule_for(query, row.state if row is not None else RowState.NEVER), row)
 
 
 def check_not_purged(connection: Connection, call: GuardedCall) -> None:
@@ -148,44 +148,44 @@ def check_not_purged(connection: Connection, call: GuardedCall) -> None:
         )
 
 
-def _claim_own(connection: Connection, call: GuardedCall, question: Question) -> Claim:
-    row = statements.claim_or_read(connection, call.own_row(Found.RUNNING))
+def _claim_own(connection: Connection, call: GuardedCall, query: Query) -> Claim:
+    row = statements.claim_or_read(connection, call.own_row(RowState.RUNNING))
     if row is None:
         check_not_purged(connection, call)
-        return Claim(rule_for(question, Found.NEVER), None)
+        return Claim(rule_for(query, RowState.NEVER), None)
     if row.request_hash is not None and row.request_hash != call.request_hash:
         raise UndecidedError(
             f"key {call.step.key} of ledger {call.step.ledger!r} was used for another request ({row.method}), so this "
             "call did not run; if the ledger was recreated, use new saga ids"
         )
-    return Claim(rule_for(question, row.state), row)
+    return Claim(rule_for(query, row.state), row)
 
 
 def verdict_of(claimed: Claim, call: GuardedCall) -> Verdict | None:
     """Return the reply for a claim, or None if the block must run. An effect handles `RESUME` before calling this."""
     match claimed.rule:
-        case Do.RUN:
+        case Rule.RUN:
             return None
-        case Do.REPEAT:
+        case Rule.REPEAT:
             assert claimed.row is not None
             return Answer(response=claimed.row.response or b"", abort_reason=claimed.row.abort_reason)
-        case Do.NOTHING:
+        case Rule.NOTHING:
             return Answer(response=b"")
-        case Do.REFUSE:
+        case Rule.REFUSE:
             assert claimed.row is not None
             return call.reject(refusal_of(claimed.row), sealed=True)
-        case Do.REFUSE_LATE | Do.ABSENT | Do.ABSENT_SO_FAR:
+        case Rule.REFUSE_LATE | Rule.ABSENT | Rule.ABSENT_SO_FAR:
             text, reason, code = _NOT_RUN[claimed.rule]
             refusal = Rejected(f"the action of step {call.step.step} {text}", reason=reason, code=code)
-            return call.reject(refusal, sealed=claimed.rule is not Do.ABSENT_SO_FAR)
-        case Do.RESUME if claimed.row is not None and is_lookup_of_undone(claimed.row, call):
+            return call.reject(refusal, sealed=claimed.rule is not Rule.ABSENT_SO_FAR)
+        case Rule.RESUME if claimed.row is not None and is_lookup_of_undone(claimed.row, call):
             return _undone_verdict(claimed.row, call)
-        case Do.RESUME:
+        case Rule.RESUME:
             return wire.aborted(
                 f"step {call.step.step} of saga {call.step.saga_id} started an effect outside the database, and only "
                 f"its provider knows the outcome: use barrier.effect in the {call.step.direction}"
             )
-        case Do.WAIT:
+        case Rule.WAIT:
             return wire.aborted(
                 f"a copy of this call is running (key {call.step.key} of ledger {call.step.ledger!r}); retry later"
             )
@@ -193,7 +193,7 @@ def verdict_of(claimed: Claim, call: GuardedCall) -> Verdict | None:
 
 def is_lookup_of_undone(row: Row | None, call: GuardedCall) -> bool:
     """Return whether a lookup found an action whose compensation has started."""
-    return call.step.direction is Direction.LOOKUP and row is not None and row.state is Found.UNDONE
+    return call.step.direction is Direction.LOOKUP and row is not None and row.state is RowState.UNDONE
 
 
 def _undone_verdict(action: Row, call: GuardedCall) -> Verdict:
@@ -231,11 +231,11 @@ def _clean(text: str, limit_bytes: int) -> str:
 
 
 _NOT_RUN = {
-    Do.REFUSE_LATE: (
+    Rule.REFUSE_LATE: (
         "came after its compensation or lookup and will never run",
         "HANGING_ACTION",
         grpc.StatusCode.FAILED_PRECONDITION,
     ),
-    Do.ABSENT: ("did not run and never will", "NEVER", grpc.StatusCode.NOT_FOUND),
-    Do.ABSENT_SO_FAR: ("has not run yet", "NOT_YET", grpc.StatusCode.NOT_FOUND),
+    Rule.ABSENT: ("did not run and never will", "NEVER", grpc.StatusCode.NOT_FOUND),
+    Rule.ABSENT_SO_FAR: ("has not run yet", "NOT_YET", grpc.StatusCode.NOT_FOUND),
 }

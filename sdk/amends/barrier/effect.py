@@ -27,10 +27,10 @@ from amends.barrier import claims, statements
 from amends.barrier.databases import commit, connection_of, is_async
 from amends.barrier.errors import UndecidedError
 from amends.barrier.guards import AsyncBlock, GuardedWork, SyncBlock
-from amends.barrier.rules import Do, Found, is_recorded
+from amends.barrier.rules import RowState, Rule, is_recorded
 from amends.barrier.statements import Row, Values
-from amends.participant._dispatch import wire
-from amends.participant._dispatch.guards import Answer, Verdict
+from amends.participant import _wire as wire
+from amends.participant._guards import Answer, Verdict
 from amends.participant.context import ActionTarget, Direction, StepKind, StoredAction
 from amends.participant.errors import Rejected
 
@@ -129,12 +129,12 @@ class _GuardedEffect(GuardedWork):
 
     def _claim(self, connection: Connection) -> tuple[Verdict | None, bool]:
         step, claim = self.call.step, claims.claim(connection, self.call)
-        if claim.rule not in {Do.RUN, Do.RESUME} or claims.is_lookup_of_undone(claim.row, self.call):
+        if claim.rule not in {Rule.RUN, Rule.RESUME} or claims.is_lookup_of_undone(claim.row, self.call):
             return claims.verdict_of(claim, self.call), claim.rule in claims.MUST_COMMIT
         self._started_before = claim.row is not None and claim.row.key == self._key
         if not self._started_before:
-            started = {"state": Found.STARTED.value}
-            statements.transition(connection, step.ledger, step.key, was=Found.RUNNING, values=started)
+            started = {"state": RowState.STARTED.value}
+            statements.transition(connection, step.ledger, step.key, was=RowState.RUNNING, values=started)
         if step.direction is not Direction.ACTION:
             self._action = EffectState.STARTED
         elif self._started_before and not statements.mark_resumed(connection, step.ledger, step.key):
@@ -148,8 +148,8 @@ class _GuardedEffect(GuardedWork):
     def finish(self, session: Session, response: bytes, abort_reason: bytes | None) -> Verdict:
         self._check_block_completed()
         connection = connection_of(session)
-        done = {"state": Found.DONE.value, "response": response, "abort_reason": abort_reason, "message": None}
-        if not statements.transition(connection, self.call.step.ledger, self._key, was=Found.STARTED, values=done):
+        done = {"state": RowState.DONE.value, "response": response, "abort_reason": abort_reason, "message": None}
+        if not statements.transition(connection, self.call.step.ledger, self._key, was=RowState.STARTED, values=done):
             verdict = self._recorded_verdict(connection)
             assert verdict is not None, "a started row would have been updated"
             return verdict
@@ -165,7 +165,12 @@ class _GuardedEffect(GuardedWork):
             return call.reject(refusal, sealed=False)
         connection = connection_of(session)
         if statements.transition(
-            connection, call.step.ledger, self._key, was=Found.STARTED, values=values, unless_resumed=not refusal.sealed
+            connection,
+            call.step.ledger,
+            self._key,
+            was=RowState.STARTED,
+            values=values,
+            unless_resumed=not refusal.sealed,
         ):
             commit(session)
             return call.reject(refusal, sealed=True)
@@ -182,8 +187,8 @@ class _GuardedEffect(GuardedWork):
         if action.response is not None:
             self._action = EffectState.DONE
             self.call.step.state.stored_action = StoredAction(action.method, action.response)
-        if action.state is not Found.UNDONE and not statements.transition(
-            connection, self.call.step.ledger, action.key, was=action.state, values={"state": Found.UNDONE.value}
+        if action.state is not RowState.UNDONE and not statements.transition(
+            connection, self.call.step.ledger, action.key, was=action.state, values={"state": RowState.UNDONE.value}
         ):
             raise self._changed(action.key)
 
@@ -193,19 +198,19 @@ class _GuardedEffect(GuardedWork):
     def _rejection_values(self, refusal: Rejected) -> Values | None:
         step = self.call.step
         if is_recorded(step.direction, step.kind):
-            return {"state": Found.REJECTED.value, **claims.columns_of(claims.storable(refusal))}
+            return {"state": RowState.REJECTED.value, **claims.columns_of(claims.storable(refusal))}
         seals = refusal.sealed and refusal.code is grpc.StatusCode.NOT_FOUND
         may_seal = step.direction is Direction.LOOKUP and step.kind is not StepKind.RETRIABLE
-        return {"state": Found.NULL.value} if seals and may_seal else None
+        return {"state": RowState.NULL.value} if seals and may_seal else None
 
     def _recorded_verdict(self, connection: Connection) -> Verdict | None:
         """Return the reply if a concurrent call recorded a result first."""
         row = statements.read(connection, self.call.step.ledger, self._key)
-        if row is not None and row.state is Found.STARTED:
+        if row is not None and row.state is RowState.STARTED:
             return None
-        if row is not None and row.state is Found.DONE:
+        if row is not None and row.state is RowState.DONE:
             return Answer(response=row.response or b"", abort_reason=row.abort_reason)
-        if row is not None and row.state is Found.REJECTED and self.call.step.direction is Direction.ACTION:
+        if row is not None and row.state is RowState.REJECTED and self.call.step.direction is Direction.ACTION:
             return self.call.reject(claims.refusal_of(row), sealed=True)
         return wire.aborted(
             f"the row of {self._key} is now {'gone' if row is None else row.state}, so the result of this "

@@ -1,7 +1,7 @@
 """The life cycle shared by `transaction`, `effect` and `lookup`.
 
 Each implements `GuardedWork` once, for a blocking `Session`. `AsyncBlock` and `SyncBlock` own the sessions and connect
-the work to the participant's dispatcher (see `amends.participant._dispatch.guards`).
+the work to the participant's dispatcher (see `amends.participant._guards`).
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from sqlalchemy.orm import Session
 from amends.barrier.claims import GuardedCall
 from amends.barrier.databases import commit, connection_of, limit_lock_wait, run_within_deadline, translate_errors
 from amends.barrier.errors import BarrierUseError, UndecidedError
-from amends.participant._dispatch import wire
-from amends.participant._dispatch.guards import Decided, Verdict
+from amends.participant import _wire as wire
+from amends.participant._guards import Decided, Verdict
 from amends.participant.context import current_step
 from amends.participant.errors import NotInStep, Rejected, TryLater
 

@@ -16,7 +16,7 @@ from amends.barrier.claims import GuardedCall
 from amends.barrier.databases import is_async
 from amends.barrier.errors import BarrierUseError
 from amends.barrier.guards import AsyncBlock, GuardedWork, SyncBlock
-from amends.participant._dispatch.guards import Answer, Verdict
+from amends.participant._guards import Answer, Verdict
 from amends.participant.context import Direction
 from amends.participant.errors import Rejected
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 
-class Found(StrEnum):
+class RowState(StrEnum):
     """The state of a key's row."""
 
     NEVER = "never"
@@ -39,7 +39,7 @@ class Found(StrEnum):
     """An effect's compensation started, so the action never runs again."""
 
 
-class Do(StrEnum):
+class Rule(StrEnum):
     """How the barrier handles a call."""
 
     RUN = "run"
@@ -62,7 +62,7 @@ class Do(StrEnum):
     """Return ABORTED: a duplicate is running."""
 
 
-class Question(StrEnum):
+class Query(StrEnum):
     """Which kind of call queries which row."""
 
     ACTION = "action"
@@ -72,66 +72,66 @@ class Question(StrEnum):
     RETRIABLE_LOOKUP = "retriable_lookup"
 
 
-RULES: Mapping[Question, Mapping[Found, Do]] = MappingProxyType(
+RULES: Mapping[Query, Mapping[RowState, Rule]] = MappingProxyType(
     {
-        Question.ACTION: {
-            Found.NEVER: Do.RUN,
-            Found.RUNNING: Do.WAIT,
-            Found.STARTED: Do.RESUME,
-            Found.DONE: Do.REPEAT,
-            Found.REJECTED: Do.REFUSE,
-            Found.NULL: Do.REFUSE_LATE,
-            Found.UNDONE: Do.REFUSE_LATE,
+        Query.ACTION: {
+            RowState.NEVER: Rule.RUN,
+            RowState.RUNNING: Rule.WAIT,
+            RowState.STARTED: Rule.RESUME,
+            RowState.DONE: Rule.REPEAT,
+            RowState.REJECTED: Rule.REFUSE,
+            RowState.NULL: Rule.REFUSE_LATE,
+            RowState.UNDONE: Rule.REFUSE_LATE,
         },
         # A compensation's row has no other states, because its rejections are not recorded.
-        Question.UNDO: {
-            Found.NEVER: Do.RUN,
-            Found.RUNNING: Do.WAIT,
-            Found.STARTED: Do.RESUME,
-            Found.DONE: Do.REPEAT,
+        Query.UNDO: {
+            RowState.NEVER: Rule.RUN,
+            RowState.RUNNING: Rule.WAIT,
+            RowState.STARTED: Rule.RESUME,
+            RowState.DONE: Rule.REPEAT,
         },
-        Question.UNDONE_ACTION: {
-            Found.NEVER: Do.NOTHING,
-            Found.RUNNING: Do.WAIT,
-            Found.STARTED: Do.RESUME,
-            Found.DONE: Do.RUN,
-            Found.REJECTED: Do.NOTHING,
-            Found.NULL: Do.NOTHING,
-            Found.UNDONE: Do.RESUME,
+        Query.UNDONE_ACTION: {
+            RowState.NEVER: Rule.NOTHING,
+            RowState.RUNNING: Rule.WAIT,
+            RowState.STARTED: Rule.RESUME,
+            RowState.DONE: Rule.RUN,
+            RowState.REJECTED: Rule.NOTHING,
+            RowState.NULL: Rule.NOTHING,
+            RowState.UNDONE: Rule.RESUME,
         },
-        Question.LOOKUP: {
-            Found.NEVER: Do.ABSENT,
-            Found.RUNNING: Do.WAIT,
-            Found.STARTED: Do.RESUME,
-            Found.DONE: Do.REPEAT,
-            Found.REJECTED: Do.ABSENT,
-            Found.NULL: Do.ABSENT,
-            Found.UNDONE: Do.RESUME,
+        Query.LOOKUP: {
+            RowState.NEVER: Rule.ABSENT,
+            RowState.RUNNING: Rule.WAIT,
+            RowState.STARTED: Rule.RESUME,
+            RowState.DONE: Rule.REPEAT,
+            RowState.REJECTED: Rule.ABSENT,
+            RowState.NULL: Rule.ABSENT,
+            RowState.UNDONE: Rule.RESUME,
         },
-        Question.RETRIABLE_LOOKUP: {
-            Found.NEVER: Do.ABSENT_SO_FAR,
-            Found.RUNNING: Do.WAIT,
-            Found.STARTED: Do.RESUME,
-            Found.DONE: Do.REPEAT,
-            Found.REJECTED: Do.ABSENT_SO_FAR,
-            Found.NULL: Do.ABSENT_SO_FAR,
-            Found.UNDONE: Do.RESUME,
+        Query.RETRIABLE_LOOKUP: {
+            RowState.NEVER: Rule.ABSENT_SO_FAR,
+            RowState.RUNNING: Rule.WAIT,
+            RowState.STARTED: Rule.RESUME,
+            RowState.DONE: Rule.REPEAT,
+            RowState.REJECTED: Rule.ABSENT_SO_FAR,
+            RowState.NULL: Rule.ABSENT_SO_FAR,
+            RowState.UNDONE: Rule.RESUME,
         },
     }
 )
 
 
-def rule_for(question: Question, found: Found) -> Do:
+def rule_for(query: Query, found: RowState) -> Rule:
     """Return the rule for a row's state. Raises `ValueError` for a state that the barrier never writes there."""
     try:
-        return RULES[question][found]
+        return RULES[query][found]
     except KeyError:
-        raise ValueError(f"unexpected barrier row state {found} for {question}") from None
+        raise ValueError(f"unexpected barrier row state {found} for {query}") from None
 
 
-def lookup_of(kind: StepKind) -> Question:
+def lookup_of(kind: StepKind) -> Query:
     """Return the query that a step's lookup makes."""
-    return Question.RETRIABLE_LOOKUP if kind is StepKind.RETRIABLE else Question.LOOKUP
+    return Query.RETRIABLE_LOOKUP if kind is StepKind.RETRIABLE else Query.LOOKUP
 
 
 def is_recorded(direction: Direction, kind: StepKind) -> bool:

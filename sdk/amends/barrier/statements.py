@@ -18,7 +18,7 @@ from sqlalchemy import bindparam, delete, extract, select, text, tuple_, update
 from sqlalchemy.dialects import postgresql, sqlite
 
 from amends.barrier.errors import UndecidedError
-from amends.barrier.rules import Found
+from amends.barrier.rules import RowState
 from amends.barrier.tables import BARRIER, HORIZON
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Row:
 
     key: str
     method: str
-    state: Found
+    state: RowState
     request_hash: bytes | None
     response: bytes | None
     abort_reason: bytes | None
@@ -63,7 +63,7 @@ def read(connection: Connection, ledger: str, key: str) -> Row | None:
     if found is None:
         return None
     values: dict[str, Any] = {str(name): value for name, value in found.items()}
-    return Row(state=Found(values.pop("state")), **values)
+    return Row(state=RowState(values.pop("state")), **values)
 
 
 def claim_or_read(connection: Connection, values: Values) -> Row | None:
@@ -78,7 +78,7 @@ def claim_or_read(connection: Connection, values: Values) -> Row | None:
 
 
 def transition(
-    connection: Connection, ledger: str, key: str, *, was: Found, values: Values, unless_resumed: bool = False
+    connection: Connection, ledger: str, key: str, *, was: RowState, values: Values, unless_resumed: bool = False
 ) -> bool:
     """Update a key's row if its state is `was`. Return whether it was updated."""
     of = {"of_ledger": ledger, "of_key": key, "of_state": was.value}
@@ -87,7 +87,7 @@ def transition(
 
 def mark_resumed(connection: Connection, ledger: str, key: str) -> bool:
     """Record that a `started` effect runs again, for an earlier attempt that may still be running to see."""
-    return transition(connection, ledger, key, was=Found.STARTED, values={"message": RESUMED})
+    return transition(connection, ledger, key, was=RowState.STARTED, values={"message": RESUMED})
 
 
 def forgotten_before(connection: Connection) -> datetime | None:

@@ -15,9 +15,9 @@ from amends.barrier.claims import Claim
 from amends.barrier.databases import commit, connection_of, is_async, limit_lock_wait, translate_errors
 from amends.barrier.errors import BarrierUseError, UndecidedError
 from amends.barrier.guards import AsyncBlock, GuardedWork, SyncBlock
-from amends.barrier.rules import Do, Found, Question, is_recorded, rule_for
-from amends.participant._dispatch import wire
-from amends.participant._dispatch.guards import Answer, Verdict
+from amends.barrier.rules import Query, RowState, Rule, is_recorded, rule_for
+from amends.participant import _wire as wire
+from amends.participant._guards import Answer, Verdict
 from amends.participant.context import Direction, StoredAction
 from amends.participant.errors import Rejected
 
@@ -96,7 +96,7 @@ class GuardedTransaction(GuardedWork):
 
     def _claim(self, connection: Connection) -> tuple[Verdict | None, bool]:
         claim = claims.claim(connection, self.call)
-        if claim.rule is Do.RUN and claim.row is not None:  # a compensation found its action
+        if claim.rule is Rule.RUN and claim.row is not None:  # a compensation found its action
             self.call.step.state.stored_action = StoredAction(claim.row.method, claim.row.response or b"")
         self._root = connection.get_transaction()
         return claims.verdict_of(claim, self.call), claim.rule in claims.MUST_COMMIT
@@ -113,8 +113,8 @@ class GuardedTransaction(GuardedWork):
             hook(session)
         session.flush()  # separately, because an error in the commit discards the connection
         step = self.call.step
-        done = {"state": Found.DONE.value, "response": response, "abort_reason": abort_reason}
-        if not statements.transition(connection_of(session), step.ledger, step.key, was=Found.RUNNING, values=done):
+        done = {"state": RowState.DONE.value, "response": response, "abort_reason": abort_reason}
+        if not statements.transition(connection_of(session), step.ledger, step.key, was=RowState.RUNNING, values=done):
             raise BarrierUseError(
                 f"the amends_barrier row of key {step.key} has changed: the handler modified it, or rolled back to a "
                 "savepoint from before the block"
@@ -132,7 +132,9 @@ class GuardedTransaction(GuardedWork):
             with translate_errors():
                 connection = connection_of(session)
                 limit_lock_wait(connection, call)
-                row = statements.claim_or_read(connection, {**call.own_row(Found.REJECTED), **claims.columns_of(final)})
+                row = statements.claim_or_read(
+                    connection, {**call.own_row(RowState.REJECTED), **claims.columns_of(final)}
+                )
                 if row is None:
                     claims.check_not_purged(connection, call)
         except UndecidedError as error:
@@ -142,7 +144,7 @@ class GuardedTransaction(GuardedWork):
             return call.reject(final, sealed=True)
         if row.request_hash is not None and row.request_hash != call.request_hash:
             return wire.aborted(f"key {call.step.key} was used for another request in the meantime")
-        verdict = claims.verdict_of(Claim(rule_for(Question.ACTION, row.state), row), call)
+        verdict = claims.verdict_of(Claim(rule_for(Query.ACTION, row.state), row), call)
         assert verdict is not None, "an existing row always decides the reply"
         return verdict
 

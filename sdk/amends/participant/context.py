@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple, NewType, TypeVar, cast
 
 from google.protobuf import descriptor_pool, message_factory
 
-from amends.participant._dispatch.wire import cut_utf8
+from amends.participant._wire import cut_utf8
 from amends.participant.errors import NotInStep
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from amends.participant._dispatch.guards import Guard, SyncGuard
+    from amends.participant._guards import Guard, SyncGuard
 
 SagaId = NewType("SagaId", str)
 StepName = NewType("StepName", str)

@@ -24,7 +24,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 from amends._channel import Backoff, open_channel
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.services import files_of, read_servicer
-from amends.participant._dispatch.wire import error_reason
+from amends.participant._wire import error_reason
 from amends.participant.errors import DescriptorConflictError, InvalidParticipantError, NotStartedError
 from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, ParticipantInstance, RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub

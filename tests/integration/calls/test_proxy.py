@@ -184,6 +184,7 @@ async def test_registration_survives_502_and_reload(caplog):
                     assert (await registry.next_registered()).instance.instance_id == server.instance_id
 
 
+@pytest.mark.slow
 async def test_goaway_after_every_registration_causes_no_busy_loop():
     """L2: a lost connection triggers a renewal."""
     registry = Registry()

@@ -14,9 +14,9 @@ from google.protobuf.message import Message
 from opentelemetry import trace
 
 from amends import ParticipantServer, Rejected, TryLater, current_step
-from amends.participant._dispatch.guards import Answer as Committed
-from amends.participant._dispatch.guards import Decided, Verdict
-from amends.participant._dispatch.wire import Refusal
+from amends.participant._guards import Answer as Committed
+from amends.participant._guards import Decided, Verdict
+from amends.participant._wire import Refusal
 from shop.inventory.v1.inventory_pb2 import ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
 from tests.integration.participant.test_answers import Answer, answer_of, reserve, serving_servicer

@@ -6,10 +6,10 @@ import grpc
 import pytest
 
 from amends.barrier.claims import MUST_COMMIT, Claim, GuardedCall, verdict_of
-from amends.barrier.rules import RULES, Do, Found, Question, is_recorded, lookup_of, rule_for
+from amends.barrier.rules import RULES, Query, RowState, Rule, is_recorded, lookup_of, rule_for
 from amends.barrier.statements import Row
-from amends.participant._dispatch.guards import Answer
-from amends.participant._dispatch.wire import Refusal
+from amends.participant._guards import Answer
+from amends.participant._wire import Refusal
 from amends.participant.context import Direction, ServedCall, StepContext, StepKind
 
 STEP = StepContext.from_metadata(
@@ -29,7 +29,7 @@ CALL = GuardedCall(STEP, SERVED)
 ROW = Row(
     key="s-1/pay/action",
     method="p.S/Pay",
-    state=Found.DONE,
+    state=RowState.DONE,
     request_hash=None,
     response=b"response",
     abort_reason=b"sold out",
@@ -38,47 +38,47 @@ ROW = Row(
     reason="TOO_MUCH",
 )
 
-ACTION, UNDO, UNDONE_ACTION = Question.ACTION, Question.UNDO, Question.UNDONE_ACTION
-LOOKUP, RETRIABLE_LOOKUP = Question.LOOKUP, Question.RETRIABLE_LOOKUP
+ACTION, UNDO, UNDONE_ACTION = Query.ACTION, Query.UNDO, Query.UNDONE_ACTION
+LOOKUP, RETRIABLE_LOOKUP = Query.LOOKUP, Query.RETRIABLE_LOOKUP
 
 
 @pytest.mark.parametrize(
     ("found", "expected"),
     [
-        (Found.NEVER, (Do.RUN, Do.RUN, Do.NOTHING, Do.ABSENT, Do.ABSENT_SO_FAR)),
-        (Found.RUNNING, (Do.WAIT, Do.WAIT, Do.WAIT, Do.WAIT, Do.WAIT)),
-        (Found.STARTED, (Do.RESUME, Do.RESUME, Do.RESUME, Do.RESUME, Do.RESUME)),
-        (Found.DONE, (Do.REPEAT, Do.REPEAT, Do.RUN, Do.REPEAT, Do.REPEAT)),
-        (Found.REJECTED, (Do.REFUSE, None, Do.NOTHING, Do.ABSENT, Do.ABSENT_SO_FAR)),
-        (Found.NULL, (Do.REFUSE_LATE, None, Do.NOTHING, Do.ABSENT, Do.ABSENT_SO_FAR)),
-        (Found.UNDONE, (Do.REFUSE_LATE, None, Do.RESUME, Do.RESUME, Do.RESUME)),
+        (RowState.NEVER, (Rule.RUN, Rule.RUN, Rule.NOTHING, Rule.ABSENT, Rule.ABSENT_SO_FAR)),
+        (RowState.RUNNING, (Rule.WAIT, Rule.WAIT, Rule.WAIT, Rule.WAIT, Rule.WAIT)),
+        (RowState.STARTED, (Rule.RESUME, Rule.RESUME, Rule.RESUME, Rule.RESUME, Rule.RESUME)),
+        (RowState.DONE, (Rule.REPEAT, Rule.REPEAT, Rule.RUN, Rule.REPEAT, Rule.REPEAT)),
+        (RowState.REJECTED, (Rule.REFUSE, None, Rule.NOTHING, Rule.ABSENT, Rule.ABSENT_SO_FAR)),
+        (RowState.NULL, (Rule.REFUSE_LATE, None, Rule.NOTHING, Rule.ABSENT, Rule.ABSENT_SO_FAR)),
+        (RowState.UNDONE, (Rule.REFUSE_LATE, None, Rule.RESUME, Rule.RESUME, Rule.RESUME)),
     ],
 )
-def test_rule_tables(found: Found, expected: tuple[Do | None, ...]) -> None:
+def test_rule_tables(found: RowState, expected: tuple[Rule | None, ...]) -> None:
     """S4: None marks a state that the barrier never writes."""
-    assert tuple(RULES[question].get(found) for question in Question) == expected
+    assert tuple(RULES[query].get(found) for query in Query) == expected
 
 
 def test_unexpected_row_state_is_an_error() -> None:
     """S4."""
     with pytest.raises(ValueError, match="unexpected barrier row state null for undo"):
-        rule_for(UNDO, Found.NULL)
+        rule_for(UNDO, RowState.NULL)
 
 
-@pytest.mark.parametrize("question", Question)
-@pytest.mark.parametrize("found", Found)
-def test_sealed_key_blocks_later_actions(question: Question, found: Found) -> None:
+@pytest.mark.parametrize("query", Query)
+@pytest.mark.parametrize("found", RowState)
+def test_sealed_key_blocks_later_actions(query: Query, found: RowState) -> None:
     """F03, F04."""
-    do = RULES[question].get(found)
+    do = RULES[query].get(found)
     if do in MUST_COMMIT:
-        left = Found.NULL if found is Found.NEVER else found
-        assert RULES[ACTION][left] in {Do.REFUSE, Do.REFUSE_LATE}
+        left = RowState.NULL if found is RowState.NEVER else found
+        assert RULES[ACTION][left] in {Rule.REFUSE, Rule.REFUSE_LATE}
 
 
-@pytest.mark.parametrize("found", Found)
-def test_retriable_lookup_never_seals(found: Found) -> None:
+@pytest.mark.parametrize("found", RowState)
+def test_retriable_lookup_never_seals(found: RowState) -> None:
     """S6."""
-    assert RULES[RETRIABLE_LOOKUP][found] is not Do.ABSENT
+    assert RULES[RETRIABLE_LOOKUP][found] is not Rule.ABSENT
     assert lookup_of(StepKind.RETRIABLE) is RETRIABLE_LOOKUP
 
 
@@ -91,15 +91,15 @@ def test_which_rejections_are_recorded() -> None:
 @pytest.mark.parametrize(
     ("do", "code", "sealed"),
     [
-        (Do.REFUSE, grpc.StatusCode.OUT_OF_RANGE, True),
-        (Do.REFUSE_LATE, grpc.StatusCode.FAILED_PRECONDITION, True),
-        (Do.ABSENT, grpc.StatusCode.NOT_FOUND, True),
-        (Do.ABSENT_SO_FAR, grpc.StatusCode.NOT_FOUND, False),
-        (Do.RESUME, grpc.StatusCode.ABORTED, False),
-        (Do.WAIT, grpc.StatusCode.ABORTED, False),
+        (Rule.REFUSE, grpc.StatusCode.OUT_OF_RANGE, True),
+        (Rule.REFUSE_LATE, grpc.StatusCode.FAILED_PRECONDITION, True),
+        (Rule.ABSENT, grpc.StatusCode.NOT_FOUND, True),
+        (Rule.ABSENT_SO_FAR, grpc.StatusCode.NOT_FOUND, False),
+        (Rule.RESUME, grpc.StatusCode.ABORTED, False),
+        (Rule.WAIT, grpc.StatusCode.ABORTED, False),
     ],
 )
-def test_error_replies(do: Do, code: grpc.StatusCode, sealed: bool) -> None:
+def test_error_replies(do: Rule, code: grpc.StatusCode, sealed: bool) -> None:
     """S4: only a durable row seals."""
     verdict = verdict_of(Claim(do, ROW), CALL)
     assert isinstance(verdict, Refusal)
@@ -108,9 +108,9 @@ def test_error_replies(do: Do, code: grpc.StatusCode, sealed: bool) -> None:
 
 def test_success_replays_stored_response() -> None:
     """S4."""
-    assert verdict_of(Claim(Do.REPEAT, ROW), CALL) == Answer(response=b"response", abort_reason=b"sold out")
-    assert verdict_of(Claim(Do.NOTHING, None), CALL) == Answer(response=b"")
-    assert verdict_of(Claim(Do.RUN, None), CALL) is None
+    assert verdict_of(Claim(Rule.REPEAT, ROW), CALL) == Answer(response=b"response", abort_reason=b"sold out")
+    assert verdict_of(Claim(Rule.NOTHING, None), CALL) == Answer(response=b"")
+    assert verdict_of(Claim(Rule.RUN, None), CALL) is None
 
 
 def test_request_hash_separates_method_and_bytes() -> None:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from amends.participant import ActionTarget, Direction, NotInStep, StepContext, StepKind, current_step, step_context
-from amends.participant._dispatch.wire import cut_utf8
+from amends.participant._wire import cut_utf8
 from amends.participant.context import StoredAction
 from timeline.v1 import timeline_pb2
 

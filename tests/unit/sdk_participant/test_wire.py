@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from amends.participant import REFUSAL_CODES, Rejected, TryLater
-from amends.participant._dispatch import wire
+from amends.participant import _wire as wire
 
 ROOM_BYTES = 3584
 

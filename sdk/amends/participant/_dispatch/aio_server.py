@@ -13,13 +13,13 @@ import grpc
 from google.protobuf.message import Message
 
 from amends.participant import _arguments as arguments
-from amends.participant._dispatch import wire
+from amends.participant import _wire as wire
 from amends.participant._dispatch.call import GRPC_PREFIX, Call, Executor, ReceivedRequest, ServedMethod, served_method
 from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
 from amends.participant._dispatch.error_masking import failing_handler, mask_errors
-from amends.participant._dispatch.guards import Verdict
 from amends.participant._dispatch.handler_contexts import ContextInThread
 from amends.participant._dispatch.step_calls import StepCalls, log
+from amends.participant._guards import Verdict
 from amends.participant.context import SAGA_ID, by_key
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import DecodeError, Message
 
-from amends.participant._dispatch import wire
+from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import wait_on_loop
-from amends.participant._dispatch.guards import Verdict
+from amends.participant._guards import Verdict
 from amends.participant.context import SAGA_ID, StepContext
 
 if TYPE_CHECKING:

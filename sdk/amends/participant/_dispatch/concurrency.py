@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from amends.participant._dispatch.wire import log
+from amends.participant._wire import log
 from amends.participant.context import StepContext
 
 

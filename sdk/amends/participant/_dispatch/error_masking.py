@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 
 import grpc
 
-from amends.participant._dispatch import wire
+from amends.participant import _wire as wire
 from amends.participant._dispatch.step_calls import PROPAGATED, log
 from amends.participant.errors import Rejected, TryLater, refusal_in
 

@@ -13,7 +13,7 @@
    * It returns a wrong value: logged, and sent as `INTERNAL`.
    * The call is cancelled: nothing is sent.
 
-4. If the handler opened a guard, the guard commits or rolls back and may replace the result (see `guards`).
+4. If the handler opened a guard, the guard commits or rolls back and may replace the result (see `_guards`).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, cast
 import grpc
 
 from amends.participant import _arguments as arguments
-from amends.participant._dispatch import wire
+from amends.participant import _wire as wire
 from amends.participant._dispatch.call import Call
 from amends.participant._dispatch.concurrency import (
     CallsInFlight,
@@ -36,9 +36,9 @@ from amends.participant._dispatch.concurrency import (
     KeyMemory,
     run_to_completion,
 )
-from amends.participant._dispatch.guards import Answer, Guard, SyncGuard, Verdict, about_to_commit
 from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.tracing import StepSpan
+from amends.participant._guards import Answer, Guard, SyncGuard, Verdict, about_to_commit
 from amends.participant.context import ServedCall, StepContext, step_context, step_of
 from amends.participant.errors import REFUSAL_CODES, NotInStep, Rejected, TryLater, refusal_in
 

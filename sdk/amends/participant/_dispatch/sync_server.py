@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import grpc
 from google.protobuf.message import Message
 
-from amends.participant._dispatch import wire
+from amends.participant import _wire as wire
 from amends.participant._dispatch.call import GRPC_PREFIX, Call, Executor, ReceivedRequest, ServedMethod, served_method
 from amends.participant._dispatch.concurrency import CallsInFlight, run_sync, wait_in_thread
 from amends.participant._dispatch.error_masking import mask_sync_errors

@@ -16,13 +16,13 @@ from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.trace import SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from amends.participant._dispatch.guards import Answer
+from amends.participant._guards import Answer
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
     from opentelemetry.trace import Span
 
-    from amends.participant._dispatch.guards import Verdict
+    from amends.participant._guards import Verdict
     from amends.participant.context import StepContext
 
 RPC_SYSTEM = "rpc.system.name"

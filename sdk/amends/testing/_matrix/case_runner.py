@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import grpc
 
-from amends.participant._dispatch.wire import error_reason
+from amends.participant._wire import error_reason
 from amends.results import Compensated
 from amends.testing._matrix.promises import Seen, broken
 from amends.testing._matrix.report import Result, check_text, letter_text, state_text

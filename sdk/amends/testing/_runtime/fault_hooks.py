@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, TypeVar
 
-from amends.participant._dispatch.guards import about_to_commit
+from amends.participant._guards import about_to_commit
 from amends.participant.context import Direction, StepKind
 from amends.testing._runtime.in_process_context import ProcessDied
 from amends.testing._runtime.journal import Called, CoordinatorFailed, Delivered, Died, Heard, Noted, Replied, Written

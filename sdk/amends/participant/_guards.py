@@ -13,7 +13,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
-from amends.participant._dispatch.wire import Refusal
+from amends.participant._wire import Refusal
 
 if TYPE_CHECKING:
     from collections.abc import Callable

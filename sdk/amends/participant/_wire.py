@@ -124,8 +124,8 @@ def _cut_message(text: str) -> str:
 
 def _cut_details(value: str | bytes, text: str) -> bytes:
     try:
-        full = status_pb2.Status.FromString(value)
-    except (DecodeError, TypeError):
+        full = status_pb2.Status.FromString(value if isinstance(value, bytes) else value.encode())
+    except DecodeError:
         return b""
     kept = [each for each in full.details if each.TypeName() in {"google.rpc.ErrorInfo", "google.rpc.RetryInfo"}]
     return bytes(status_pb2.Status(code=full.code, message=text, details=kept).SerializeToString())
