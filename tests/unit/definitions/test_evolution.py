@@ -5,7 +5,7 @@ import json
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from amends.cli.definition_files import described_types, read_definition
+from amends.cli.commands.definition_files import described_types, read_definition
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.validation.registration import resolve
 from tests.support.definitions.protos import compile_protos, load_strictly

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from amends.cli.definition_files import Descriptors, Includes, Protos, described_types
+from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
+from amends.cli.commands.targets import Candidate, candidates
 from amends.cli.render.check_report import Checked, as_json, print_report
 from amends.cli.render.show import console
-from amends.cli.targets import Candidate, candidates
 
 if TYPE_CHECKING:
     from amends.v1.saga_definition_pb2 import SagaDefinition

@@ -13,8 +13,8 @@ from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
 from amends._formats import LONGEST_NAME, cut, instant
+from amends.cli.commands.definition_files import Includes, described_types
 from amends.cli.connection import DEFAULT_COORDINATOR, MAX_PAGE_SIZE, Coordinator, call, connect
-from amends.cli.definition_files import Includes, described_types
 from amends.cli.errors import USAGE, CommandError
 from amends.cli.options import command_group
 from amends.cli.render.show import BAD, QUIET, columns, print_lines

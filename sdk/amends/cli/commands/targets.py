@@ -21,7 +21,7 @@ from typing import Any, TypeGuard
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends._definition.saga import Saga
-from amends.cli.definition_files import read_definition
+from amends.cli.commands.definition_files import read_definition
 from amends.cli.errors import USAGE, CommandError
 from amends.errors import DefinitionError, WrongMessageError
 from amends.v1.saga_definition_pb2 import SagaDefinition
