@@ -1,6 +1,4 @@
-"""Connections of the coordinator, of clients and the command line, and of announcements: how long they may take to be
-made, and when one that is dead is given up.
-"""
+"""Connect timeouts and dead-connection detection of the coordinator's and the SDK's channels."""
 
 from __future__ import annotations
 
@@ -32,8 +30,8 @@ EVERY_CHANNEL = pytest.mark.parametrize(
 
 
 @EVERY_CHANNEL
-async def test_a_server_that_is_slow_to_shake_hands(options: Sequence[tuple[str, str | int]]) -> None:
-    """L1: a server that is far away, or busy, is connected to at the first attempt; nobody calls it down meanwhile."""
+async def test_slow_handshake_succeeds(options: Sequence[tuple[str, str | int]]) -> None:
+    """L1: a distant or busy server is reached on the first attempt."""
     async with wire_server(LATE) as address, grpc.aio.insecure_channel(address, options=options) as channel:
         call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/shop.Desk/Sell")
         assert await call(b"", timeout=30) == b"here"
@@ -41,21 +39,21 @@ async def test_a_server_that_is_slow_to_shake_hands(options: Sequence[tuple[str,
 
 @pytest.mark.skipif(sys.platform != "linux", reason="asks Linux how long it waits for what is not acknowledged")
 @EVERY_CHANNEL
-async def test_a_connection_that_nobody_acknowledges_is_given_up(options: Sequence[tuple[str, str | int]]) -> None:
-    """L1: a machine that vanished, or a NAT that forgot a connection, ends it without a word. By itself Linux would go
-    on sending for a quarter of an hour, and all calls meanwhile would be lost on it.
-    """
+async def test_unacknowledged_data_times_out(options: Sequence[tuple[str, str | int]]) -> None:
+    """L1: without TCP_USER_TIMEOUT, Linux keeps sending to a vanished host for 15 minutes."""
     async with wire_server(LATE) as address, grpc.aio.insecure_channel(address, options=options) as channel:
         call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/shop.Desk/Sell")
         await call(b"", timeout=30)
-        bounds_ms = {line.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) for line in lines_to(address)}
+        bounds_ms = {
+            connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) for connection in sockets_to(address)
+        }
         assert bounds_ms == {10_000}
 
 
-def lines_to(address: str) -> Iterator[socket.socket]:
-    """The sockets of this process that are connected to an address; each is good until the next one is asked for."""
+def sockets_to(address: str) -> Iterator[socket.socket]:
+    """Yield this process's sockets that are connected to `address`. Each is valid until the next."""
     host, _, port = address.rpartition(":")
     for number in Path("/proc/self/fd").iterdir():
-        with suppress(OSError), socket.socket(fileno=os.dup(int(number.name))) as line:
-            if line.getpeername()[:2] in {(host, int(port)), (f"::ffff:{host}", int(port))}:
-                yield line
+        with suppress(OSError), socket.socket(fileno=os.dup(int(number.name))) as connection:
+            if connection.getpeername()[:2] in {(host, int(port)), (f"::ffff:{host}", int(port))}:
+                yield connection

@@ -68,5 +68,5 @@ async def test_terminate_and_retry(tmp_path: Path) -> None:
         assert "terminated; it is RUNNING" in await run(desk, "saga", "terminate", "s", "--reason", "harm")
         steps.plan["b/action"] = []
         letter = await desk.open_letter("b")
-        assert "it is called again" in await run(desk, "deadletter", "retry", letter, "--reason", "mended")
+        assert "closed: retrying" in await run(desk, "deadletter", "retry", letter, "--reason", "mended")
         await desk.stands("COMMITTED")

@@ -227,7 +227,7 @@ def test_package_module_imports_by_name_or_path(folder: Path, runner: CliRunner)
     ("target", "content", "said"),
     [
         ("gone.py", None, "no such file: gone.py"),
-        ("gone.json", None, "can't read gone.json: No such file or directory"),
+        ("gone.json", None, "Cannot read gone.json: No such file or directory"),
         ("gone_to_check", None, "no module 'gone_to_check'"),
         ("empty.py", "", "empty.py: there is no amends.Saga at module level."),
         ("named.py:other", HEAD, "'other' is not an amends.Saga; the module has: trip."),
@@ -294,7 +294,7 @@ def test_types_from_a_descriptor_set(folder: Path, runner: CliRunner) -> None:
     assert f"input_type: no message type '{PACKAGE}.Trip' in the descriptors" in done.stdout
     assert done.stderr.endswith("come from --descriptors FILE or --proto FILE.\n")
     (folder / "types.binpb").write_bytes(b"\xff")
-    assert "types.binpb is no descriptor set." in check(runner, target, "--descriptors", "types.binpb").stderr
+    assert "types.binpb is not a descriptor set." in check(runner, target, "--descriptors", "types.binpb").stderr
 
 
 def test_types_from_protos(folder: Path, runner: CliRunner) -> None:
@@ -318,7 +318,7 @@ def test_literals_of_a_definition_file(folder: Path, runner: CliRunner) -> None:
     assert '                   key = "fixed"\n                   price = {"units": "7"}\n' in done.stdout
     bare = check(runner, "trip.json")
     assert bare.exit_code == 2
-    assert "Literals need their type: " in bare.stderr
+    assert "Pass the literal's type" in bare.stderr
 
 
 def test_json_report(folder: Path, runner: CliRunner) -> None:

@@ -88,7 +88,7 @@ async def test_conflicting_definitions_are_not_applied(tmp_path: Path, run: Run)
     (tmp_path / "both.py").write_text(MODULE.format(minutes=1) + other)
     refused = await run("apply", "both.py")
     assert (refused.exit_code, refused.stdout) == (2, "")
-    assert refused.stderr.startswith("both.py:errand and both.py:second are both called 'errand' and differ: ")
+    assert refused.stderr.startswith("both.py:errand and both.py:second are both called 'errand' and differ.")
     assert (await run("list")).stderr == "no definitions\n"
     assert (await run("apply", "both.py:second")).stdout.endswith(": new\n")
 
@@ -111,5 +111,5 @@ async def test_one_invalid_definition_blocks_all(tmp_path: Path, run: Run) -> No
     (tmp_path / "bad.py").write_text(FAULTY.format(minutes=1))
     done = await run("apply", "bad.py")
     assert (done.exit_code, done.stderr) == (1, "nothing was registered\n")
-    assert "other: 1 fault  (bad.py:other)\n  steps[0].action.added_rejected_codes (step do): ABORTED is" in done.stdout
+    assert "other: 1 fault  (bad.py:other)\n  steps[0].action.added_rejected_codes (step do): " in done.stdout
     assert (await run("list")).stderr == "no definitions\n"

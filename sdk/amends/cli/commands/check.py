@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.targets import Candidate, candidates
+from amends.cli.payloads import dump_json
 from amends.cli.render.check_report import Checked, as_json, print_report
 from amends.cli.render.show import console
 
@@ -39,7 +39,7 @@ def check(
     """
     found = [checked(each) for each in candidates(targets, described_types(descriptors, proto, include))]
     if as_data:
-        typer.echo(json.dumps({"definitions": [as_json(each) for each in found]}, indent=2, ensure_ascii=False))
+        typer.echo(dump_json({"definitions": [as_json(each) for each in found]}))
     else:
         output = console()
         for each in found:

@@ -6,6 +6,7 @@ import signal
 import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
+from importlib import import_module
 from typing import Annotated, NamedTuple
 from uuid import uuid4
 
@@ -117,6 +118,7 @@ def _default_sigint() -> Generator[None]:
 def coordinator_extra() -> Generator[None]:
     """Report a missing dependency of the coordinator as a `CommandError`."""
     try:
+        import_module("sqlalchemy")  # the coordinator would import it only later, when it opens the ledger
         yield
     except ModuleNotFoundError as error:
         missing = (error.name or "").split(".")[0]
