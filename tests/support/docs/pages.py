@@ -1,9 +1,9 @@
 """Extracts files, commands and expected output from Markdown pages."""
 
 import re
-from pathlib import Path
 
-CHECKOUT = Path(__file__).resolve().parents[3]
+from tests.support.processes import CHECKOUT
+
 README = CHECKOUT / "README.md"
 DOCS = CHECKOUT / "docs"
 TUTORIAL = DOCS / "tutorial" / "first-saga.md"

@@ -14,6 +14,7 @@ import grpc
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from tests.support.docs.pages import commands, matches, named_files
+from tests.support.processes import spawn
 from tests.support.waiting import eventually_blocking
 
 TIMEOUT_S = 110
@@ -88,9 +89,9 @@ class Terminal(ExitStack):
         with log.open("wb") as file:
             # bash execs a simple command, so signals reach the program itself.
             argv = ["bash", "-c", self._localize(command)]
-            job = Job(subprocess.Popen(argv, cwd=self.folder, env=self.environment, stdout=file, stderr=file), log)
+            process = self.enter_context(spawn(argv, cwd=self.folder, env=self.environment, stdout=file, stderr=file))
+        job = Job(process, log)
         self.callback(lambda: print(f"$ {command}\n{job.output}"))  # noqa: T201 - pytest shows it on failure
-        self.callback(job.kill)
         return job
 
     def run(self, command, status=0):
