@@ -70,7 +70,7 @@ def payload_response(
     checks, payloads = Checks(), _payloads(saga)
     if request.name not in payloads:
         checks.fault("name", f"the saga has no payload {quote(request.name)}; it has {', '.join(payloads) or 'none'}")
-    elif not 0 <= request.offset <= (size := len(payloads[request.name].value)):
+    elif not (size := len(payloads[request.name].value)) >= request.offset >= 0:
         checks.fault("offset", f"must be from 0 to {size}, got {request.offset}")
     checks.raise_if_any()
     data, end = payloads[request.name].value, request.offset + CHUNK_BYTES

@@ -61,7 +61,7 @@ class Exports:
         _capture_sdk_logs()
         self.config = config
         self.gauges = Gauges(clock)
-        self._processor = SynchronousMultiSpanProcessor()
+        self._processor = SynchronousMultiSpanProcessor()  # type: ignore[no-untyped-call]  # not annotated
         resource = _resource(node_name)
         try:
             self.traces = (

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 BYTES = "type.googleapis.com/odd.v1.Odd/google.protobuf.BytesValue"
 MANY = 50
 
+pytestmark = pytest.mark.timeout(120, func_only=True)  # the fixture may spend minutes building grpcurl
+
 
 async def start_odd_sagas(coordinator: Inside, payloads: dict[str, bytes]) -> None:
     request = saga_service_pb2.RegisterSagaDefinitionRequest(definition=odd_definition())

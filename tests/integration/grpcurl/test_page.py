@@ -8,6 +8,8 @@ from tests.integration.grpcurl.tool import prints_as_the_page
 from tests.support.docs.pages import DOCS, TUTORIAL
 from tests.support.docs.terminal import Terminal
 
+pytestmark = pytest.mark.timeout(120, func_only=True)  # the fixture may spend minutes building grpcurl
+
 
 @pytest.mark.grpcurl
 @pytest.mark.slow

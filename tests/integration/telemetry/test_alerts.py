@@ -175,8 +175,8 @@ async def run_amends_commands(commands: list[str], scene: AlertScenario) -> None
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     ) as running:
-        output, _ = await running.communicate(json.dumps(arguments).encode())
-    for command, words, (exit_code, output) in zip(commands, arguments, json.loads(output), strict=True):
+        results, _ = await running.communicate(json.dumps(arguments).encode())
+    for command, words, (exit_code, output) in zip(commands, arguments, json.loads(results), strict=True):
         changes = not CHANGES.isdisjoint(words)
         assert exit_code == 0 or (changes and exit_code == 1), f"{command}\n{output}"
 

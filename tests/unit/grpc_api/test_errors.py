@@ -120,7 +120,7 @@ def test_quota_error_names_its_limit_and_retry_delay() -> None:
     assert status.details[2].Unpack(retry)
     (violation,) = quota.violations
     assert violation.subject == "WatchSaga"
-    assert "7 streams" in violation.description
+    assert "7 watch streams" in violation.description
     assert "AMENDS_MAX_WATCHERS" in violation.description
     assert retry.retry_delay.seconds > 0
 
