@@ -1,4 +1,4 @@
-"""Types of proto2: what they require has to be filled, and what their text holds may hold up no commit."""
+"""proto2 required fields and unvalidated strings."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ BOUND = 'bindings { target: "id" input: "id" }'
     ],
     ids=["nothing", "an output", "left empty"],
 )
-def test_what_is_required_has_to_be_filled(request_text: str, told: str, where: str, missing: str) -> None:
-    """L1: a request that could never be sent, and an output that could never be built, are refused at registration."""
+def test_unfilled_required_field_is_rejected(request_text: str, told: str, where: str, missing: str) -> None:
+    """Covers L1."""
     output = f'output_type: "older.Told" output {{ {told} }}'
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(written(request_text, output))
@@ -70,14 +70,13 @@ def test_what_is_required_has_to_be_filled(request_text: str, told: str, where: 
     assert [(fault.path, fault.description) for fault in caught.value.faults] == [(where, reason)]
 
 
-def test_what_is_filled_in_part_or_as_a_whole_is_enough() -> None:
-    """A literal fills a required field as a binding does; what is inside a message copied whole is its source's."""
+def test_literals_and_whole_messages_fill_required_fields() -> None:
     for ask in ('bindings { target: "ask" input: "" }', 'bindings { target: "ask.id" input: "id" }', ""):
         resolve(written(BOUND, f'output_type: "older.Told" output {{ {COUNT} {ask} }}'))
 
 
-def test_no_value_of_an_answer_holds_up_a_commit() -> None:
-    """L1: a saga whose steps have all succeeded commits, also if its output can't hold what one of them answered."""
+def test_invalid_response_value_does_not_block_the_commit() -> None:
+    """Covers L1."""
     output = f'output_type: "newer.Ended" output {{ {ANSWERED} }}'
     of = compile_definition(stored(resolve(written(BOUND, output))))
     assert of.output(saga(of, b"", intent("do", b"", b"\n\x02ok"))) == b"\n\x02ok"
@@ -98,8 +97,7 @@ def test_no_value_of_an_answer_holds_up_a_commit() -> None:
     assert told.output(saga(told, b"", intent("do", b"", b""))) == b"\n\x00\x10\x00"
 
 
-def test_an_input_without_what_it_requires_is_told_what_that_is() -> None:
-    """The input's fault names the fields, at the coordinator and on the command line."""
+def test_input_error_names_missing_required_fields() -> None:
     resolved = resolve(written(BOUND))
     with pytest.raises(PayloadError, match=r"older\.Ask is missing required fields: id; fill them"):
         compile_definition(stored(resolved)).canonical_input("older.Ask", b"")

@@ -5,6 +5,7 @@ The stored input never changes, so all calls of a step go to the same participan
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
@@ -13,7 +14,6 @@ from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.definitions.errors import PayloadError, quote
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import STRING, PathError, field_shape, find_path
-from amends_coordinator.definitions.validation.step_order import PARTICIPANT_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from amends.v1 import saga_definition_pb2 as pb
     from amends_coordinator.definitions.errors import ViolationList
+
+PARTICIPANT_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 
 
 def check_chosen(step: pb.Step, input_type: Descriptor | None, path: str, violations: ViolationList) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.definitions.bindings.chosen import PARTICIPANT_NAME
 from amends_coordinator.definitions.errors import choices, did_you_mean, quote
 
 if TYPE_CHECKING:
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.errors import ViolationList
 
 STEP_NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
-PARTICIPANT_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 MAX_STEPS = 64
 
 

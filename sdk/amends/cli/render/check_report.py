@@ -114,7 +114,7 @@ def _steps(explanation: Explanation) -> Iterator[Text]:
         yield from _step(step, "once the saga is compensated")
     if explanation.output_type:
         yield Text.assemble("  ", ("output", "bold"), f", a {explanation.output_type}")
-        yield from (Text(f"      {field}") for field in explanation.output)
+        yield from (Text(f"      {cut(field, LONGEST_SENTENCE)}") for field in explanation.output)
 
 
 def _step(step: StepExplanation, kind: str) -> Iterator[Text]:
