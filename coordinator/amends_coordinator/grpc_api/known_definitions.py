@@ -73,12 +73,9 @@ class KnownDefinitions:
             try:
                 return await self._ledger.put_definition(definition, make_default=make_default)
             finally:  # A write that reports an error may still have committed.
-                await self.registered(definition)
+                self._generation += 1
+                self._cache.pop((definition.name, ""), None)
 
         stored = await asyncio.shield(store())  # The write continues if the client cancels.
         self._cache[stored.name, stored.version] = stored
         return stored
-
-    async def registered(self, definition: StoredDefinition) -> None:
-        self._generation += 1
-        self._cache.pop((definition.name, ""), None)
