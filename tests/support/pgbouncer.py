@@ -10,7 +10,8 @@ from contextlib import contextmanager
 import psycopg
 import pytest
 
-from tests.support.postgres import START_BOUND_S, PostgresServer, free_port
+from tests.support.postgres import START_BOUND_S, PostgresServer
+from tests.support.processes import free_port
 from tests.support.waiting import eventually_blocking
 
 CONFIGURATION = """

@@ -52,6 +52,7 @@ def start_holder(url: str) -> subprocess.Popen[bytes]:
 
 
 @pytest.mark.crash
+@pytest.mark.slow
 async def test_a_second_process_is_refused_until_the_first_is_killed(postgres_ledger: str) -> None:
     """S7, L1: the error names the holder, and its sagas are released one lease after it is killed."""
     holder = start_holder(postgres_ledger)

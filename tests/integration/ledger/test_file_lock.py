@@ -38,6 +38,7 @@ def start_holder(path: Path) -> subprocess.Popen[bytes]:
 
 
 @pytest.mark.crash
+@pytest.mark.slow
 async def test_a_second_process_is_refused_until_the_first_is_killed(tmp_path: Path) -> None:
     """S7, L1: the error names the holder, and its sagas are released as soon as it is killed."""
     path = make_file(tmp_path)

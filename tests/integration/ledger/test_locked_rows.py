@@ -88,6 +88,7 @@ async def test_lock_wait_times_out(postgres_ledger: str) -> None:
     await ledger.close()
 
 
+@pytest.mark.slow
 async def test_many_new_intents_under_one_locked_row(postgres_ledger: str) -> None:
     """L2: a split batch is applied except for the blocked decision."""
     ledger, _ = await open_server(postgres_ledger)

@@ -220,6 +220,7 @@ async def test_reads_reconnect(postgres_ledger: str) -> None:
     await ledger.close()
 
 
+@pytest.mark.slow
 async def test_a_frozen_transaction_is_ended_by_the_server(postgres_ledger: str) -> None:
     """S7, L1: a frozen node holds its row locks for less than a lease."""
     dialect = FaultyDialect(postgres_ledger, lease_s=3)

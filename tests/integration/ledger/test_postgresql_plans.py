@@ -96,3 +96,13 @@ def test_lists_use_an_index_and_sort_nothing(postgres_ledger: str, states: froze
     found = explain(postgres_ledger, first_page)
     assert "Scan Backward using ix_saga_state" in found
     assert "Sort" not in found
+
+
+async def test_writer_prepares_statements_on_a_direct_connection(postgres_ledger: str) -> None:
+    ledger, dialect = await open_server(postgres_ledger)
+    count, counts = "SELECT count(*) FROM pg_prepared_statements", []
+    dialect.begun = lambda connection: counts.append(connection.exec_driver_sql(count).scalar_one())
+    for number in range(8):
+        await ledger.heartbeat(after(number))
+    await ledger.close()
+    assert counts[-1] > 0

@@ -15,7 +15,7 @@ from amends_coordinator.ports.ledger import LedgerError, LedgerLockedError, Ledg
 from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.sagas import NODE, plan_of
 from tests.support.ledger.servers import operator
-from tests.support.postgres import free_port
+from tests.support.processes import free_port
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
@@ -115,6 +115,7 @@ async def test_only_sqlite_is_upgraded_on_open(url):
         await assert_round_trip(ledger)
 
 
+@pytest.mark.slow
 def test_blocked_migration_is_reported_and_changes_nothing(postgres_database):
     create_legacy_ledger(postgres_database, "0004", "0004")
     before = tables(postgres_database)

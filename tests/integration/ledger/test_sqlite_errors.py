@@ -148,6 +148,7 @@ async def test_a_short_outage_is_not_noticed(tmp_path: Path) -> None:
     await ledger.close()
 
 
+@pytest.mark.slow
 async def test_f16_an_outside_process_writes_to_the_file(tmp_path: Path) -> None:
     """F16: 50 concurrent sagas succeed beside another writer."""
     path = make_file(tmp_path)

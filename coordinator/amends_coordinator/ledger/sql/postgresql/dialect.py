@@ -146,6 +146,13 @@ class PostgresqlDialect:
 
     def begin_write(self, connection: Connection) -> None:
         self._begin(connection, "READ COMMITTED READ WRITE")
+        if "backend_pid" not in connection.info:
+            # Prepared statements save planning time, but outlive the transaction. Use them only on a direct
+            # connection. A pooler reports a process id of its own making in the handshake.
+            driver: Any = connection.connection.driver_connection
+            connection.info["backend_pid"] = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
+            if connection.info["backend_pid"] == driver.info.backend_pid:
+                driver.prepare_threshold = 5
 
     def begin_read(self, connection: Connection) -> None:
         self._begin(connection, "REPEATABLE READ READ ONLY")
@@ -157,11 +164,11 @@ class PostgresqlDialect:
         """Send COMMIT in its own round trip and check the command tag."""
         driver: Any = connection.connection.driver_connection  # SQLAlchemy does not type the psycopg connection.
         try:
-            answer = driver.execute("COMMIT").statusmessage
+            tag = driver.execute("COMMIT").statusmessage
         except psycopg.Error as error:
             raise OperationalError("COMMIT", None, error) from error
-        if answer != "COMMIT":
-            raise OperationalError("COMMIT", None, NotCommittedError(answer))
+        if tag != "COMMIT":
+            raise OperationalError("COMMIT", None, NotCommittedError(tag))
         connection.commit()  # Ends SQLAlchemy's transaction state and sends nothing.
 
     def roll_back(self, connection: Connection) -> None:
@@ -254,7 +261,6 @@ class PostgresqlDialect:
             "tcp_user_timeout": round(self._lease_s * 1_000),
         }
         defaults = {name: value for name, value in wanted.items() if name not in self._url.query}
-        # Prepared statements are connection-level state.
         return {**defaults, "client_encoding": "UTF8", "prepare_threshold": None}
 
     def _settings(self) -> dict[str, str]:
@@ -280,8 +286,8 @@ class PostgresqlDialect:
 class NotCommittedError(Exception):
     """The server responded to COMMIT with another tag, because the transaction had already failed."""
 
-    def __init__(self, answer: str | None) -> None:
-        super().__init__(f"COMMIT returned {answer}: nothing was committed")
+    def __init__(self, tag: str | None) -> None:
+        super().__init__(f"COMMIT returned {tag}: nothing was committed")
 
 
 def _sqlstate(error: DBAPIError) -> str | None:

@@ -414,13 +414,13 @@ Waiting = TypeVar("Waiting", Decision, _Task)
 
 
 def _set_all(results: list[tuple[asyncio.Future[Any], object]]) -> None:
-    for future, answer in results:
+    for future, result in results:
         if future.done():
             continue  # The caller was cancelled.
-        if isinstance(answer, BaseException):
-            future.set_exception(answer)
+        if isinstance(result, BaseException):
+            future.set_exception(result)
         else:
-            future.set_result(answer)
+            future.set_result(result)
 
 
 def _refusal(decision: Decision, error: Exception) -> WriteRefusedError:
