@@ -35,8 +35,7 @@ from amends_coordinator.rehearsal import (
 )
 from amends_coordinator.settings import Settings, SettingsError, misspelt
 from amends_coordinator.system import SystemClock
-from amends_coordinator.telemetry import event_feed as happenings
-from amends_coordinator.telemetry import names
+from amends_coordinator.telemetry import event_feed, names
 from amends_coordinator.telemetry.logs import configure
 
 if TYPE_CHECKING:
@@ -61,7 +60,7 @@ __all__ = [
     "Settings",
     "SettingsError",
     "Surrounding",
-    "happenings",
+    "event_feed",
     "main",
     "migrate",
     "run",
@@ -79,7 +78,7 @@ async def serve(
     *,
     ready: Callable[[str], None] | None = None,
     stopping: asyncio.Event | None = None,
-    tell: EventCallback | None = None,
+    on_event: EventCallback | None = None,
 ) -> None:
     """Run a coordinator until `stopping` is set or the task is cancelled.
 
@@ -89,7 +88,7 @@ async def serve(
         settings: the coordinator's settings.
         ready: called once with HOST:PORT when requests are accepted.
         stopping: requests a graceful shutdown.
-        tell: called on the event loop for each saga and participant event. It must not raise.
+        on_event: called on the event loop for each saga and participant event. It must not raise.
 
     Raises:
         SettingsError, CannotListenError, LedgerError: the coordinator cannot start or continue.
@@ -99,7 +98,7 @@ async def serve(
     exports = await asyncio.to_thread(_open_exports, settings)
     server = ApiServer(api_settings(settings))
     try:
-        await _serve_incarnations(settings, server, ready, stopping or asyncio.Event(), tell, exports)
+        await _serve_incarnations(settings, server, ready, stopping or asyncio.Event(), on_event, exports)
     finally:
         await server.stop(0)
         if exports is not None:
@@ -111,7 +110,7 @@ async def _serve_incarnations(
     server: ApiServer,
     ready: Callable[[str], None] | None,
     stopping: asyncio.Event,
-    tell: EventCallback | None,
+    on_event: EventCallback | None,
     exports: Exports | None,
 ) -> None:
     metrics = None if exports is None else exports.metrics
@@ -124,7 +123,7 @@ async def _serve_incarnations(
             batch_written=None if metrics is None else metrics.batch_written,
             letters_opened=None if metrics is None else metrics.letters_opened,
         )
-        coordinator = Coordinator(settings, ledger=ledger, server=server, tell=tell, exports=exports)
+        coordinator = Coordinator(settings, ledger=ledger, server=server, on_event=on_event, exports=exports)
         failure: LedgerError | None = None
         try:
             port = await coordinator.start()
@@ -163,14 +162,16 @@ async def _first_of(running: Coroutine[Any, Any, None], stopping: Coroutine[Any,
         await asyncio.gather(run_task, stop_task, return_exceptions=True)
 
 
-def run(settings: Settings, *, ready: Callable[[str], None] | None = None, tell: EventCallback | None = None) -> int:
+def run(
+    settings: Settings, *, ready: Callable[[str], None] | None = None, on_event: EventCallback | None = None
+) -> int:
     """Like `serve`, but run until SIGTERM or SIGINT and return the exit code. `ready` defaults to printing."""
     configure(level=settings.log_level, form=settings.log_format)
     for variable, meant in misspelt(os.environ).items():
         _log.warning(names.SETTING_MISSPELT, **{names.VARIABLE: variable, names.SETTING: meant})
     _tune_gc()
     try:
-        uvloop.run(_until_signal(settings, ready=ready or _print_address, tell=tell))
+        uvloop.run(_until_signal(settings, ready=ready or _print_address, on_event=on_event))
     except (SettingsError, CannotListenError, LedgerError) as error:
         _print_error(error)
         return 1
@@ -187,14 +188,16 @@ def _tune_gc() -> None:
     gc.set_threshold(100_000, 50, 100)
 
 
-def main(*, ready: Callable[[str], None] | None = None, tell: EventCallback | None = None, **overrides: object) -> int:
+def main(
+    *, ready: Callable[[str], None] | None = None, on_event: EventCallback | None = None, **overrides: object
+) -> int:
     """Load the settings, with `overrides` as in `Settings.load`, and `run`."""
     try:
         settings = Settings.load(**overrides)
     except SettingsError as error:
         _print_error(error)
         return 1
-    return run(settings, ready=ready, tell=tell)
+    return run(settings, ready=ready, on_event=on_event)
 
 
 def migrate(url: str | None = None) -> str:
@@ -214,12 +217,12 @@ def migrate(url: str | None = None) -> str:
     return f"the ledger {place_of(chosen)} has the schema of this release"
 
 
-async def _until_signal(settings: Settings, *, ready: Callable[[str], None], tell: EventCallback | None) -> None:
+async def _until_signal(settings: Settings, *, ready: Callable[[str], None], on_event: EventCallback | None) -> None:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
-    await serve(settings, ready=ready, stopping=stopping, tell=tell)
+    await serve(settings, ready=ready, stopping=stopping, on_event=on_event)
 
 
 def _open_exports(settings: Settings) -> Exports | None:

@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.telemetry import Telemetry
     from amends_coordinator.settings import Settings
-    from amends_coordinator.telemetry.event_feed import Happening
+    from amends_coordinator.telemetry.event_feed import FeedEvent
     from amends_coordinator.telemetry.exports import Exports
 
-    EventCallback: TypeAlias = Callable[[Happening], None]
+    EventCallback: TypeAlias = Callable[[FeedEvent], None]
 
 _log: Any = structlog.get_logger("amends.node")  # structlog's loggers are untyped proxies
 _MICROS = 1_000_000
@@ -57,7 +57,7 @@ class Coordinator:
         *,
         ledger: Ledger,
         server: ApiServer | None = None,
-        tell: EventCallback | None = None,
+        on_event: EventCallback | None = None,
         exports: Exports | None = None,
     ) -> None:
         ids, clock = SystemIds(), SystemClock()
@@ -69,7 +69,7 @@ class Coordinator:
         self._ledger = ledger
         self._ledger_is_open = False
         self._exports = exports
-        self._logs = LogTelemetry() if tell is None else EventFeed(tell, clock=clock)
+        self._logs = LogTelemetry() if on_event is None else EventFeed(on_event, clock=clock)
         telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
         catalog = Catalog(ledger_name=settings.ledger_name)
         self._registry = Registry(

@@ -33,23 +33,23 @@ class _Instance:
 
 
 class EventFeed(LogTelemetry):
-    """Passes events to `tell`, which runs on the event loop and must not raise. Internal errors are still logged."""
+    """Passes events to `on_event`, which runs on the event loop and must not raise. Internal errors are still logged."""
 
-    def __init__(self, tell: Callable[[Happening], None], *, clock: Clock) -> None:
+    def __init__(self, on_event: Callable[[FeedEvent], None], *, clock: Clock) -> None:
         super().__init__()
-        self._emit = tell
+        self._emit = on_event
         self._clock = clock
         self._instances: dict[tuple[str, str], _Instance] = {}
         self._waiting: dict[str, set[tuple[StepName, Direction]]] = {}
 
     def saga_started(self, saga: Saga) -> None:
-        self._emit(SagaBegan(saga_id=saga.id, definition=saga.plan.name))
+        self._emit(SagaStarted(saga_id=saga.id, definition=saga.plan.name))
 
     def saga_moved(self, saga: Saga) -> None:
         failure = saga.failure
         until = saga.updated_time if saga.ended_time is None else saga.ended_time
         self._emit(
-            SagaMoved(
+            SagaStateChanged(
                 saga_id=saga.id,
                 state=saga.state,
                 took_us=until - saga.created_time,
@@ -83,9 +83,9 @@ class EventFeed(LogTelemetry):
                 attempt=intent.attempt,
                 took_us=(attempts[-1].end_time or intent.updated_time) - attempts[-1].start_time if attempts else 0,
                 status_code=intent.last_code,
-                said=intent.last_error,
+                error=intent.last_error,
                 in_doubt=intent.unsettled,
-                again_in_us=None if intent.next_attempt_time is None else intent.next_attempt_time - self._clock.now(),
+                retry_in_us=None if intent.next_attempt_time is None else intent.next_attempt_time - self._clock.now(),
             )
         )
 
@@ -100,13 +100,13 @@ class EventFeed(LogTelemetry):
         unserved = not any(service in each.services for each in self._instances.values())
         served = {each.participant: each.services for each in self._instances.values()} if unserved else {}
         self._emit(
-            CallWaits(
+            CallBlocked(
                 saga_id=saga.id,
                 step=step,
                 direction=direction,
                 method=method,
-                why=answer.message,
-                nobody_serves_it=unserved,
+                reason=answer.message,
+                no_participant=unserved,
                 serving=tuple(sorted(served.items())),
             )
         )
@@ -119,7 +119,7 @@ class EventFeed(LogTelemetry):
                 direction=letter.direction,
                 dead_letter_id=letter.id,
                 reason=letter.reason,
-                said=letter.last_error,
+                error=letter.last_error,
             )
         )
 
@@ -133,17 +133,17 @@ class EventFeed(LogTelemetry):
             self._watch_lease(key, current)
         if before is None or (before.address, before.services) != (current.address, current.services):
             self._emit(
-                ParticipantCame(participant=current.participant, address=current.address, services=current.services)
+                ParticipantJoined(participant=current.participant, address=current.address, services=current.services)
             )
 
     def participant_left(self, participant: str, instance_id: str) -> None:
         current = self._instances.pop((participant, instance_id), None)
         if current is not None:
-            self._emit(ParticipantWent(participant=participant, address=current.address, unheard=False))
+            self._emit(ParticipantLeft(participant=participant, address=current.address, lease_expired=False))
 
     def _emit_retry(self, saga: Saga, intent: Intent) -> None:
         self._emit(
-            CallRepeated(
+            CallRetried(
                 saga_id=saga.id,
                 step=intent.step,
                 direction=intent.direction,
@@ -164,11 +164,11 @@ class EventFeed(LogTelemetry):
             self._watch_lease(key, current)
             return
         del self._instances[key]
-        self._emit(ParticipantWent(participant=current.participant, address=current.address, unheard=True))
+        self._emit(ParticipantLeft(participant=current.participant, address=current.address, lease_expired=True))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SagaBegan:
+class SagaStarted:
     """A saga was stored."""
 
     saga_id: str
@@ -180,7 +180,7 @@ class CallEnded:
     """An attempt ended, or a call's state changed.
 
     `outcome` belongs to the latest attempt, if any. `in_doubt` means that an attempt's result is still unknown.
-    `again_in_us` is the delay before the retry, if there is one.
+    `retry_in_us` is the delay before the retry, if there is one.
     """
 
     saga_id: str
@@ -192,13 +192,13 @@ class CallEnded:
     attempt: int
     took_us: int
     status_code: str
-    said: str
+    error: str
     in_doubt: bool
-    again_in_us: int | None
+    retry_in_us: int | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CallRepeated:
+class CallRetried:
     """A call is retried with the same key because the coordinator that made the last attempt is gone."""
 
     saga_id: str
@@ -209,15 +209,15 @@ class CallRepeated:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CallWaits:
+class CallBlocked:
     """A call cannot be sent. If no participant serves it, `serving` lists the services that are available."""
 
     saga_id: str
     step: str
     direction: Direction
     method: str
-    why: str
-    nobody_serves_it: bool
+    reason: str
+    no_participant: bool
     serving: tuple[tuple[str, tuple[str, ...]], ...]
 
 
@@ -230,11 +230,11 @@ class DeadLetterOpened:
     direction: Direction | None
     dead_letter_id: str
     reason: DeadLetterReason
-    said: str
+    error: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SagaMoved:
+class SagaStateChanged:
     """A saga's state changed, `took_us` after its start. The failure fields are empty unless it rolls back."""
 
     saga_id: str
@@ -247,7 +247,7 @@ class SagaMoved:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ParticipantCame:
+class ParticipantJoined:
     """A participant instance registered or changed its address."""
 
     participant: str
@@ -256,14 +256,21 @@ class ParticipantCame:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ParticipantWent:
-    """A participant instance deregistered, or its lease expired (`unheard`)."""
+class ParticipantLeft:
+    """A participant instance deregistered, or its lease expired (`lease_expired`)."""
 
     participant: str
     address: str
-    unheard: bool
+    lease_expired: bool
 
 
-Happening: TypeAlias = (
-    SagaBegan | CallEnded | CallRepeated | CallWaits | DeadLetterOpened | SagaMoved | ParticipantCame | ParticipantWent
+FeedEvent: TypeAlias = (
+    SagaStarted
+    | CallEnded
+    | CallRetried
+    | CallBlocked
+    | DeadLetterOpened
+    | SagaStateChanged
+    | ParticipantJoined
+    | ParticipantLeft
 )

@@ -10,7 +10,7 @@ import pytest
 
 from amends import Committed
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.client.listed import ListingClient
+from tests.support.client.batching import BatchingClient
 from tests.support.scenarios.oracle import judge
 from tests.support.scenarios.sagas import scene, steps
 from tests.support.waiting import eventually
@@ -28,7 +28,7 @@ async def test_f14_batched_starts_survive_coordinator_kill(tmp_path: Path) -> No
     """S9, S11, L1: each saga runs once and its caller gets the result."""
     async with scene(tmp_path) as stage:
         saga = steps("a", "b")
-        client = await ListingClient(stage.coordinator.address, unavailable_timeout=BOUND).__aenter__()
+        client = await BatchingClient(stage.coordinator.address, unavailable_timeout=BOUND).__aenter__()
         running = [
             asyncio.create_task(client.run(saga, ScenarioInput(), saga_id=f"f14-{number}", timeout=BOUND))
             for number in range(COUNT)

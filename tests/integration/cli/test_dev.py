@@ -99,7 +99,7 @@ async def test_events_are_printed(tmp_path: Path) -> None:
         address = await shown.address()
         async with SagaClient(address) as client:
             handle = await client.start(steps("hold", "pay", undo_retry=ONE_REFUSAL), ScenarioInput(), saga_id="t-1")
-            await shown.wait_for_output("t-1  hold → Do  waits  no participant announces scenario.v1.StepService")
+            await shown.wait_for_output("t-1  hold → Do  waiting  no participant announces scenario.v1.StepService")
             await shown.wait_for_output("no participant is registered; the saga continues when you start one")
             async with participant(tmp_path, address):
                 assert isinstance(await handle.wait(), CompensationFailed)

@@ -122,7 +122,7 @@ def test_coordinator_reacquires_a_lost_lock(postgres_ledger: str, runner: CliRun
             "FROM pg_locks JOIN pg_stat_activity USING (pid) "
             "WHERE locktype = 'advisory' AND datname = current_database()"
         )
-        # Somebody stands in line before the lock is free, or the coordinator could have it back at once.
+        # Queue for the lock before freeing it, or the coordinator could take it back at once.
         locked = beside.submit(somebody.execute, f"SELECT pg_advisory_lock({key})".encode())
         eventually_blocking(
             lambda: observer.execute(f"SELECT pid {locks} AND NOT granted".encode()).fetchone() is not None,

@@ -48,8 +48,8 @@ from amends import (
 )
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as api
+from tests.support.client.batching import BatchingClient, FakeStartService, UnaryClient
 from tests.support.client.coordinator import FakeCoordinator, Refusal, error_info, serving
-from tests.support.client.listed import CallingClient, FakeStartService, ListingClient
 from tests.support.client.travel import Quote, whole_saga
 from typed.v1.typed_pb2 import BookRequest, PlanTrip, TripPlanned
 
@@ -60,7 +60,7 @@ FAILURE = saga_pb2.Failure(step="issue", reason="SOLD_OUT", status_code="FAILED_
 
 @pytest.fixture(params=["unary", "batched"])
 async def client(request: pytest.FixtureRequest, coordinator: FakeCoordinator) -> AsyncIterator[SagaClient]:
-    kind = CallingClient if request.param == "unary" else ListingClient
+    kind = UnaryClient if request.param == "unary" else BatchingClient
     async with serving(coordinator, start_service=FakeStartService(coordinator)) as address, kind(address) as client:
         yield client
 

@@ -16,8 +16,8 @@ from amends._client import starts
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1 import saga_service_pb2 as api
 from amends.v1.saga_service_pb2 import StartSagaRequest
+from tests.support.client.batching import BatchingClient, FakeStartService
 from tests.support.client.coordinator import Context, FakeCoordinator, Refusal, error_info, serving
-from tests.support.client.listed import FakeStartService, ListingClient
 from tests.support.client.travel import whole_saga
 from tests.support.waiting import eventually, pause
 from typed.v1.typed_pb2 import PlanTrip
@@ -52,13 +52,13 @@ async def coordinator() -> HoldingCoordinator:
 @asynccontextmanager
 async def batching_client(
     coordinator: FakeCoordinator, start_service: FakeStartService, *, call_timeout: timedelta = timedelta(seconds=10)
-) -> AsyncGenerator[ListingClient]:
+) -> AsyncGenerator[BatchingClient]:
     async with (
         serving(coordinator, start_service=start_service) as address,
-        ListingClient(address, call_timeout=call_timeout) as client,
+        BatchingClient(address, call_timeout=call_timeout) as client,
     ):
         await client.start(TRIP, PlanTrip(), saga_id=FIRST)
-        yield cast("ListingClient", client)
+        yield cast("BatchingClient", client)
 
 
 async def start_all(client: SagaClient, *saga_ids: str, wanted: PlanTrip | None = None) -> list[str]:
@@ -185,7 +185,7 @@ async def test_starts_of_a_lost_stream_are_retried(coordinator: HoldingCoordinat
     names = ["held-1", "held-2", "held-3"]
     lost, later = FakeStartService(coordinator), FakeStartService(coordinator)
     async with serving(coordinator, start_service=lost) as address:
-        client = await ListingClient(address).__aenter__()
+        client = await BatchingClient(address).__aenter__()
         starting = asyncio.create_task(start_all(client, *names))
         await eventually(lambda: len(lost.started) == 3, what="they are under way")
     coordinator.gate.set()
@@ -199,7 +199,7 @@ async def test_starts_of_a_lost_stream_are_retried(coordinator: HoldingCoordinat
 async def test_lost_stream_is_reopened(coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(starts, "REOPEN_DELAY_S", 0.0)
     async with serving(coordinator, start_service=FakeStartService(coordinator)) as address:
-        client = await ListingClient(address).__aenter__()
+        client = await BatchingClient(address).__aenter__()
     again = FakeStartService(coordinator)
     async with serving(coordinator, port=int(address.rpartition(":")[2]), start_service=again):
         async with asyncio.timeout(10):

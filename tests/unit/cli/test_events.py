@@ -6,13 +6,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from amends.cli.render.events import EventPrinter
-from amends_coordinator.bootstrap import happenings as feed
+from amends_coordinator.bootstrap import event_feed as feed
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 
 if TYPE_CHECKING:
     import pytest
 
-FORGOT = feed.CallEnded(
+FAILED_CALL = feed.CallEnded(
     saga_id="t-1",
     step="hold",
     direction=Direction.ACTION,
@@ -22,17 +22,17 @@ FORGOT = feed.CallEnded(
     attempt=1,
     took_us=4_000,
     status_code="INTERNAL",
-    said="returned \x1b[31mNone",
+    error="returned \x1b[31mNone",
     in_doubt=True,
-    again_in_us=50_000,
+    retry_in_us=50_000,
 )
 NO_PROOF = "not conclusive: an earlier attempt may have succeeded"
-CAME = feed.ParticipantCame(participant="theatre", address="127.0.0.1:1", services=("a.B",))
+JOINED = feed.ParticipantJoined(participant="theatre", address="127.0.0.1:1", services=("a.B",))
 
 
 def test_address_precedes_startup_events(capsys: pytest.CaptureFixture[str]) -> None:
     printer = EventPrinter(ledger="kept")
-    printer.print_event(CAME)
+    printer.print_event(JOINED)
     printer.ready("127.0.0.1:7070")
     assert capsys.readouterr().out.splitlines() == [
         "listening on 127.0.0.1:7070; kept; Ctrl-C to stop",
@@ -43,10 +43,10 @@ def test_address_precedes_startup_events(capsys: pytest.CaptureFixture[str]) -> 
 def test_repeated_error_is_abbreviated(capsys: pytest.CaptureFixture[str]) -> None:
     printer = EventPrinter(ledger="kept")
     printer.ready("127.0.0.1:7070")
-    printer.print_event(FORGOT)
-    printer.print_event(replace(FORGOT, attempt=2))
-    printer.print_event(replace(FORGOT, attempt=3, outcome=Outcome.REJECTED, status_code="NOT_FOUND", said="no"))
-    ended = feed.SagaMoved(
+    printer.print_event(FAILED_CALL)
+    printer.print_event(replace(FAILED_CALL, attempt=2))
+    printer.print_event(replace(FAILED_CALL, attempt=3, outcome=Outcome.REJECTED, status_code="NOT_FOUND", error="no"))
+    ended = feed.SagaStateChanged(
         saga_id="t-1",
         state=SagaState.COMMITTED,
         took_us=9_000,
@@ -56,7 +56,7 @@ def test_repeated_error_is_abbreviated(capsys: pytest.CaptureFixture[str]) -> No
         failure_message="",
     )
     printer.print_event(ended)
-    printer.print_event(FORGOT)
+    printer.print_event(FAILED_CALL)
     _, *lines = capsys.readouterr().out.splitlines()
     first = "t-1  hold → Hold  unknown  4 ms  INTERNAL  returned \\x1b[31mNone  retry in 50 ms"
     assert lines == [
@@ -75,7 +75,7 @@ def test_repair_commands_include_the_address(capsys: pytest.CaptureFixture[str])
         direction=None,
         dead_letter_id="t-1/1",
         reason=DeadLetterReason.DRIVER_FAILED,
-        said="",
+        error="",
     )
     printer = EventPrinter(ledger="kept")
     printer.ready("127.0.0.1:7071")

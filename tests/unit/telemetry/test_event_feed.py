@@ -14,7 +14,7 @@ from amends_coordinator.core.model.ids import Instant, NodeId, StepName
 from amends_coordinator.core.model.saga import Attempt
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.ports.ledger import InstanceRow
-from amends_coordinator.telemetry import event_feed as told
+from amends_coordinator.telemetry import event_feed as feed
 from amends_coordinator.telemetry.event_feed import EventFeed
 from tests.support.api.samples import NOW, SERVICE, ManualClock, compiled_errand, failed_saga
 
@@ -29,16 +29,16 @@ DO = StepName("do")
 @dataclass
 class Observer:
     clock: ManualClock = field(default_factory=ManualClock)
-    heard: list[told.Happening] = field(default_factory=list[told.Happening])
-    unheard: asyncio.Event = field(default_factory=asyncio.Event)
+    heard: list[feed.FeedEvent] = field(default_factory=list[feed.FeedEvent])
+    lease_expired: asyncio.Event = field(default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
-        self.telemetry = EventFeed(self.tell, clock=self.clock)
+        self.telemetry = EventFeed(self.on_event, clock=self.clock)
 
-    def tell(self, happening: told.Happening) -> None:
-        self.heard.append(happening)
-        if isinstance(happening, told.ParticipantWent) and happening.unheard:
-            self.unheard.set()
+    def on_event(self, event: feed.FeedEvent) -> None:
+        self.heard.append(event)
+        if isinstance(event, feed.ParticipantLeft) and event.lease_expired:
+            self.lease_expired.set()
 
     def instance(self, name: str = "theatre", address: str = "127.0.0.1:1") -> InstanceRow:
         lease_end = Instant(self.clock.now() + LEASE_US)
@@ -80,14 +80,14 @@ async def test_each_transition_is_emitted_once_without_payloads(saga: Saga) -> N
     observer.telemetry.dead_letter_opened(saga, saga.dead_letters[0])
     observer.telemetry.saga_moved(saga)
     observer.telemetry.saga_moved(replace(saga, state=SagaState.COMMITTED, failure=None))
-    kinds = [type(happening) for happening in observer.heard]
+    kinds = [type(event) for event in observer.heard]
     assert kinds == [
-        told.SagaBegan,
-        told.CallEnded,
-        told.CallEnded,
-        told.DeadLetterOpened,
-        told.SagaMoved,
-        told.SagaMoved,
+        feed.SagaStarted,
+        feed.CallEnded,
+        feed.CallEnded,
+        feed.DeadLetterOpened,
+        feed.SagaStateChanged,
+        feed.SagaStateChanged,
     ]
     assert SECRET not in repr(observer.heard)
 
@@ -97,9 +97,9 @@ async def test_unknown_outcome_is_emitted_immediately(saga: Saga) -> None:
     again = Instant(NOW + 100_000)
     observer.telemetry.intent_moved(saga, pending_intent(saga, attempt(1, Outcome.UNKNOWN), again=again))
     (ended,) = observer.heard
-    assert isinstance(ended, told.CallEnded)
-    assert (ended.outcome, ended.again_in_us, ended.took_us) == (Outcome.UNKNOWN, 100_000, 7_000)
-    assert (ended.status_code, ended.said) == ("INTERNAL", "did it forget to return?")
+    assert isinstance(ended, feed.CallEnded)
+    assert (ended.outcome, ended.retry_in_us, ended.took_us) == (Outcome.UNKNOWN, 100_000, 7_000)
+    assert (ended.status_code, ended.error) == ("INTERNAL", "did it forget to return?")
 
 
 async def test_retry_by_another_incarnation_is_emitted(saga: Saga) -> None:
@@ -107,7 +107,7 @@ async def test_retry_by_another_incarnation_is_emitted(saga: Saga) -> None:
     observer.telemetry.intent_moved(saga, pending_intent(saga, attempt(1, Outcome.UNKNOWN), attempt(2, None)))
     assert not observer.heard
     observer.telemetry.intent_moved(saga, pending_intent(saga, attempt(1, Outcome.UNKNOWN), attempt(2, None, "n-2")))
-    assert [type(happening) for happening in observer.heard] == [told.CallRepeated]
+    assert [type(event) for event in observer.heard] == [feed.CallRetried]
 
 
 async def test_blocked_call_is_emitted_once(saga: Saga) -> None:
@@ -118,15 +118,15 @@ async def test_blocked_call_is_emitted_once(saga: Saga) -> None:
         unsent = pending_intent(saga, attempt(1, Outcome.NOT_SENT), again=Instant(NOW + 1))
         observer.telemetry.intent_moved(saga, unsent)
     _, waits = observer.heard
-    assert isinstance(waits, told.CallWaits)
-    assert waits.nobody_serves_it
+    assert isinstance(waits, feed.CallBlocked)
+    assert waits.no_participant
     assert waits.serving == (("theatre", ("tickets.v1.TicketService",)),)
     observer.telemetry.participant_announced(observer.instance("steps"), [SERVICE])
     observer.telemetry.intent_moved(saga, saga.intents[0])
     observer.telemetry.call_not_sent(saga, DO, Direction.ACTION, Answer(outcome=Outcome.NOT_SENT, message="no"))
     again = observer.heard[-1]
-    assert isinstance(again, told.CallWaits)
-    assert (again.nobody_serves_it, again.serving) == (False, ())
+    assert isinstance(again, feed.CallBlocked)
+    assert (again.no_participant, again.serving) == (False, ())
 
 
 async def test_participant_changes_are_emitted_but_renewals_are_not() -> None:
@@ -136,9 +136,9 @@ async def test_participant_changes_are_emitted_but_renewals_are_not() -> None:
     observer.telemetry.participant_left("theatre", "i")
     observer.telemetry.participant_left("theatre", "i")
     assert observer.heard == [
-        told.ParticipantCame(participant="theatre", address="127.0.0.1:1", services=("a.B",)),
-        told.ParticipantCame(participant="theatre", address="127.0.0.1:2", services=("a.B",)),
-        told.ParticipantWent(participant="theatre", address="127.0.0.1:2", unheard=False),
+        feed.ParticipantJoined(participant="theatre", address="127.0.0.1:1", services=("a.B",)),
+        feed.ParticipantJoined(participant="theatre", address="127.0.0.1:2", services=("a.B",)),
+        feed.ParticipantLeft(participant="theatre", address="127.0.0.1:2", lease_expired=False),
     ]
 
 
@@ -149,5 +149,5 @@ async def test_expired_lease_is_emitted() -> None:
     observer.telemetry.participant_announced(observer.instance(), ["a.B"])
     observer.clock.advance(LEASE_US)
     async with asyncio.timeout(5):
-        await observer.unheard.wait()
-    assert [type(happening) for happening in observer.heard] == [told.ParticipantCame, told.ParticipantWent]
+        await observer.lease_expired.wait()
+    assert [type(event) for event in observer.heard] == [feed.ParticipantJoined, feed.ParticipantLeft]

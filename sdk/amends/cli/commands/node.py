@@ -72,7 +72,7 @@ def dev(
             printer = EventPrinter(ledger=ledger.description)
             code = bootstrap.main(
                 ready=printer.ready,
-                tell=printer.print_event,
+                on_event=printer.print_event,
                 port=port,
                 ledger_url=ledger.url,
                 ledger_name=ledger.name,

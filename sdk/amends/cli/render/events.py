@@ -12,7 +12,7 @@ from amends._formats import LONGEST_NAME, cut, duration
 from amends.cli.render.show import BACKWARD, BAD, BUSY, GOOD, OUTCOME_STYLES, QUIET, STATE_STYLES, console
 
 if TYPE_CHECKING:
-    from amends_coordinator.bootstrap import happenings as feed
+    from amends_coordinator.bootstrap import event_feed as feed
 
 ARROWS = {"ACTION": "→", "COMPENSATION": "←", "LOOKUP": "?"}
 RESOLUTIONS = {
@@ -33,7 +33,7 @@ class EventPrinter:
         self._console = console()
         self._ledger = ledger
         self._address = ""
-        self._queued: list[feed.Happening] = []
+        self._queued: list[feed.FeedEvent] = []
         self._last_errors: dict[str, dict[tuple[str, str], str]] = {}
 
     def ready(self, address: str) -> None:
@@ -43,7 +43,7 @@ class EventPrinter:
         for event in self._queued:
             self.print_event(event)
 
-    def print_event(self, event: feed.Happening) -> None:
+    def print_event(self, event: feed.FeedEvent) -> None:
         """Print an event. Events before `ready` are queued, so that the address comes first."""
         if not self._address:
             self._queued.append(event)
@@ -58,38 +58,38 @@ class EventPrinter:
         except OSError:
             return
 
-    def _lines(self, event: feed.Happening) -> Iterator[Text]:
-        from amends_coordinator.bootstrap import happenings as feed
+    def _lines(self, event: feed.FeedEvent) -> Iterator[Text]:
+        from amends_coordinator.bootstrap import event_feed as feed
 
         match event:
-            case feed.SagaBegan():
+            case feed.SagaStarted():
                 yield _saga_prefix(event.saga_id).append(f"started  {cut(event.definition, LONGEST_NAME)}")
             case feed.CallEnded():
                 yield self._call_line(event)
-            case feed.CallRepeated():
+            case feed.CallRetried():
                 line = _call_prefix(event.saga_id, event.step, event.direction, event.method)
                 line.append("retrying", BUSY)
                 yield line.append(f"  attempt {event.attempt}: the previous attempt has no recorded response", QUIET)
-            case feed.CallWaits():
+            case feed.CallBlocked():
                 yield from _wait_lines(event)
             case feed.DeadLetterOpened():
                 yield from self._dead_letter(event)
-            case feed.SagaMoved():
+            case feed.SagaStateChanged():
                 if event.state in FINAL_STATES:
                     self._last_errors.pop(event.saga_id, None)
                 yield _state_line(event)
-            case feed.ParticipantCame():
+            case feed.ParticipantJoined():
                 served = ", ".join(cut(service, 2 * LONGEST_NAME) for service in event.services)
                 line = Text("+ ", GOOD).append(cut(event.participant), "bold")
                 yield line.append(f"  at {cut(event.address)} serves {served}")
-            case feed.ParticipantWent():
+            case feed.ParticipantLeft():
                 line = Text("- ", BACKWARD).append(cut(event.participant), "bold").append("  ")
-                how = "lost its lease" if event.unheard else "deregistered"
+                how = "lost its lease" if event.lease_expired else "deregistered"
                 yield line.append(f"at {cut(event.address)} {how}")
 
     def _call_line(self, call: feed.CallEnded) -> Text:
         """Render a finished call. A repeated error is abbreviated."""
-        error = "".join(f"  {cut(text)}" for text in (call.status_code, call.said) if text)
+        error = "".join(f"  {cut(text)}" for text in (call.status_code, call.error) if text)
         if call.state == "SUCCEEDED":
             return _call_line(call, "")
         before = self._last_errors.setdefault(call.saga_id, {})
@@ -102,7 +102,7 @@ class EventPrinter:
         where = f"{letter.step} {letter.direction.lower()}" if letter.step and letter.direction else "the saga"
         line = _saga_prefix(letter.saga_id).append("dead letter", BAD)
         line.append(f"  {cut(where, 2 * LONGEST_NAME)}  {letter.reason.value}")
-        yield line.append(f"  {cut(letter.said)}" if letter.said else "")
+        yield line.append(f"  {cut(letter.error)}" if letter.error else "")
         yield self._command("amends deadletter retry", letter, "--reason 'fixed'")
         if letter.direction:
             yield self._command("amends deadletter resolve", letter, "RESOLUTION --reason 'looked it up'")
@@ -136,15 +136,15 @@ def _call_line(call: feed.CallEnded, error: str) -> Text:
     line.append(error)
     if call.in_doubt and call.outcome == "REJECTED":
         line.append("  not conclusive: an earlier attempt may have succeeded", QUIET)
-    if call.again_in_us is not None:
-        line.append(f"  retry in {duration(max(0, call.again_in_us))}", BUSY)
+    if call.retry_in_us is not None:
+        line.append(f"  retry in {duration(max(0, call.retry_in_us))}", BUSY)
     return line
 
 
-def _wait_lines(call: feed.CallWaits) -> Iterator[Text]:
+def _wait_lines(call: feed.CallBlocked) -> Iterator[Text]:
     line = _call_prefix(call.saga_id, call.step, call.direction, call.method).append("waiting", BUSY)
-    yield line.append(f"  {cut(call.why)}")
-    if not call.nobody_serves_it:
+    yield line.append(f"  {cut(call.reason)}")
+    if not call.no_participant:
         return
     if not call.serving:
         yield Text("    no participant is registered; the saga continues when you start one", QUIET)
@@ -153,7 +153,7 @@ def _wait_lines(call: feed.CallWaits) -> Iterator[Text]:
         yield Text(f"    participant {cut(participant)} serves {served}", QUIET)
 
 
-def _state_line(saga: feed.SagaMoved) -> Text:
+def _state_line(saga: feed.SagaStateChanged) -> Text:
     line = _saga_prefix(saga.saga_id).append(saga.state, STATE_STYLES[saga.state])
     if saga.state in FINAL_STATES:
         line.append(f" in {duration(saga.took_us)}")

@@ -16,7 +16,7 @@ from tests.support.client.coordinator import FakeCoordinator
 from tests.support.waiting import eventually
 
 
-class ListingClient(SagaClient):
+class BatchingClient(SagaClient):
     """Batches every start."""
 
     async def __aenter__(self) -> SagaClient:
@@ -27,11 +27,11 @@ class ListingClient(SagaClient):
         return self
 
     @property
-    def starts(self) -> Any:  # private to the SDK, and all of it is looked at here
+    def starts(self) -> Any:
         return self._connection().batcher
 
 
-class CallingClient(SagaClient):
+class UnaryClient(SagaClient):
     """Never batches."""
 
     async def __aenter__(self) -> SagaClient:
