@@ -19,7 +19,7 @@ import (
 
 // Barrier keeps a participant's calls apart, with one row for each key in the participant's own database. The row is
 // written in the transaction that does the work, so both are there or neither is. Its rules are those of
-// docs/barrier.md.
+// docs/reference/barrier-protocol.md.
 type Barrier struct {
 	pool        *pgxpool.Pool
 	participant string
