@@ -85,6 +85,10 @@ def _flag(name: str, comment: str) -> Column[Any]:
     return Column(name, Boolean(), nullable=False, comment=comment)
 
 
+def _added_flag(name: str, comment: str) -> Column[Any]:
+    return Column(name, Boolean(), nullable=False, server_default=false(), comment=comment)
+
+
 def _count(name: str, comment: str) -> Column[Any]:
     return Column(name, Integer(), nullable=False, comment=comment)
 
@@ -155,13 +159,7 @@ saga = Table(
     Column("version", BigInteger(), nullable=False, comment="The write count, from 1. Used for optimistic locking."),
     Column("written_by", String(96), nullable=False, comment="node_id:batch of the last decision of an owner."),
     _instant("due_time", "When something is to be done next, without being asked (UTC); null: never.", nullable=True),
-    Column(
-        "goes_first",
-        Boolean(),
-        nullable=False,
-        server_default=false(),
-        comment="Whether it is taken up before others that are due: it rolls back, or its node is gone.",
-    ),
+    _added_flag("goes_first", "Whether it is taken up before others that are due: it rolls back, or its node is gone."),
     Column(
         "waits_for",
         Text(),
@@ -196,13 +194,7 @@ saga = Table(
         "progress_time",
         "When a call was announced for the first time or settled, or the state changed, last (UTC).",
     ),
-    Column(
-        "purged",
-        Boolean(),
-        nullable=False,
-        server_default=false(),
-        comment="Whether retention has emptied it: only this row is left.",
-    ),
+    _added_flag("purged", "Whether retention has emptied it: only this row is left."),
     Column("baggage", Text(), nullable=False, server_default="", comment="The starter's W3C baggage."),
     ForeignKeyConstraint(
         ["definition_name", "definition_version"], ["saga_definition.name", "saga_definition.version"]
@@ -275,13 +267,7 @@ intent = Table(
     Column("response", LargeBinary(), nullable=True, comment="The serialised response; null: there is none."),
     _text("last_error", "What the last attempt that didn't succeed said."),
     _text("last_code", "Its gRPC status code; empty: there was no answer."),
-    Column(
-        "key_forced",
-        Boolean(),
-        nullable=False,
-        server_default=false(),
-        comment="Whether a person had it repeated although the participant may have forgotten the key.",
-    ),
+    _added_flag("key_forced", "Whether a person had it repeated although the participant may have forgotten the key."),
     Column(
         "resolution",
         String(24),

@@ -8,18 +8,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sqlalchemy import (
-    BindParameter,
-    ColumnElement,
-    Integer,
-    and_,
-    bindparam,
-    func,
-    literal_column,
-    or_,
-    select,
-    tuple_,
-)
+from sqlalchemy import BindParameter, ColumnElement, Integer, and_, bindparam, func, literal_column, or_, select, tuple_
 
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql import schema

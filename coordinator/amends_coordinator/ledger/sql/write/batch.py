@@ -25,10 +25,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import NodeId, SagaId
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.ledger.sql.dialect import SqlDialect
-    from amends_coordinator.ledger.sql.encode import ActualVersion, EncodeInstant, ExpectedVersion, IntentRows, Row
+    from amends_coordinator.ledger.sql.encode import EncodeInstant, IntentRows, Row
     from amends_coordinator.ledger.sql.write.last_writes import LastWrites
-
-    Token = tuple[str, str, str, int]
 
 
 class Applied(NamedTuple):
@@ -136,7 +134,7 @@ class Transaction:
         if not writes:
             return
         seen = sorted((decision.saga_id, write.seen_version, self._node) for decision, write in writes)
-        mismatches = self._statements.mismatches(self._connection, seen)
+        mismatches = self._statements.guard.fetch(self._connection, seen)
         locked = self._locked_elsewhere([saga_id for saga_id, row in mismatches.items() if row is None])
         passed: list[DecisionRows] = []
         for decision, write in writes:
@@ -158,7 +156,7 @@ class Transaction:
 
     def _locked_elsewhere(self, ids: Sequence[str]) -> set[str]:
         """Return the sagas that exist although the guard skipped them."""
-        return {row[0] for row in self._statements.tokens(self._connection, ids)} if ids else set()
+        return {row[0] for row in self._statements.tokens.fetch(self._connection, ids)} if ids else set()
 
     def _apply_starts(self, batch: Batch, verdicts: dict[Decision, Verdict]) -> None:
         starts = [(decision, decision.content) for decision in batch.decisions if isinstance(decision.content, NewSaga)]
@@ -192,7 +190,7 @@ class Transaction:
     ) -> list[DecisionRows]:
         """Compare start tokens after an id conflict, and return the rows of the sagas that this batch inserted."""
         ids = [decision.saga_id for decision, _ in starts]
-        found = {row[0]: row for row in self._statements.tokens(self._connection, ids)}
+        found = {row[0]: row for row in self._statements.tokens.fetch(self._connection, ids)}
         passed: dict[SagaId, DecisionRows] = {}
         for decision, new in starts:
             _, token, written_by, version = found[decision.saga_id]
@@ -235,18 +233,11 @@ class Statements:
         self.insert_label = many.insert_new(schema.saga_label, encode.LABEL_COLUMNS)
         self.insert_participant = many.insert_new(schema.saga_participant, encode.PARTICIPANT_COLUMNS)
         saga, node = schema.saga, schema.node
-        self._guard = many.guard(saga)
+        self.guard = many.guard(saga)
         tokens = select(saga.c.id, saga.c.start_token, saga.c.written_by, saga.c.version)
-        self._tokens = many.select_by_id(tokens, saga.c.id)
+        self.tokens = many.select_by_id(tokens, saga.c.id)
         unfenced = select(node.c.node_id).where(node.c.fenced == false()).with_for_update(read=True)
         self._unfenced = many.select_by_id(unfenced, node.c.node_id)
 
     def is_unfenced(self, connection: Connection, node_id: str) -> bool:
         return bool(self._unfenced.fetch(connection, (node_id,)))
-
-    def mismatches(self, connection: Connection, seen: Sequence[ExpectedVersion]) -> dict[str, ActualVersion | None]:
-        return self._guard.fetch(connection, seen)
-
-    def tokens(self, connection: Connection, ids: Sequence[str]) -> list[Token]:
-        """Return (id, start_token, written_by, version) for each saga."""
-        return self._tokens.fetch(connection, ids)
