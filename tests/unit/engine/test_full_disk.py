@@ -1,4 +1,4 @@
-"""A disk that is full: SQLite itself says so, once its file may not grow any more."""
+"""Simulates a full disk with SQLite's page limit."""
 
 from __future__ import annotations
 
@@ -28,32 +28,28 @@ LARGE = b"\x1a\xc0\xb8\x02" + b"x" * 40_000
 
 
 class Disk(sqlite3.Connection):
-    """A connection to a file that may not have more pages than the disk has room for."""
+    """A connection with an adjustable page limit."""
 
     pages = 1_000_000
     bound = 0
 
     def cursor(self, *arguments: Any, **options: Any) -> Any:  # Any: whatever sqlite3 takes and gives
-        """A cursor, as SQLAlchemy asks for one."""
         self._hold_bound()
         return super().cursor(*arguments, **options)
 
     def execute(self, *arguments: Any) -> Any:
-        """A statement past SQLAlchemy's layers, as the writer's are."""
         self._hold_bound()
         return super().execute(*arguments)
 
     def _hold_bound(self) -> None:
-        """Give the file the bound that holds now; one below its size stands for its size."""
+        """Apply the current limit. SQLite raises a limit below the file size to that size."""
         if self.bound != Disk.pages:
             self.bound = Disk.pages
             super().execute(f"PRAGMA max_page_count = {Disk.pages}")
 
 
-async def test_no_intent_so_no_call(tmp_path: Path) -> None:
-    """S1, S11, S12: on a full disk nothing is started and nothing is called; running sagas hold still, are not rolled
-    back, and go on by themselves when there is room again.
-    """
+async def test_full_disk_suspends_sagas_without_calls_or_rollbacks(tmp_path: Path) -> None:
+    """S1, S11, S12."""
     answered, full = asyncio.Event(), asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
