@@ -6,14 +6,14 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.engine.cluster.lease import Lease
 from amends_coordinator.engine.cluster.retention import Retention
 from amends_coordinator.engine.cluster.sweeper import Sweeper
 from amends_coordinator.engine.commands import CommandRunner
 from amends_coordinator.engine.execution.driver import DriverContext
+from amends_coordinator.engine.execution.lease import Lease
 from amends_coordinator.engine.execution.quotas import Quotas
-from amends_coordinator.engine.execution.starting import Starter
 from amends_coordinator.engine.execution.supervisor import Supervisor
+from amends_coordinator.engine.starter import Starter
 from amends_coordinator.engine.watch import WatchHub
 
 if TYPE_CHECKING:

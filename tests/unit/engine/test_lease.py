@@ -7,7 +7,7 @@ import time
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.engine.cluster.lease import Lease
+from amends_coordinator.engine.execution.lease import Lease
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError, Write
 from tests.support.engine.rig import rig

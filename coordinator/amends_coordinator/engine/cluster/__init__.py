@@ -1,1 +1,1 @@
-"""Background work of a node: lease, sweeps and retention."""
+"""Background work of a node: heartbeats, sweeps and retention."""

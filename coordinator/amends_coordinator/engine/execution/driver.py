@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import NodeId, StepName
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.definitions.compiled import CompiledDefinition
-    from amends_coordinator.engine.cluster.lease import Lease
+    from amends_coordinator.engine.execution.lease import Lease
     from amends_coordinator.engine.execution.quotas import QuotaReservation
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports.clock import Clock
