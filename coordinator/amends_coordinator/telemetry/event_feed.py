@@ -52,7 +52,7 @@ class EventFeed(LogTelemetry):
             SagaStateChanged(
                 saga_id=saga.id,
                 state=saga.state,
-                took_us=until - saga.created_time,
+                duration_us=until - saga.created_time,
                 unproven=saga.unproven,
                 failed_step=failure.step if failure else None,
                 failure_reason=failure.reason if failure else "",
@@ -81,7 +81,7 @@ class EventFeed(LogTelemetry):
                 state=intent.state,
                 outcome=outcome,
                 attempt=intent.attempt,
-                took_us=(attempts[-1].end_time or intent.updated_time) - attempts[-1].start_time if attempts else 0,
+                duration_us=(attempts[-1].end_time or intent.updated_time) - attempts[-1].start_time if attempts else 0,
                 status_code=intent.last_code,
                 error=intent.last_error,
                 in_doubt=intent.unsettled,
@@ -190,7 +190,7 @@ class CallEnded:
     state: IntentState
     outcome: Outcome | None
     attempt: int
-    took_us: int
+    duration_us: int
     status_code: str
     error: str
     in_doubt: bool
@@ -235,11 +235,11 @@ class DeadLetterOpened:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SagaStateChanged:
-    """A saga's state changed, `took_us` after its start. The failure fields are empty unless it rolls back."""
+    """A saga's state changed, `duration_us` after its start. The failure fields are empty unless it rolls back."""
 
     saga_id: str
     state: SagaState
-    took_us: int
+    duration_us: int
     unproven: bool
     failed_step: str | None
     failure_reason: str

@@ -20,7 +20,7 @@ FAILED_CALL = feed.CallEnded(
     state=IntentState.PENDING,
     outcome=Outcome.UNKNOWN,
     attempt=1,
-    took_us=4_000,
+    duration_us=4_000,
     status_code="INTERNAL",
     error="returned \x1b[31mNone",
     in_doubt=True,
@@ -49,7 +49,7 @@ def test_repeated_error_is_abbreviated(capsys: pytest.CaptureFixture[str]) -> No
     ended = feed.SagaStateChanged(
         saga_id="t-1",
         state=SagaState.COMMITTED,
-        took_us=9_000,
+        duration_us=9_000,
         unproven=True,
         failed_step=None,
         failure_reason="",

@@ -98,7 +98,7 @@ async def test_unknown_outcome_is_emitted_immediately(saga: Saga) -> None:
     observer.telemetry.intent_moved(saga, pending_intent(saga, attempt(1, Outcome.UNKNOWN), again=again))
     (ended,) = observer.heard
     assert isinstance(ended, feed.CallEnded)
-    assert (ended.outcome, ended.retry_in_us, ended.took_us) == (Outcome.UNKNOWN, 100_000, 7_000)
+    assert (ended.outcome, ended.retry_in_us, ended.duration_us) == (Outcome.UNKNOWN, 100_000, 7_000)
     assert (ended.status_code, ended.error) == ("INTERNAL", "did it forget to return?")
 
 

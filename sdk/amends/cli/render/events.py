@@ -129,8 +129,8 @@ def _call_line(call: feed.CallEnded, error: str) -> Text:
     else:
         outcome = call.outcome.lower().replace("_", " ")
         line.append(outcome, OUTCOME_STYLES[outcome])
-    if call.took_us:
-        line.append(f"  {duration(call.took_us)}")
+    if call.duration_us:
+        line.append(f"  {duration(call.duration_us)}")
     if call.attempt > 1:
         line.append(f"  attempt {call.attempt}", QUIET)
     line.append(error)
@@ -156,7 +156,7 @@ def _wait_lines(call: feed.CallBlocked) -> Iterator[Text]:
 def _state_line(saga: feed.SagaStateChanged) -> Text:
     line = _saga_prefix(saga.saga_id).append(saga.state, STATE_STYLES[saga.state])
     if saga.state in FINAL_STATES:
-        line.append(f" in {duration(saga.took_us)}")
+        line.append(f" in {duration(saga.duration_us)}")
     if saga.failure_message or saga.failure_reason:
         who = f"{saga.failed_step}: " if saga.failed_step else ""
         line.append(f"  {cut(who + saga.failure_message)} [{cut(saga.failure_reason, LONGEST_NAME)}]")
