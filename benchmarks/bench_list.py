@@ -20,7 +20,6 @@ from pathlib import Path
 import grpc
 
 from amends import Saga
-from amends._definition.definition import build_definition
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagasRequest, RegisterSagaDefinitionRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
@@ -55,7 +54,7 @@ async def register(address: str) -> None:
         sagas = SagaServiceStub(channel)
         for number in range(list_rows.VERSIONS):
             for name in list_rows.NAMES:
-                message = build_definition(definition(name, number))
+                message = definition(name, number).definition()
                 await sagas.RegisterSagaDefinition(RegisterSagaDefinitionRequest(definition=message))
         await RegistryServiceStub(channel).RegisterParticipant(announcement(list_questions.BY_SERVICE, "127.0.0.1:9"))
 
