@@ -19,8 +19,8 @@ from amends_coordinator.calls.channels import channel_options
 from amends_coordinator.calls.tls import SecretError, connection_faults, open_channel, read_credentials
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.errors import quote
-from amends_coordinator.definitions.protobuf.descriptors import is_of_every_server
-from amends_coordinator.definitions.protobuf.schema import KNOWN_EVERYWHERE
+from amends_coordinator.definitions.protobuf.descriptors import is_infrastructure_service
+from amends_coordinator.definitions.protobuf.schema import BUILTIN_FILES
 from amends_coordinator.ports.connections import NotDescribedError
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ class _DescriptorFetcher:
     async def _services(self) -> list[str]:
         response = await self._query("its services", list_services="")
         listed = [each.name for each in response.list_services_response.service]
-        found = sorted({name for name in listed if not is_of_every_server(name)})
+        found = sorted({name for name in listed if not is_infrastructure_service(name)})
         if not found:
             raise NotDescribedError(
                 f"{self._target} lists no services except health and reflection; check the target, or name its services"
@@ -184,7 +184,7 @@ class _DescriptorFetcher:
     def _missing(self) -> list[str]:
         """Return the imports not fetched yet. Protobuf's well-known files are built in."""
         wanted = {name for file in self._files.values() for name in file.dependency}
-        return sorted(wanted - self._files.keys() - KNOWN_EVERYWHERE.keys())
+        return sorted(wanted - self._files.keys() - BUILTIN_FILES.keys())
 
     def _error_message(self, error: grpc.aio.AioRpcError) -> str:
         details = self._sanitize(error.details() or "")

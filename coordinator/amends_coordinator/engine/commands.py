@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.ports.clock import Ids
     from amends_coordinator.ports.engine import Actor
-    from amends_coordinator.ports.ledger import AbortAnswer
+    from amends_coordinator.ports.ledger import AbortResult
 
 
 T = TypeVar("T")
@@ -166,7 +166,7 @@ class CommandRunner:
             self._nudge(saga_id)
             raise
 
-    async def _request_abort(self, saga_id: SagaId, cause: Failure, audit: AuditEntry) -> AbortAnswer | None:
+    async def _request_abort(self, saga_id: SagaId, cause: Failure, audit: AuditEntry) -> AbortResult | None:
         with self._nudge_if_unknown(saga_id):
             answer = await self._context.ledger.request_abort(saga_id, failure=cause, audit=audit)
         if answer is not None and answer.accepted:
@@ -175,7 +175,7 @@ class CommandRunner:
 
     async def _append(self, seen: StoredSaga, decision: Decision, audit: AuditEntry) -> int:
         with self._nudge_if_unknown(seen.saga.id):
-            version = await self._context.ledger.append_verb(_write(decision, seen.version), audit)
+            version = await self._context.ledger.append_command(_write(decision, seen.version), audit)
         self._nudge(seen.saga.id)
         self._context.emit(decision, before=seen.saga.state)
         return version

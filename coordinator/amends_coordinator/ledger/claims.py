@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
-    from amends_coordinator.ports.ledger import Room
+    from amends_coordinator.ports.ledger import ClaimQuota
 
 
 class ClaimSelector:
     """Accepts offered sagas in order, up to `limit` and within `room`. Sagas in `held` are skipped."""
 
-    def __init__(self, *, limit: int, held: frozenset[SagaId], room: Room) -> None:
+    def __init__(self, *, limit: int, held: frozenset[SagaId], room: ClaimQuota) -> None:
         self._limit = limit
         self._held = held
         self._room = room

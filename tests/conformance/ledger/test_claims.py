@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ports.ledger import Ledger, Room
+from amends_coordinator.ports.ledger import ClaimQuota, Ledger
 from tests.support.ledger.commands import cause, entry
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
@@ -44,7 +44,7 @@ async def _waiting(ledger: Ledger, *waits_for: str) -> None:
         await ledger.start(replace(new(saga(f"order-{number}", due_time=after(number))), waits_for=name))
 
 
-async def _claimed(ledger: Ledger, *, limit: int = 10, room: Room, at: int = 1_000) -> list[str]:
+async def _claimed(ledger: Ledger, *, limit: int = 10, room: ClaimQuota, at: int = 1_000) -> list[str]:
     claimed = await ledger.claim(now=after(at), limit=limit, held=frozenset({SagaId("order-0")}), room=room)
     return [found.saga.id for found in claimed]
 
@@ -52,13 +52,17 @@ async def _claimed(ledger: Ledger, *, limit: int = 10, room: Room, at: int = 1_0
 async def test_claim_respects_quota(ledger: Ledger) -> None:
     """L2: sagas over one participant's quota hide no others."""
     await _waiting(ledger, "bank", "bank", "bank", "bank", "bank", "shop", "", "shop", "shop")
-    room = Room(each=2, left={"bank": 1})
+    room = ClaimQuota(each=2, left={"bank": 1})
     assert await _claimed(ledger, room=room) == ["order-1", "order-5", "order-6", "order-7"]
     assert await _claimed(ledger, room=room, limit=2) == ["order-1", "order-5"]
-    assert await _claimed(ledger, room=Room(each=2, left={"bank": 0})) == ["order-5", "order-6", "order-7"]
-    assert await _claimed(ledger, room=Room(each=0, left={"bank": 2}), limit=3) == ["order-1", "order-2", "order-5"]
+    assert await _claimed(ledger, room=ClaimQuota(each=2, left={"bank": 0})) == ["order-5", "order-6", "order-7"]
+    assert await _claimed(ledger, room=ClaimQuota(each=0, left={"bank": 2}), limit=3) == [
+        "order-1",
+        "order-2",
+        "order-5",
+    ]
     everything = [f"order-{number}" for number in range(1, 9)]
-    assert await _claimed(ledger, room=Room(each=10)) == everything
+    assert await _claimed(ledger, room=ClaimQuota(each=10)) == everything
 
 
 async def test_decision_updates_waits_for(ledger: Ledger) -> None:
@@ -68,7 +72,7 @@ async def test_decision_updates_waits_for(ledger: Ledger) -> None:
     await ledger.append(replace(write(advanced(value, "authorize", time=after(5)), 1), waits_for=""))
     value = saga("order-2")
     await ledger.append(replace(write(advanced(value, "authorize", time=after(6)), 1), waits_for="bank"))
-    assert await _claimed(ledger, room=Room(each=9, left={"bank": 0})) == ["order-1"]
+    assert await _claimed(ledger, room=ClaimQuota(each=9, left={"bank": 0})) == ["order-1"]
 
 
 async def test_timeout_bypasses_quota(ledger: Ledger) -> None:
@@ -77,7 +81,7 @@ async def test_timeout_bypasses_quota(ledger: Ledger) -> None:
     for saga_id, is_passed in (("order-2", False), ("order-3", True)):
         late = replace(saga(saga_id), deadline_time=after(50), point_of_no_return_passed=is_passed)
         await ledger.start(replace(new(late), waits_for="bank"))
-    room = Room(each=9, left={"bank": 0})
+    room = ClaimQuota(each=9, left={"bank": 0})
     assert await _claimed(ledger, room=room, at=49) == []
     assert await _claimed(ledger, room=room, at=50) == ["order-2"]
 
@@ -86,7 +90,7 @@ async def test_abort_bypasses_quota(ledger: Ledger) -> None:
     """S10: an aborted saga is claimed even if its participant's quota is full."""
     await _waiting(ledger, "", "bank")
     await ledger.request_abort(SagaId("order-1"), failure=cause(), audit=entry("order-1"))
-    assert await _claimed(ledger, room=Room(each=9, left={"bank": 0})) == ["order-1"]
+    assert await _claimed(ledger, room=ClaimQuota(each=9, left={"bank": 0})) == ["order-1"]
 
 
 async def test_sagas_written_in_the_future_are_rescheduled(ledger: Ledger) -> None:

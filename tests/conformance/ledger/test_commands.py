@@ -21,7 +21,7 @@ async def test_command_is_stored_with_audit_entry(ledger: Ledger) -> None:
     """S11: the rows, the closed dead letter and the actor are durable."""
     value = await put(ledger, parked("order-1"))
     changed = retried(value, time=after(9))
-    assert await ledger.append_verb(write(changed, 2), entry("order-1", letter="order-1/reserve/action/1")) == 3
+    assert await ledger.append_command(write(changed, 2), entry("order-1", letter="order-1/reserve/action/1")) == 3
     assert await ledger.load(SAGA) == stored(changed, 3)
     page = await ledger.list_audit_entries(SAGA, limit=10, before=None)
     assert page.entries == (entry("order-1", letter="order-1/reserve/action/1"),)
@@ -32,8 +32,8 @@ async def test_command_ignores_and_keeps_owner(rig: Rig) -> None:
     value = await put(ledger, parked("order-1"))
     released = saga("order-2")
     await ledger.start(new(released, owner=None))
-    await ledger.append_verb(write(retried(value, time=after(9)), 2), entry("order-1"))
-    await ledger.append_verb(write(retried(released, time=after(9)), 1), entry("order-2", 2))
+    await ledger.append_command(write(retried(value, time=after(9)), 2), entry("order-1"))
+    await ledger.append_command(write(retried(released, time=after(9)), 1), entry("order-2", 2))
     owners = [(await ledger.load(SagaId(name))) for name in ("order-1", "order-2")]
     assert [None if found is None else found.owner for found in owners] == [NODE, None]
     await ledger.close()
@@ -42,7 +42,7 @@ async def test_command_ignores_and_keeps_owner(rig: Rig) -> None:
 async def test_command_on_old_version_is_superseded(ledger: Ledger) -> None:
     value = await put(ledger, parked("order-1"))
     with pytest.raises(SupersededError) as caught:
-        await ledger.append_verb(write(retried(value, time=after(9)), 1), entry("order-1"))
+        await ledger.append_command(write(retried(value, time=after(9)), 1), entry("order-1"))
     assert caught.value.current == stored(value, 2)
     assert await ledger.load(SAGA) == stored(value, 2)
     assert (await ledger.list_audit_entries(SAGA, limit=10, before=None)).entries == ()
@@ -50,17 +50,17 @@ async def test_command_on_old_version_is_superseded(ledger: Ledger) -> None:
 
 async def test_command_on_missing_saga_is_refused(ledger: Ledger) -> None:
     with pytest.raises(WriteRefusedError, match="order-1"):
-        await ledger.append_verb(write(parked("order-1"), 1), entry("order-1"))
+        await ledger.append_command(write(parked("order-1"), 1), entry("order-1"))
 
 
 async def test_resent_command_changes_nothing(ledger: Ledger) -> None:
     value = await put(ledger, parked("order-1"))
     changed = retried(value, time=after(9))
-    await ledger.append_verb(write(changed, 2), entry("order-1"))
-    assert await ledger.append_verb(write(changed, 2), entry("order-1")) == 3
+    await ledger.append_command(write(changed, 2), entry("order-1"))
+    assert await ledger.append_command(write(changed, 2), entry("order-1")) == 3
     later = advanced(changed, "authorize", time=after(10))
     await ledger.append(write(later, 3))
-    assert await ledger.append_verb(write(changed, 2), entry("order-1")) == 4
+    assert await ledger.append_command(write(changed, 2), entry("order-1")) == 4
     assert await ledger.load(SAGA) == stored(later, 4)
     assert len((await ledger.list_audit_entries(SAGA, limit=10, before=None)).entries) == 1
 
@@ -68,7 +68,7 @@ async def test_resent_command_changes_nothing(ledger: Ledger) -> None:
 async def test_command_supersedes_owner_decision(ledger: Ledger) -> None:
     value = await put(ledger, parked("order-1"))
     changed = retried(value, time=after(9))
-    await ledger.append_verb(write(changed, 2), entry("order-1"))
+    await ledger.append_command(write(changed, 2), entry("order-1"))
     with pytest.raises(SupersededError) as caught:
         await ledger.append(write(advanced(value, "authorize", time=after(10)), 2))
     assert caught.value.current == stored(changed, 3)
@@ -82,7 +82,7 @@ async def test_v22_resend_after_command(ledger: Ledger) -> None:
     decided = write(parked("order-1"), 1)
     await ledger.append(decided)
     changed = retried(decided.saga, time=after(9))
-    await ledger.append_verb(write(changed, 2), entry("order-1"))
+    await ledger.append_command(write(changed, 2), entry("order-1"))
     assert await ledger.append(decided) == 2
     assert await ledger.load(SAGA) == stored(changed, 3)
 
@@ -91,7 +91,7 @@ async def test_command_makes_saga_due(ledger: Ledger) -> None:
     """L1: a saga that waited for an operator can be claimed."""
     value = await put(ledger, parked("order-1"))
     assert await ledger.claim(now=after(9), limit=5, held=NOBODY) == []
-    await ledger.append_verb(write(retried(value, time=after(9)), 2), entry("order-1"))
+    await ledger.append_command(write(retried(value, time=after(9)), 2), entry("order-1"))
     (claimed,) = await ledger.claim(now=after(9), limit=5, held=NOBODY)
     assert claimed.saga.id == SAGA
 
@@ -102,7 +102,7 @@ async def test_fenced_node_cannot_write_commands(rig: Rig) -> None:
     value = await put(ledger, parked("order-1"))
     rig.fence(NODE)
     with pytest.raises(NodeFencedError):
-        await ledger.append_verb(write(retried(value, time=after(9)), 2), entry("order-1"))
+        await ledger.append_command(write(retried(value, time=after(9)), 2), entry("order-1"))
     await rig.crash(ledger)
 
 
@@ -110,7 +110,7 @@ async def test_unstorable_text_is_cleaned(ledger: Ledger) -> None:
     """B3: a NUL in a reason does not fail the command."""
     value = await put(ledger, parked("order-1"))
     audit = dataclasses.replace(entry("order-1"), reason="a\0b\ud800", claimed_actor="\0", details="{}")
-    await ledger.append_verb(write(retried(value, time=after(9)), 2), audit)
+    await ledger.append_command(write(retried(value, time=after(9)), 2), audit)
     (kept,) = (await ledger.list_audit_entries(SAGA, limit=1, before=None)).entries
     assert kept.reason in ("a\ufffdb\ufffd", "a\0b\ud800")
 
@@ -120,7 +120,7 @@ async def test_audit_log_is_paginated(ledger: Ledger) -> None:
         value = await put(ledger, parked(f"order-{number}"))
         for verb in (1, 2):
             audit = entry(value.id, 10 * number + verb, time=after(verb))
-            await ledger.append_verb(write(retried(value, time=after(9)), 1 + verb), audit)
+            await ledger.append_command(write(retried(value, time=after(9)), 1 + verb), audit)
     found: list[str] = []
     page = await ledger.list_audit_entries(None, limit=3, before=None)
     while True:

@@ -28,7 +28,7 @@ async def test_open_dead_letters_are_listed_oldest_first(ledger: Ledger) -> None
     for number in (3, 1, 2):
         await put(ledger, parked(f"order-{number}", letter(f"order-{number}", time=after(number // 2))))
     settled = await put(ledger, parked("order-9"))
-    await ledger.append_verb(write(retried(settled, time=after(9)), 2), entry("order-9"))
+    await ledger.append_command(write(retried(settled, time=after(9)), 2), entry("order-9"))
     found: list[str] = []
     page = await ledger.list_dead_letters(LetterFilter(), limit=2, after=None)
     while True:
@@ -76,7 +76,7 @@ async def test_put_dead_letter_without_decision(ledger: Ledger) -> None:
     assert (found.version, found.saga.attention_required, found.saga.state) == (2, True, SagaState.RUNNING)
     assert [(each.id, each.reason, each.step) for each in found.saga.dead_letters] == [(opened_id, failed, None)]
     closed = replace(found.saga, dead_letters=tuple(replace(x, closed_time=after(5)) for x in found.saga.dead_letters))
-    await ledger.append_verb(write(closed, 2), entry("order-1"))
+    await ledger.append_command(write(closed, 2), entry("order-1"))
     again = await ledger.put_dead_letter(SagaId("order-1"), reason=failed, last_error="boom", now=after(6))
     assert again == "order-1/-/-/2"
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.saga import Failure
-    from amends_coordinator.ports.ledger import AbortAnswer, AuditEntry, Write
+    from amends_coordinator.ports.ledger import AbortResult, AuditEntry, Write
     from amends_coordinator.ports.participants import CallRequest
 
 pytestmark = pytest.mark.timeline
@@ -51,7 +51,7 @@ class CountingLedger(SqlLedger):
             await self.held_back.wait()
         return await super().append(write)
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
+    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
         self.aborts += 1
         return await super().request_abort(saga_id, failure=failure, audit=audit)
 

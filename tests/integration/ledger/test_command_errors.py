@@ -64,7 +64,7 @@ async def test_command_commit_response_is_lost(database: str, request: pytest.Fi
     async with losing(database, request, tmp_path) as (ledger, lose):
         value = await put(ledger, parked("order-1"))
         lose()
-        assert await ledger.append_verb(write(retried(value, time=after(9)), 2), entry("order-1")) == 3
+        assert await ledger.append_command(write(retried(value, time=after(9)), 2), entry("order-1")) == 3
         assert len((await ledger.list_audit_entries(SAGA, limit=5, before=None)).entries) == 1
         assert ledger.statistics.sent_again == 1
 
@@ -115,7 +115,7 @@ async def test_abort_of_locked_saga_times_out(postgres_ledger: str) -> None:
     ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.2)
     value = await put(ledger, parked("order-1"))
     with operator(postgres_ledger, LOCK), pytest.raises(LedgerUnavailableError, match="keeps its row locked"):
-        await ledger.append_verb(write(retried(value, time=after(9)), 2), entry("order-1"))
+        await ledger.append_command(write(retried(value, time=after(9)), 2), entry("order-1"))
     found = await ledger.load(SAGA)
     assert found is not None
     assert found.version == 2

@@ -15,7 +15,7 @@ from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import tasks
-from amends_coordinator.ports.ledger import ROOMY, Room
+from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.docs.pages import CHECKOUT
 from tests.support.ledger.databases import dialect, make_file, open_file, query
@@ -64,9 +64,9 @@ def plan_for(path: Path, run_query: Callable[[Connection], object]) -> str:
 
 def test_claims_use_the_index_of_due_sagas(tmp_path: Path) -> None:
     path = make_file(tmp_path)
-    for room in (ROOMY, Room(each=5, left={"bank": 0, "shop": 0})):
+    for room in (UNLIMITED_QUOTA, ClaimQuota(each=5, left={"bank": 0, "shop": 0})):
 
-        def claim(connection: Connection, room: Room = room) -> object:
+        def claim(connection: Connection, room: ClaimQuota = room) -> object:
             return tasks.claim(connection, NODE, now=after(1), limit=5, held=frozenset(), room=room)
 
         found = plan_for(path, claim)

@@ -6,14 +6,14 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
-from amends_coordinator.ports.ledger import ROOMY, LedgerUnavailableError, WriteRefusedError
+from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, LedgerUnavailableError, WriteRefusedError
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from amends_coordinator.core.model.ids import Instant, SagaId
-    from amends_coordinator.ports.ledger import NewSaga, Room, Started, StoredSaga, Write
+    from amends_coordinator.ports.ledger import ClaimQuota, NewSaga, Started, StoredSaga, Write
 
 
 @dataclass(slots=True)
@@ -49,7 +49,7 @@ class FaultyLedger(MemoryLedger):
         return started
 
     async def claim(
-        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
     ) -> Sequence[StoredSaga]:
         self._fail_before("claim")
         claimed = await super().claim(now=now, limit=limit, held=held, room=room)

@@ -40,14 +40,14 @@ class ContestedLedger(MemoryLedger):
         self.contests = 0
         self.asked = 0
 
-    async def append_verb(self, write: Write, audit: AuditEntry) -> int:
+    async def append_command(self, write: Write, audit: AuditEntry) -> int:
         self.asked += 1
         if self.contests:
             self.contests -= 1
             current = await self.load(write.saga.id)
             assert current is not None
             raise SupersededError(current)
-        return await super().append_verb(write, audit)
+        return await super().append_command(write, audit)
 
 
 def parking_saga() -> Saga[ScenarioInput, ScenarioOutput]:

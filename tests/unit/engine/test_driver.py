@@ -11,7 +11,7 @@ from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
-from amends_coordinator.ports.ledger import ROOMY
+from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import NOT_SENT, Rig, rig, stored, succeed
 from tests.support.scenarios.sagas import Do
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.ports.ledger import Room, StoredSaga, Write
+    from amends_coordinator.ports.ledger import ClaimQuota, StoredSaga, Write
     from amends_coordinator.ports.participants import CallRequest
 
 BOUND_S = 10.0
@@ -123,7 +123,7 @@ class ClaimHookLedger(MemoryLedger):
         self.claimed: Callable[[SagaId], object] = id
 
     async def claim(
-        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
     ) -> Sequence[StoredSaga]:
         found = await super().claim(now=now, limit=limit, held=held, room=room)
         for each in found:
@@ -161,7 +161,7 @@ class DelayedClaimLedger(MemoryLedger):
         self.may_answer = asyncio.Event()
 
     async def claim(
-        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
     ) -> Sequence[StoredSaga]:
         found = await super().claim(now=now, limit=limit, held=held, room=room)
         if self.hesitates and found:

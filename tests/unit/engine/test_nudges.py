@@ -16,7 +16,7 @@ from tests.support.engine.rig import rig, succeed
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.saga import Failure
-    from amends_coordinator.ports.ledger import AbortAnswer, AuditEntry, NewSaga, Started
+    from amends_coordinator.ports.ledger import AbortResult, AuditEntry, NewSaga, Started
     from amends_coordinator.ports.participants import CallRequest
 
 SOMEBODY = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
@@ -60,7 +60,7 @@ class DelayedAbortLedger(MemoryLedger):
         super().__init__()
         self.written, self.gate = asyncio.Event(), asyncio.Event()
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
+    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
         answer = await super().request_abort(saga_id, failure=failure, audit=audit)
         self.written.set()
         await self.gate.wait()

@@ -39,9 +39,9 @@ class Gated(MemoryLedger):
         await self._hold("append")
         return await super().append(write)
 
-    async def append_verb(self, write: Write, audit: AuditEntry) -> int:
-        version = await super().append_verb(write, audit)
-        await self._hold("append_verb")
+    async def append_command(self, write: Write, audit: AuditEntry) -> int:
+        version = await super().append_command(write, audit)
+        await self._hold("append_command")
         return version
 
 
@@ -71,7 +71,7 @@ async def test_driver_does_not_report_a_conflicting_command_again() -> None:
 
 
 async def test_command_is_reported_after_the_client_disconnects() -> None:
-    ledger = Gated("append_verb")
+    ledger = Gated("append_command")
     async with rig(ledger, answer=never) as stage:
         await stage.start("s", "a")
         asking = asyncio.create_task(stage.engine.commands.terminate(SAGA, ADA))

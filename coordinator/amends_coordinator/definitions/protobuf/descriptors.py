@@ -37,7 +37,7 @@ def is_library_file(file_name: str) -> bool:
     return file_name.startswith(GOOGLE_FILES) or file_name == ANNOTATIONS_FILE
 
 
-def is_of_every_server(service: str) -> bool:
+def is_infrastructure_service(service: str) -> bool:
     """Return whether a service is health or reflection, which sagas never call."""
     return service.startswith(("grpc.health.", "grpc.reflection."))
 

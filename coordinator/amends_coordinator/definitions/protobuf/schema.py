@@ -24,7 +24,7 @@ from amends_coordinator.definitions.protobuf.descriptors import add_file, canoni
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor, MethodDescriptor, ServiceDescriptor
 
-KNOWN_EVERYWHERE = {
+BUILTIN_FILES = {
     module.DESCRIPTOR.name: FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb)
     for module in (
         any_pb2,
@@ -55,7 +55,7 @@ class Schema:
         for files in sets:
             for file in files.file:
                 self._index(file)
-        for file in KNOWN_EVERYWHERE.values():
+        for file in BUILTIN_FILES.values():
             self._index(file)
 
     def message(self, full_name: str) -> Descriptor:

@@ -37,7 +37,7 @@ from amends_coordinator.definitions.protobuf.descriptors import (
     qualified_name,
     symbols_of,
 )
-from amends_coordinator.definitions.protobuf.schema import KNOWN_EVERYWHERE
+from amends_coordinator.definitions.protobuf.schema import BUILTIN_FILES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -81,7 +81,7 @@ class TypeIndex:
 
     def _add_source(self, source: Iterable[FileDescriptorProto]) -> None:
         own = {file.name: file for file in source}
-        files = KNOWN_EVERYWHERE | own
+        files = BUILTIN_FILES | own
         names: dict[str, str] = {}
         for root in own:
             # TypeError: a file name that is not UTF-8 is `bytes`.

@@ -33,7 +33,7 @@ from amends_coordinator.definitions.protobuf.descriptors import (
     symbols_of,
 )
 from amends_coordinator.definitions.protobuf.fields import is_repeated
-from amends_coordinator.definitions.protobuf.schema import KNOWN_EVERYWHERE, Schema
+from amends_coordinator.definitions.protobuf.schema import BUILTIN_FILES, Schema
 from amends_coordinator.definitions.protobuf.type_index import TypeIndex, member_names
 from amends_coordinator.definitions.validation.durations import (
     DAY_US,
@@ -129,7 +129,7 @@ def _schema_for(definition: pb.SagaDefinition, sets: Sequence[FileDescriptorSet]
         if name in provided:
             continue
         if (found := declared.get(name.replace("/", "."))) and found[0] is not sets[0]:
-            by_name = KNOWN_EVERYWHERE | {file.name: file for file in found[0].file}
+            by_name = BUILTIN_FILES | {file.name: file for file in found[0].file}
             with suppress(DescriptorError):  # `Schema` reports it where the definition uses the name.
                 sources.append([by_name[each] for each in closure([found[1].name], by_name)])
                 provided.update(symbol for file in sources[-1] for symbol, _ in symbols_of(file))

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.states import PENDING, Outcome
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.engine.execution.requests import service_of
-from amends_coordinator.ports.ledger import Room
+from amends_coordinator.ports.ledger import ClaimQuota
 from amends_coordinator.ports.participants import FULL
 
 if TYPE_CHECKING:
@@ -136,7 +136,7 @@ class Quotas:
             if quota.unanswered and is_served(name):
                 quota.unanswered = quota.throttle = 0
         left = {name: max(0, self._limit(quota) - quota.held) for name, quota in self._quotas.items()}
-        return ClaimSlots(Room(each=self._normal_limit, left=left), self._generation)
+        return ClaimSlots(ClaimQuota(each=self._normal_limit, left=left), self._generation)
 
     def claimed(self, room: ClaimSlots, taken: dict[str, int], *, complete: bool) -> None:
         """Update the backlog flags after a claim.
@@ -163,7 +163,7 @@ class Quotas:
 class ClaimSlots:
     """A snapshot of free slots. `generation` reveals whether sagas were queued after it was taken."""
 
-    room: Room
+    room: ClaimQuota
     generation: int
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
-from amends_coordinator.definitions.protobuf.descriptors import is_of_every_server, services_of
+from amends_coordinator.definitions.protobuf.descriptors import is_infrastructure_service, services_of
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.errors import UnclearServicesError, UndescribedServicesError
 
@@ -55,7 +55,7 @@ class Announced:
 
 def callable_services(files: FileDescriptorSet) -> tuple[str, ...]:
     """Return the services that sagas may call. Raises `UnclearServicesError` if there are none or too many."""
-    found = tuple(sorted(name for name in services_of(files) if not is_of_every_server(name)))
+    found = tuple(sorted(name for name in services_of(files) if not is_infrastructure_service(name)))
     if not 0 < len(found) <= MAX_SERVICES:
         raise UnclearServicesError(len(found))
     return found

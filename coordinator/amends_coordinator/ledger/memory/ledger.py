@@ -19,7 +19,7 @@ from amends_coordinator.ledger.claims import ClaimSelector
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
 from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, goes_first, merged, purged
 from amends_coordinator.ports.ledger import (
-    ROOMY,
+    UNLIMITED_QUOTA,
     DefinitionPage,
     InputHash,
     LedgerLockedError,
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Saga
-    from amends_coordinator.ports.ledger import InstanceRow, NewSaga, ParticipantRow, Room, Write
+    from amends_coordinator.ports.ledger import ClaimQuota, InstanceRow, NewSaga, ParticipantRow, Write
     from amends_coordinator.ports.ledger.filters import SagaFilter
 
 __all__ = ["MemoryLedger", "MemoryStore"]
@@ -119,7 +119,7 @@ class MemoryLedger(MemoryOperatorStore):
         return None if record is None else self._readable(record.stored)
 
     async def claim(
-        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
     ) -> Sequence[StoredSaga]:
         node = await self._writing()
         due = sorted(

@@ -12,7 +12,7 @@ from amends_coordinator.core.model.saga import DeadLetter
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.memory.store import MemoryAccess, goes_first, merged
 from amends_coordinator.ports.ledger import (
-    AbortAnswer,
+    AbortResult,
     AuditPage,
     FoundLetter,
     LetterFilter,
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class MemoryOperatorStore(MemoryAccess):
-    async def append_verb(self, write: Write, audit: AuditEntry) -> int:
+    async def append_command(self, write: Write, audit: AuditEntry) -> int:
         await self._writing()
         record = self.store.records.get(write.saga.id)
         if record is None:
@@ -47,7 +47,7 @@ class MemoryOperatorStore(MemoryAccess):
         self.store.audit[audit.id] = audit
         return record.stored.version
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
+    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
         await self._writing()
         record = self.store.records.get(saga_id)
         if record is None:
@@ -59,7 +59,7 @@ class MemoryOperatorStore(MemoryAccess):
             self.store.audit[audit.id] = audit
         saga = record.stored.saga
         accepted = saga.abort_requested or saga.state not in (SagaState.RUNNING, SagaState.COMMITTED)
-        return AbortAnswer(accepted=accepted, stored=self._readable(record.stored))
+        return AbortResult(accepted=accepted, stored=self._readable(record.stored))
 
     async def put_dead_letter(
         self, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import NodeId, SagaId
     from amends_coordinator.core.model.saga import Failure, Intent, Saga
     from amends_coordinator.ledger.memory.ledger import MemoryStore
-    from amends_coordinator.ports.ledger import AbortAnswer, AuditEntry, NewSaga, Started, Write
+    from amends_coordinator.ports.ledger import AbortResult, AuditEntry, NewSaga, Started, Write
 
 T = TypeVar("T")
 
@@ -29,7 +29,7 @@ class LedgerWrite:
     """The operator command, or empty for a decision of the coordinator."""
 
 
-class AroundWrites(Protocol):
+class WriteHook(Protocol):
     """A hook around each write."""
 
     async def write(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
@@ -40,7 +40,7 @@ class AroundWrites(Protocol):
 class WatchedLedger(MemoryLedger):
     """An in-memory ledger that passes each write through a hook and can simulate a killed process."""
 
-    def __init__(self, store: MemoryStore, *, around: AroundWrites) -> None:
+    def __init__(self, store: MemoryStore, *, around: WriteHook) -> None:
         super().__init__(store)
         self._watcher = around
         self._is_dead = False
@@ -58,11 +58,11 @@ class WatchedLedger(MemoryLedger):
         around = LedgerWrite(saga=write.saga, intents=write.intents)
         return await self._around(around, lambda: super(WatchedLedger, self).append(write))
 
-    async def append_verb(self, write: Write, audit: AuditEntry) -> int:
+    async def append_command(self, write: Write, audit: AuditEntry) -> int:
         around = LedgerWrite(saga=write.saga, intents=write.intents, verb=audit.verb)
-        return await self._around(around, lambda: super(WatchedLedger, self).append_verb(write, audit))
+        return await self._around(around, lambda: super(WatchedLedger, self).append_command(write, audit))
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
+    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
         stored = await self.load(saga_id)
         if stored is None:
             return None

@@ -22,8 +22,8 @@ from amends_coordinator.ledger.sql.write.batch import Applied
 from amends_coordinator.ledger.sql.write.commands import SagaLockedError
 from amends_coordinator.ledger.sql.write.writer import BatchWritten, Statistics, Writer
 from amends_coordinator.ports.ledger import (
-    ROOMY,
-    AbortAnswer,
+    UNLIMITED_QUOTA,
+    AbortResult,
     LedgerError,
     LedgerUnavailableError,
     NodeFencedError,
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import (
         AuditEntry,
         AuditPage,
+        ClaimQuota,
         DefinitionPage,
         FoundLetter,
         InstanceRow,
@@ -59,7 +60,6 @@ if TYPE_CHECKING:
         NodeRow,
         Page,
         ParticipantRow,
-        Room,
         Write,
     )
     from amends_coordinator.ports.ledger.filters import SagaFilter
@@ -225,7 +225,7 @@ class SqlLedger:
         return found
 
     async def claim(
-        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
     ) -> Sequence[StoredSaga]:
         access = self._opened()
         if access.others_left:
@@ -298,21 +298,21 @@ class SqlLedger:
     async def participants(self) -> tuple[Sequence[ParticipantRow], Sequence[InstanceRow]]:
         return await self._opened().pool.run(reads.participants)
 
-    async def append_verb(self, write: Write, audit: AuditEntry) -> int:
+    async def append_command(self, write: Write, audit: AuditEntry) -> int:
         saga_id = write.saga.id
         version = await self._retry_while_locked(
-            saga_id, lambda connection: commands.append_verb(connection, self._dialect, write, audit)
+            saga_id, lambda connection: commands.append_command(connection, self._dialect, write, audit)
         )
         if version is not None:
             return version
         raise SupersededError(await self._reload(saga_id))
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
+    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
         accepted = await self._retry_while_locked(
             saga_id, lambda connection: commands.request_abort(connection, saga_id, failure, audit)
         )
         stored = None if accepted is None else await self.load(saga_id)
-        return None if accepted is None or stored is None else AbortAnswer(accepted=accepted, stored=stored)
+        return None if accepted is None or stored is None else AbortResult(accepted=accepted, stored=stored)
 
     async def put_dead_letter(
         self, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant

@@ -24,10 +24,11 @@ from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.records import (
-    ROOMY,
-    AbortAnswer,
+    UNLIMITED_QUOTA,
+    AbortResult,
     AuditEntry,
     AuditPage,
+    ClaimQuota,
     DefinitionPage,
     FoundLetter,
     InstanceRow,
@@ -39,7 +40,6 @@ from amends_coordinator.ports.ledger.records import (
     NodeRow,
     Page,
     ParticipantRow,
-    Room,
     Started,
     StoredSaga,
     Write,
@@ -59,7 +59,7 @@ class OperatorStore(Protocol):
     writes to that saga (B8).
     """
 
-    async def append_verb(self, write: Write, audit: AuditEntry) -> int:
+    async def append_command(self, write: Write, audit: AuditEntry) -> int:
         """Apply an operator command and return the saga's version. A resend of the same audit entry changes nothing.
 
         Raises:
@@ -67,7 +67,7 @@ class OperatorStore(Protocol):
         """
         ...
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortAnswer | None:
+    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
         """Ask a saga to roll back, whatever its version. Returns None if it does not exist.
 
         A running saga before its point of no return is marked, and gets `failure` unless it has one. Only the request
@@ -154,7 +154,7 @@ class Ledger(OperatorStore, Protocol):
         ...
 
     async def claim(
-        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
     ) -> Sequence[StoredSaga]:
         """Take up to `limit` due sagas that have no owner or belong to this node, except those in `held`.
 

@@ -138,7 +138,7 @@ class Write(Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Room:
+class ClaimQuota:
     """How many more sagas may be loaded per participant (`Write.waits_for`): `each`, unless `left` has an entry."""
 
     each: int
@@ -213,7 +213,7 @@ class Measures:
     oldest_compensating_time: Instant | None
 
 
-ROOMY = Room(each=1_000_000_000)
+UNLIMITED_QUOTA = ClaimQuota(each=1_000_000_000)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -239,7 +239,7 @@ class AuditEntry:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AbortAnswer:
+class AbortResult:
     """The result of an abort. If not `accepted`, the saga is past its point of no return and is unchanged."""
 
     accepted: bool

@@ -35,7 +35,7 @@ class SagaLockedError(LedgerError):
     """Another session has locked the saga's row. Retry shortly."""
 
 
-def append_verb(connection: Connection, dialect: SqlDialect, write: Write, audit: AuditEntry) -> int | None:
+def append_command(connection: Connection, dialect: SqlDialect, write: Write, audit: AuditEntry) -> int | None:
     """Apply an operator command. Returns the saga's version, or None if the saga changed or is missing."""
     row = _locked(connection, write.saga.id)
     if row is None:

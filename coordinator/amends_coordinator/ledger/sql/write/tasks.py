@@ -33,7 +33,7 @@ from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.read import reads
-from amends_coordinator.ports.ledger import ROOMY
+from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ledger.sql.dialect import SqlDialect
-    from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow, Room
+    from amends_coordinator.ports.ledger import ClaimQuota, InstanceRow, ParticipantRow
 
 
 SLICE = 500
@@ -106,7 +106,13 @@ def heartbeat(connection: Connection, node_id: NodeId, now: Instant) -> None:
 
 
 def claim(
-    connection: Connection, node_id: NodeId, *, now: Instant, limit: int, held: frozenset[SagaId], room: Room = ROOMY
+    connection: Connection,
+    node_id: NodeId,
+    *,
+    now: Instant,
+    limit: int,
+    held: frozenset[SagaId],
+    room: ClaimQuota = UNLIMITED_QUOTA,
 ) -> Sequence[SagaId]:
     """Take ownership of due sagas and return their ids, in the order that `Ledger.claim` describes."""
     saga = schema.saga
