@@ -33,8 +33,8 @@ class _Instance:
 
 
 class EventFeed(LogTelemetry):
-    """Passes events to `on_event`, which runs on the loop and must not raise. Internal errors are still
-    logged."""
+    """Passes events to `on_event`, which runs on the event loop and must not raise. Errors are still logged."""
+
     def __init__(self, on_event: Callable[[FeedEvent], None], *, clock: Clock) -> None:
         super().__init__()
         self._emit = on_event
