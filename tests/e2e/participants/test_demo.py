@@ -14,12 +14,13 @@ import psycopg
 import pytest
 
 from shop.demo.stage import CHECKOUT
+from tests.support.docs.pages import README, blocks
 from tests.support.processes import spawn
 from tests.support.waiting import eventually_blocking
 
 DEMO_TIMEOUT_S = 110
 PROCESSES = Path("/proc")
-LAST_LINE = "demo: sagas=4 committed=3 compensated=1 inconsistent=0"
+LAST_LINE = blocks(README, "text")[0].strip()
 
 
 def children_of(process_id: int) -> set[int]:
