@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-CHECKOUT = Path(__file__).resolve().parents[2]
+from tests.support.processes import CHECKOUT
+
 CODE_FOLDERS = ("sdk", "coordinator", "participants", "tests", "tools", "benchmarks")
 TEXT_FOLDERS = (*CODE_FOLDERS, "proto", "docs", "deploy", "locks", ".ci")
 TEXT_SUFFIXES = {".py", ".md", ".toml", ".txt", ".in", ".proto", ".yaml", ".yml", ".json", ".sh", ".mako", ".ini"}
@@ -215,7 +216,17 @@ def unreasoned_ignores(source: str) -> Iterator[str]:
             yield f"line {token.start[0]}: silences a checker without saying why"
 
 
+def unmanaged_processes(source: str) -> Iterator[str]:
+    """Child processes that could outlive a failed test."""
+    for number, line in enumerate(source.splitlines(), start=1):
+        if re.search(r"\b(Popen|create_subprocess_\w+)\(", line):
+            yield f"line {number}: use spawn or spawn_async from tests/support/processes.py"
+
+
 CHECKS = (
+    Check(
+        "managed-processes", lambda path: is_test(path) and not path.startswith("tests/support/"), unmanaged_processes
+    ),
     Check("function-length", is_code, long_functions),
     Check("file-length", is_code, long_file),
     Check("module-docstring", is_code, missing_docstring),
@@ -257,6 +268,7 @@ def test_checkout_is_tidy(check: Check) -> None:
 
 SLASH = "/"
 PLANTED = [
+    (unmanaged_processes, "subprocess.Po" + "pen(command)\n", "with spawn(command): ...\n"),
     (long_functions, "def f():\n" + "    x = 1\n" * 70, "def f():\n" + "    x = 1\n" * 69),
     (long_functions, "async def f():\n" + "    x = 1\n" * 70, "async def f():\n    x = 1\n"),
     (long_file, "x = 1\n" * 801, "x = 1\n" * 800),

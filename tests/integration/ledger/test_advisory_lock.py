@@ -18,6 +18,7 @@ from amends_coordinator.ports.ledger import LedgerLockedError, LedgerUnavailable
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, stored, write
 from tests.support.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, open_server
 from tests.support.postgres import PostgresServer
+from tests.support.processes import spawn
 from tests.support.waiting import eventually
 
 NEXT = NodeId("node-2")
@@ -46,17 +47,16 @@ def end_session_of_the_lock(url: str) -> None:
     assert ended == [(True,)]
 
 
-def start_holder(url: str) -> subprocess.Popen[bytes]:
+def start_holder(url: str):
     checkout = Path(__file__).resolve().parents[3]
-    return subprocess.Popen([sys.executable, "-c", HOLDER, url], cwd=checkout, stdout=subprocess.PIPE)
+    return spawn([sys.executable, "-c", HOLDER, url], cwd=checkout, stdout=subprocess.PIPE)
 
 
 @pytest.mark.crash
 @pytest.mark.slow
 async def test_a_second_process_is_refused_until_the_first_is_killed(postgres_ledger: str) -> None:
     """S7, L1: the error names the holder, and its sagas are released one lease after it is killed."""
-    holder = start_holder(postgres_ledger)
-    try:
+    with start_holder(postgres_ledger) as holder:
         assert holder.stdout is not None
         assert await asyncio.to_thread(holder.stdout.readline) == b"holding\n"
         ledger = SqlLedger(FaultyDialect(postgres_ledger, lease_s=SHORT_LEASE_S))
@@ -72,9 +72,6 @@ async def test_a_second_process_is_refused_until_the_first_is_killed(postgres_le
         (found,) = await ledger.claim(now=after(1), limit=5, held=frozenset())
         assert found.saga.id == SagaId("order-1")
         await ledger.close()
-    finally:
-        holder.kill()
-        holder.communicate()
 
 
 async def test_successor_waits_for_previous_session(postgres_ledger: str) -> None:
@@ -87,6 +84,7 @@ async def test_successor_waits_for_previous_session(postgres_ledger: str) -> Non
         "datname = current_database() AND pid NOT IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted)"
     )
     await eventually(lambda: bool(ask(postgres_ledger, tried)), what="the next one has asked for the lock, too")
+    assert not opening.done()
     await before.close()
     await opening
     await ledger.close()

@@ -15,6 +15,7 @@ from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerLockedError
 from tests.support.ledger.databases import dialect, make_file
 from tests.support.ledger.sagas import after, plan_of
+from tests.support.processes import spawn
 
 HOLDER = """
 import asyncio, sys
@@ -32,9 +33,9 @@ asyncio.run(hold())
 """
 
 
-def start_holder(path: Path) -> subprocess.Popen[bytes]:
+def start_holder(path: Path):
     checkout = Path(__file__).resolve().parents[3]
-    return subprocess.Popen([sys.executable, "-c", HOLDER, str(path)], cwd=checkout, stdout=subprocess.PIPE)
+    return spawn([sys.executable, "-c", HOLDER, str(path)], cwd=checkout, stdout=subprocess.PIPE)
 
 
 @pytest.mark.crash
@@ -42,8 +43,7 @@ def start_holder(path: Path) -> subprocess.Popen[bytes]:
 async def test_a_second_process_is_refused_until_the_first_is_killed(tmp_path: Path) -> None:
     """S7, L1: the error names the holder, and its sagas are released as soon as it is killed."""
     path = make_file(tmp_path)
-    holder = start_holder(path)
-    try:
+    with start_holder(path) as holder:
         assert holder.stdout is not None
         assert await asyncio.to_thread(holder.stdout.readline) == b"holding\n"
         ledger = SqlLedger(dialect(path))
@@ -58,6 +58,3 @@ async def test_a_second_process_is_refused_until_the_first_is_killed(tmp_path: P
         (found,) = await ledger.claim(now=after(1), limit=5, held=frozenset())
         assert found.saga.id == SagaId("order-1")
         await ledger.close()
-    finally:
-        holder.kill()
-        holder.communicate()

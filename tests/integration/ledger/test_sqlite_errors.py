@@ -28,6 +28,7 @@ from amends_coordinator.ports.ledger import (
 )
 from tests.support.ledger.databases import Fault, dialect, faulty, make_file, open_file, query
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, stored, write
+from tests.support.processes import spawn
 from tests.support.waiting import eventually
 
 
@@ -35,8 +36,8 @@ async def opened_with(fault: Fault, folder: Path, *, retry_timeout_s: float = 10
     return await open_file(make_file(folder), retry_timeout_s=retry_timeout_s, factory=faulty(fault))
 
 
-def start(script: str) -> subprocess.Popen[bytes]:
-    return subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE)
+def start(script: str):
+    return spawn([sys.executable, "-c", script], stdout=subprocess.PIPE)
 
 
 @pytest.mark.timeline
@@ -161,8 +162,7 @@ async def test_f16_an_outside_process_writes_to_the_file(tmp_path: Path) -> None
         "    c.execute('BEGIN IMMEDIATE'); c.execute('UPDATE node SET format = format'); time.sleep(0.02)\n"
         "    c.execute('COMMIT'); time.sleep(0.03)\n"
     )
-    outside = start(script)
-    try:
+    with start(script) as outside:
         assert outside.stdout is not None
         assert await asyncio.to_thread(outside.stdout.readline) == b"ready\n"
 
@@ -177,9 +177,6 @@ async def test_f16_an_outside_process_writes_to_the_file(tmp_path: Path) -> None
             return version
 
         assert await asyncio.gather(*(run(number) for number in range(50))) == [3] * 50
-    finally:
-        outside.kill()
-        outside.communicate()
     await ledger.close()
 
 

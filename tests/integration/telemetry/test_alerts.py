@@ -184,10 +184,10 @@ async def run_amends_commands(commands: list[str], scene: AlertScenario) -> None
 async def run_shell_command(command: str, scene: AlertScenario) -> None:
     if shutil.which(command.split()[0]) is None:
         return
-    running = await asyncio.create_subprocess_shell(
-        filled_in(command, scene), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-    )
-    output, _ = await running.communicate()
+    async with spawn_async(
+        "sh", "-c", filled_in(command, scene), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+    ) as running:
+        output, _ = await running.communicate()
     assert (running.returncode, output != b"") == (0, True), f"{command}\n{output.decode()}"
 
 

@@ -98,6 +98,7 @@ def test_validation_stops_after_200_violations() -> None:
 
 
 @given(st.data())
+@pytest.mark.slow
 def test_corrupted_definition_never_crashes_validation(data: st.DataObject) -> None:
     """Covers L2."""
     written = definition(data.draw(st.sampled_from([TRIP, RICH, HEAD + HELD]), "definition"))
