@@ -29,7 +29,7 @@ from benchmarks.list_fill import fill
 from benchmarks.load import Do, Undo
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.postgres import NOT_TESTED, PostgresServer, find_package
-from tests.support.scenarios.inside import announcement
+from tests.support.scenarios.coordinator import announcement
 from tests.support.scenarios.processes import coordinator
 
 BOUND_MS = 50.0

@@ -26,7 +26,7 @@ from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from benchmarks.cpu import usage
 from benchmarks.load import OneOrder, closed_loop, order_saga, through_sagas
 from benchmarks.scratch import scratch
-from tests.support.scenarios.inside import announcement
+from tests.support.scenarios.coordinator import announcement
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.telemetry.backends import absent, hangs, refuses
 from tests.support.telemetry.receiver import receiver

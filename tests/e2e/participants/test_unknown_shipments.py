@@ -22,7 +22,7 @@ from shop.saga import CancelOrder, CreateOrder, Ship
 from shop.shipping.v1 import shipping_pb2
 from tests.support.api.samples import files_of
 from tests.support.participant.serving import NO_COORDINATOR
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.journal import Journal
 from tests.support.timelines.network import Fate, between
 from tests.support.timelines.sagas import ATTEMPT, SHORT
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
     from pathlib import Path
 
-    from tests.support.scenarios.inside import Inside
+    from tests.support.scenarios.coordinator import EmbeddedCoordinator
     from tests.support.timelines.network import Network
 
 parcel = Saga("parcel", input=PlaceOrder)
@@ -52,7 +52,7 @@ TEAPOT = PlaceOrder(customer_id="ada", sku="teapot", quantity=1, country="Chile"
 class Shop:
     """Orders and shipping behind a faulty network, with their databases in `data`."""
 
-    coordinator: Inside
+    coordinator: EmbeddedCoordinator
     network: Network
     data: Path
 
@@ -67,7 +67,7 @@ async def shop(data: Path) -> AsyncGenerator[Shop]:
         hosted("shipping", SERVICES["shipping"], place) as shipping,
         shipping,
         between(journal, shipping.address) as network,
-        inside(data, participant_lease_s=PARTICIPANT_LEASE_S) as coordinator,
+        embedded_coordinator(data, participant_lease_s=PARTICIPANT_LEASE_S) as coordinator,
     ):
         for name, described, address in (
             ("orders", orders_pb2.DESCRIPTOR, orders.address),

@@ -13,7 +13,7 @@ from amends import ParticipantServer, current_step
 from amends.v1 import registry_service_pb2, saga_pb2
 from tests.support.api.samples import files_of
 from tests.support.barrier.stage import EFFECTS, NO_COORDINATOR, AsyncBarred, Handlers, PlainBarred
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.journal import Journal
 from tests.support.timelines.network import between
 from tests.support.timelines.participant import BARRIER, KEY
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from tests.support.barrier.stage import Body, Rig
-    from tests.support.scenarios.inside import Inside
+    from tests.support.scenarios.coordinator import EmbeddedCoordinator
     from tests.support.timelines.network import Network
     from tests.support.timelines.sagas import Timeline
 
@@ -57,7 +57,7 @@ class Scene:
         ran: The handler bodies that ran, in order, as "step/direction".
     """
 
-    coordinator: Inside
+    coordinator: EmbeddedCoordinator
     network: Network
     rig: Rig
     ran: list[str]
@@ -82,7 +82,7 @@ async def barred(rig: Rig, data: Path) -> AsyncGenerator[Scene]:
     async with (
         server,
         between(Journal(data / "journal.jsonl"), server.address) as network,
-        inside(data, participant_lease_s=PARTICIPANT_LEASE_S) as coordinator,
+        embedded_coordinator(data, participant_lease_s=PARTICIPANT_LEASE_S) as coordinator,
     ):
         for name, service in (("barrier", BARRIER), ("elsewhere", KEY)):
             await coordinator.registry.RegisterParticipant(

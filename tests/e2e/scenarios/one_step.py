@@ -14,7 +14,7 @@ from tests.support.scenarios.sagas import Do, Undo
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tests.support.scenarios.inside import Inside
+    from tests.support.scenarios.coordinator import EmbeddedCoordinator
 
 BOUND = timedelta(seconds=30)
 SOON = timedelta(milliseconds=10)
@@ -40,7 +40,9 @@ def one_step(name: str, *, participant: str = "raw", refused_after: bool = False
     return saga
 
 
-async def ends(coordinator: Inside, sagas: Mapping[str, Saga[ScenarioInput, None]]) -> dict[str, saga_pb2.Saga]:
+async def ends(
+    coordinator: EmbeddedCoordinator, sagas: Mapping[str, Saga[ScenarioInput, None]]
+) -> dict[str, saga_pb2.Saga]:
     """Run one saga per definition concurrently and return the final sagas."""
 
     async def end(name: str, saga: Saga[ScenarioInput, None]) -> saga_pb2.Saga:

@@ -10,7 +10,7 @@ import pytest
 from amends import Compensated, Retry, Saga
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.inside import announcement, inside
+from tests.support.scenarios.coordinator import announcement, embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
 from tests.support.waiting import eventually, pause
@@ -36,7 +36,10 @@ def patient() -> Saga[ScenarioInput, None]:
 async def test_queued_call_is_dropped_on_abort(tmp_path: Path) -> None:
     """S4, L1: the call was never sent, so it needs no compensation or dead letter."""
     saga = patient()
-    async with raw_steps({"a": [Reply(delay_s=60)]}) as full, inside(tmp_path, abort_grace_s=0.5) as coordinator:
+    async with (
+        raw_steps({"a": [Reply(delay_s=60)]}) as full,
+        embedded_coordinator(tmp_path, abort_grace_s=0.5) as coordinator,
+    ):
         request = announcement("full", full.address)
         request.instance.capacity = 1
         await coordinator.registry.RegisterParticipant(request)

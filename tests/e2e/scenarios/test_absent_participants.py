@@ -14,8 +14,8 @@ import pytest
 from amends import Committed, Compensated, ParticipantServer, Saga
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 from tests.support.scenarios.frames import say_nothing, tcp_server
-from tests.support.scenarios.inside import Inside, inside
 from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.oracle import judge
 from tests.support.scenarios.raw import Reply, raw_steps
@@ -34,7 +34,7 @@ LOST = Reply(code=grpc.StatusCode.UNAVAILABLE)
 NO = Reply(code=grpc.StatusCode.FAILED_PRECONDITION)
 
 
-async def once(coordinator: Inside, condition: Callable[[saga_pb2.Saga], bool]) -> saga_pb2.Saga:
+async def once(coordinator: EmbeddedCoordinator, condition: Callable[[saga_pb2.Saga], bool]) -> saga_pb2.Saga:
     """Poll saga "s" until a condition holds."""
     while not condition(saga := await coordinator.client.get("s")):
         await pause()
@@ -54,7 +54,7 @@ async def test_saga_commits_when_participant_starts_late(tmp_path: Path, *, anno
     """L1: unsent calls use no retry budget."""
     port = await closed_port()
     saga = steps("a", "b", timeout=timedelta(minutes=5))
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         if announced:
             await coordinator.announce("raw", f"127.0.0.1:{port}")
         handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
@@ -72,7 +72,7 @@ async def test_saga_commits_when_participant_starts_late(tmp_path: Path, *, anno
 
 async def test_saga_times_out_when_participant_never_starts(tmp_path: Path) -> None:
     """L1: an unsent call needs no compensation."""
-    async with raw_steps() as participant, inside(tmp_path) as coordinator:
+    async with raw_steps() as participant, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         await coordinator.announce("gone", f"127.0.0.1:{await closed_port()}")
         saga = Saga("partly", input=ScenarioInput, timeout=timedelta(seconds=1))
@@ -95,7 +95,7 @@ async def test_saga_times_out_when_participant_never_starts(tmp_path: Path) -> N
 async def test_a_moved_participant_is_found_at_its_new_address(tmp_path: Path) -> None:
     """Compensations of older sagas also use it, even while the old address has a lease."""
     saga = steps("a", "b")
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         async with raw_steps({"b": [LOST]}) as before:
             await coordinator.announce("raw", before.address, instance_id="before")
             handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
@@ -110,7 +110,11 @@ async def test_a_moved_participant_is_found_at_its_new_address(tmp_path: Path) -
 
 async def test_one_of_three_instances_works(tmp_path: Path) -> None:
     """L2: a dead instance and a silent one block nothing."""
-    async with raw_steps() as participant, tcp_server(say_nothing) as silent, inside(tmp_path) as coordinator:
+    async with (
+        raw_steps() as participant,
+        tcp_server(say_nothing) as silent,
+        embedded_coordinator(tmp_path) as coordinator,
+    ):
         await coordinator.announce("raw", f"127.0.0.1:{await closed_port()}", instance_id="down")
         await coordinator.announce("raw", silent, instance_id="silent")
         await coordinator.announce("raw", participant.address, instance_id="works")
@@ -127,7 +131,7 @@ async def full(data: Path, *, too_much: bool) -> list[saga_pb2.Saga]:
     journal = Journal(data / "journal.jsonl")
     (data / "script.json").write_text(json.dumps({"a/action": ["delay:30"]}))
     async with AsyncExitStack() as stack:
-        coordinator = await stack.enter_async_context(inside(data))
+        coordinator = await stack.enter_async_context(embedded_coordinator(data))
         server = ParticipantServer("full", coordinator=coordinator.address, capacity=1)
         server.add(ScriptedSteps(journal, data / "script.json"))
         await stack.enter_async_context(server)

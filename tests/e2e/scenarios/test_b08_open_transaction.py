@@ -15,7 +15,7 @@ from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.refusals import refused
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import eventually
@@ -38,7 +38,7 @@ async def test_b08_row_lock_blocks_only_its_saga(tmp_path: Path, postgres_ledger
     """B8, L1, L2: the locked saga stays readable, its abort is retryable, and it commits afterwards."""
     async with (
         raw_steps({"a": [Reply(delay_s=0.3)]}) as participant,
-        inside(tmp_path, ledger_url=postgres_ledger) as coordinator,
+        embedded_coordinator(tmp_path, ledger_url=postgres_ledger) as coordinator,
     ):
         await coordinator.announce("raw", participant.address)
         saga = steps("a", "b", "c", attempt_timeout=BOUND)

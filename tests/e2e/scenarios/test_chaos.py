@@ -18,7 +18,7 @@ from amends.v1 import saga_pb2
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.e2e.scenarios.chaos import UnreliableSteps
-from tests.support.scenarios.inside import announcement, inside
+from tests.support.scenarios.coordinator import announcement, embedded_coordinator
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.scenarios.raw import served
 from tests.support.scenarios.sagas import Do, DoFindable, Find, Undo
@@ -107,7 +107,7 @@ async def verify_all(client: SagaClient, steps: UnreliableSteps) -> None:
 async def test_unreliable_participant(tmp_path: Path) -> None:
     """S1 to S6, S8, L1: AMENDS_TEST_SEED replays a failure."""
     steps = unreliable()
-    async with served(steps), inside(tmp_path, stop_grace_s=0.1) as here:
+    async with served(steps), embedded_coordinator(tmp_path, stop_grace_s=0.1) as here:
         await here.announce("raw", steps.address)
         await start_all(here.client)
         await verify_all(here.client, steps)

@@ -17,8 +17,8 @@ from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.e2e.scenarios.one_step import BOUND
 from tests.support.api.refusals import refused
+from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 from tests.support.scenarios.desk import Desk
-from tests.support.scenarios.inside import Inside, inside
 from tests.support.scenarios.raw import RawSteps, raw_steps
 from tests.support.scenarios.sagas import ScenarioSaga, steps
 from tests.support.waiting import eventually, pause
@@ -120,11 +120,11 @@ async def test_corrupt_row_parks_its_saga_until_repaired(ledger_url: str, tmp_pa
     rows = Rows(ledger_url)
     settings: dict[str, object] = {"ledger_url": ledger_url, "lease_ttl_s": 1.0, "heartbeat_interval_s": 0.2}
     async with raw_steps() as participant:
-        async with inside(tmp_path, **settings) as coordinator:
+        async with embedded_coordinator(tmp_path, **settings) as coordinator:
             for kind in (*DAMAGES, "good"):
                 await coordinator.client.start(saga_of(kind), ScenarioInput(amount=1), saga_id=kind)
         before = {kind: rows.damage(damage, key_of(kind)) for kind, damage in DAMAGES.items()}
-        async with inside(tmp_path, **settings) as coordinator:
+        async with embedded_coordinator(tmp_path, **settings) as coordinator:
             await coordinator.announce("raw", participant.address)
             assert isinstance(await coordinator.client.handle(saga_of("good"), "good").wait(BOUND), Committed)
             await all_have_dead_letters(coordinator)
@@ -145,7 +145,7 @@ def key_of(kind: str) -> str:
     return saga_of(kind).name if DAMAGES[kind].table == "saga_definition" else kind
 
 
-async def unreadable(coordinator: Inside) -> dict[str, str]:
+async def unreadable(coordinator: EmbeddedCoordinator) -> dict[str, str]:
     """The open dead letters of sagas that can't be read, by saga."""
     request = operator_service_pb2.ListDeadLettersRequest(reasons=[saga_pb2.DeadLetter.REASON_UNREADABLE])
     letters = (await Desk(coordinator).stub.ListDeadLetters(request)).dead_letters
@@ -153,13 +153,13 @@ async def unreadable(coordinator: Inside) -> dict[str, str]:
     return {letter.saga_id: letter.dead_letter_id for letter in letters}
 
 
-async def all_have_dead_letters(coordinator: Inside) -> None:
+async def all_have_dead_letters(coordinator: EmbeddedCoordinator) -> None:
     """Wait until each damaged saga has one."""
     while set(await unreadable(coordinator)) != set(DAMAGES):
         await pause()
 
 
-async def check_saga_errors(coordinator: Inside, kind: str) -> None:
+async def check_saga_errors(coordinator: EmbeddedCoordinator, kind: str) -> None:
     """Reading the saga explains the corruption. Resolve and retry are refused."""
     letter_id = (await unreadable(coordinator))[kind]
     desk = Desk(coordinator)
@@ -184,7 +184,7 @@ async def check_saga_errors(coordinator: Inside, kind: str) -> None:
         assert "amends deadletter" in told.message
 
 
-async def check_definition_error(coordinator: Inside) -> None:
+async def check_definition_error(coordinator: EmbeddedCoordinator) -> None:
     """Reading the corrupt definition fails, and the others can still be listed."""
     damaged, an_input = saga_of("content").name, AnyMessage()
     an_input.Pack(ScenarioInput())
@@ -199,7 +199,7 @@ async def check_definition_error(coordinator: Inside) -> None:
     assert {each.name for each in listed.definitions} == {saga_of(kind).name for kind in (*DAMAGES, "good")} - {damaged}
 
 
-async def all_end_once_retried(coordinator: Inside, participant: RawSteps) -> None:
+async def all_end_once_retried(coordinator: EmbeddedCoordinator, participant: RawSteps) -> None:
     """Retry every dead letter; the sagas go on from where they were."""
     desk = Desk(coordinator)
     for letter_id in (await unreadable(coordinator)).values():
@@ -224,12 +224,12 @@ async def test_corrupt_participant_rows_do_not_block_startup(ledger_url: str, tm
     """L2: registering again repairs them."""
     rows = Rows(ledger_url)
     async with raw_steps() as raw:
-        async with inside(tmp_path, ledger_url=ledger_url) as coordinator:
+        async with embedded_coordinator(tmp_path, ledger_url=ledger_url) as coordinator:
             for name in (*DAMAGED_PARTICIPANTS, "whole"):
                 await coordinator.announce(name, raw.address)
         for name, damage in DAMAGED_PARTICIPANTS.items():
             rows.damage(damage, name)
-        async with inside(tmp_path, ledger_url=ledger_url) as coordinator:
+        async with embedded_coordinator(tmp_path, ledger_url=ledger_url) as coordinator:
             request = registry_service_pb2.ListParticipantsRequest()
             at_first = (await coordinator.registry.ListParticipants(request)).participants
             for name in ("new", "whole", *DAMAGED_PARTICIPANTS):

@@ -13,7 +13,7 @@ from amends import Committed
 from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.refusals import refused
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import eventually, pause
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from tests.support.postgres import PostgresServer
-    from tests.support.scenarios.inside import Inside
+    from tests.support.scenarios.coordinator import EmbeddedCoordinator
 
 pytestmark = [pytest.mark.scenario, pytest.mark.crash, pytest.mark.slow]
 
@@ -31,7 +31,7 @@ BOUND = timedelta(seconds=60)
 LEASE_S = 1.5
 
 
-async def serves(coordinator: Inside) -> bool:
+async def serves(coordinator: EmbeddedCoordinator) -> bool:
     """Whether the coordinator serves saga queries."""
     try:
         await coordinator.sagas.ListSagas(pb.ListSagasRequest(), timeout=5)
@@ -46,7 +46,7 @@ async def test_sagas_resume_after_database_restart(
     """S11, S12, L1: starts are retryable during the outage, and retries keep their keys."""
     async with (
         raw_steps({"b": [Reply(delay_s=0.5)]}) as participant,
-        inside(
+        embedded_coordinator(
             tmp_path, ledger_url=postgres_ledger, lease_ttl_s=LEASE_S, heartbeat_interval_s=LEASE_S / 4
         ) as coordinator,
     ):

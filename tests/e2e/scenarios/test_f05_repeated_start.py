@@ -22,8 +22,8 @@ from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.refusals import refused
 from tests.support.api.samples import errand
+from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 from tests.support.scenarios.desk import Desk
-from tests.support.scenarios.inside import Inside, inside
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import ScenarioSaga, scene, steps
 
@@ -67,7 +67,7 @@ async def test_f05_repeated_start_returns_ended_saga_without_calls(tmp_path: Pat
 
 async def test_f05_repeated_start_ignores_default_version_and_labels(ledger_url: str, tmp_path: Path) -> None:
     """S9: only the definition name and the input are compared."""
-    async with raw_steps(REFUSED) as participant, inside(tmp_path, ledger_url=ledger_url) as coordinator:
+    async with raw_steps(REFUSED) as participant, embedded_coordinator(tmp_path, ledger_url=ledger_url) as coordinator:
         await coordinator.announce("raw", participant.address)
         client = coordinator.client
         ends = [
@@ -97,7 +97,7 @@ async def test_f05_purged_saga_keeps_its_result(ledger_url: str, tmp_path: Path)
     """F05, S8, S9: it answers starts, waits and commands, and holds no participant text."""
     async with raw_steps(REFUSED) as participant:
         keeping: dict[str, object] = {"ledger_url": ledger_url, "lease_ttl_s": 1.0, "heartbeat_interval_s": 0.2}
-        async with inside(tmp_path, retention_s=0.2, **keeping) as coordinator:
+        async with embedded_coordinator(tmp_path, retention_s=0.2, **keeping) as coordinator:
             await coordinator.announce("raw", participant.address)
             for saga, saga_id in ((GOOD, "good"), (BAD, "bad")):
                 await (await coordinator.client.start(saga, INPUT, saga_id=saga_id, labels={"try": "1"})).wait()
@@ -106,14 +106,14 @@ async def test_f05_purged_saga_keeps_its_result(ledger_url: str, tmp_path: Path)
             calls = len(participant.seen)
             await check_results(coordinator)
             await check_other_input_type(coordinator)
-        async with inside(tmp_path, **keeping) as coordinator:
+        async with embedded_coordinator(tmp_path, **keeping) as coordinator:
             await coordinator.announce("raw", participant.address)
             await check_results(coordinator)
             await check_commands(coordinator)
         assert len(participant.seen) == calls
 
 
-async def check_results(coordinator: Inside) -> None:
+async def check_results(coordinator: EmbeddedCoordinator) -> None:
     """Starts and waits find both sagas as they ended, starts with another input are refused."""
     client = coordinator.client
     for saga in (GOOD, changed("a", "b")):
@@ -143,7 +143,7 @@ async def check_results(coordinator: Inside) -> None:
         assert "4111" not in str(row)
 
 
-async def check_other_input_type(coordinator: Inside) -> None:
+async def check_other_input_type(coordinator: EmbeddedCoordinator) -> None:
     """S9: inputs are compared using the saga's own version, even if the newest has another input type."""
     newest = pb.RegisterSagaDefinitionRequest(definition=errand(name=GOOD.name))
     await coordinator.sagas.RegisterSagaDefinition(newest)
@@ -153,7 +153,7 @@ async def check_other_input_type(coordinator: Inside) -> None:
     assert refusal.reason == "SAGA_ID_IN_USE"
 
 
-async def check_commands(coordinator: Inside) -> None:
+async def check_commands(coordinator: EmbeddedCoordinator) -> None:
     """S8, S10: aborts get their usual result. Run-now and terminate are refused."""
     desk, before = Desk(coordinator), [await coordinator.client.get(saga_id) for saga_id in ("good", "bad")]
     with pytest.raises(PastPointOfNoReturnError):

@@ -14,7 +14,7 @@ import pytest
 
 from amends import Committed
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.outside import Writes, writing_steadily
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import steps
@@ -72,7 +72,7 @@ def writing(ledger_url: str, data: Path) -> AbstractContextManager[Writes]:
 async def test_f16_nothing_fails_or_stalls(tmp_path: Path, ledger_url: str, capsys: pytest.CaptureFixture[str]) -> None:
     """F16, L1, L2: all sagas commit meanwhile, each call is made once, and no "locked" reaches a client or a log."""
     plan = {"b": [Reply(delay_s=0.3)]}
-    async with raw_steps(plan) as participant, inside(tmp_path, ledger_url=ledger_url) as coordinator:
+    async with raw_steps(plan) as participant, embedded_coordinator(tmp_path, ledger_url=ledger_url) as coordinator:
         await coordinator.announce("raw", participant.address)
         with writing(ledger_url, tmp_path) as writes:
             saga = steps("a", "b", "c", attempt_timeout=BOUND)

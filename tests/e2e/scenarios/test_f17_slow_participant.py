@@ -12,7 +12,7 @@ import pytest
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.inside import Inside, inside
+from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import steps
 from tests.support.timelines.stage import BOUND
@@ -41,7 +41,7 @@ async def latency(request: Awaitable[object]) -> float:
     return loop.time() - begun_s
 
 
-async def api_latencies(coordinator: Inside, known: saga_pb2.Saga) -> list[float]:
+async def api_latencies(coordinator: EmbeddedCoordinator, known: saga_pb2.Saga) -> list[float]:
     """Measure ten rounds of concurrent start, get and list requests."""
     times: list[float] = []
     for number in range(10):
@@ -58,7 +58,7 @@ async def test_f17_slow_participant_does_not_block_the_api(tmp_path: Path, ledge
     """F17, L2: in-flight calls hold no ledger connection."""
     woken = asyncio.Event()
     plan = {"a": [Reply(until=woken)]}
-    async with raw_steps(plan) as participant, inside(tmp_path, ledger_url=ledger_url) as coordinator:
+    async with raw_steps(plan) as participant, embedded_coordinator(tmp_path, ledger_url=ledger_url) as coordinator:
         await coordinator.announce("raw", participant.address)
         saga = steps("a", attempt_timeout=ATTEMPT)
         starts = (coordinator.client.start(saga, ScenarioInput(), saga_id=f"s-{n}") for n in range(COUNT))

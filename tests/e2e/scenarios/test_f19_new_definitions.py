@@ -16,7 +16,7 @@ from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from scenario.v1.scenario_pb2 import DESCRIPTOR, DoRequest, ScenarioInput, UndoRequest
 from tests.support.api.refusals import refused
 from tests.support.api.samples import scenario_files
-from tests.support.scenarios.inside import announcement
+from tests.support.scenarios.coordinator import announcement
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.scenarios.raw import RawSteps, Reply, Seen, served
 from tests.support.scenarios.sagas import Do, Undo

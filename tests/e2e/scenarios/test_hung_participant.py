@@ -17,7 +17,7 @@ from amends import Retry, Saga
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.inside import Inside, announcement, inside
+from tests.support.scenarios.coordinator import EmbeddedCoordinator, announcement, embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
 from tests.support.waiting import eventually, pause
@@ -91,7 +91,7 @@ async def watched() -> AsyncGenerator[Peaks]:
             await watching
 
 
-async def queue_up(coordinator: Inside, count: int) -> None:
+async def queue_up(coordinator: EmbeddedCoordinator, count: int) -> None:
     """Start sagas of the participant that doesn't answer."""
     saga, numbers = at("hung"), iter(range(count))
 
@@ -102,7 +102,7 @@ async def queue_up(coordinator: Inside, count: int) -> None:
     await asyncio.gather(*(start() for _ in range(STARTS_AT_ONCE)))
 
 
-async def latencies(coordinator: Inside, prefix: str) -> list[float]:
+async def latencies(coordinator: EmbeddedCoordinator, prefix: str) -> list[float]:
     """How long sagas of another participant take, one after the other, in seconds."""
     saga, loop, times = at("quick"), asyncio.get_running_loop(), list[float]()
     for number in range(OTHERS):
@@ -112,13 +112,13 @@ async def latencies(coordinator: Inside, prefix: str) -> list[float]:
     return times
 
 
-async def exists(coordinator: Inside, states: Sequence[saga_pb2.Saga.State.ValueType]) -> bool:
+async def exists(coordinator: EmbeddedCoordinator, states: Sequence[saga_pb2.Saga.State.ValueType]) -> bool:
     """Whether there is any saga in these states."""
     found = await coordinator.sagas.ListSagas(pb.ListSagasRequest(page_size=1, states=states))
     return bool(found.sagas)
 
 
-async def ended(coordinator: Inside) -> None:
+async def ended(coordinator: EmbeddedCoordinator) -> None:
     """Return once every saga has ended."""
     async with asyncio.timeout(BOUND_S):
         while await exists(coordinator, [saga_pb2.Saga.STATE_RUNNING, saga_pb2.Saga.STATE_COMPENSATING]):
@@ -134,7 +134,7 @@ async def test_hung_participant_does_not_delay_other_sagas(tmp_path: Path, how: 
         quick = await stack.enter_async_context(raw_steps())
         hung = await stack.enter_async_context(raw_steps({"a": [Reply(delay_s=BOUND_S)]}))
         coordinator = await stack.enter_async_context(
-            inside(tmp_path, max_running_sagas=ROOM, participant_lease_s=LEASE_S)
+            embedded_coordinator(tmp_path, max_running_sagas=ROOM, participant_lease_s=LEASE_S)
         )
         await coordinator.announce("quick", quick.address)
         announced = announcement("hung", NOBODY_LISTENS if how == "down" else hung.address)

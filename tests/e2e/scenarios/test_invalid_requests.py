@@ -16,7 +16,7 @@ from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput
 from tests.support.api.refusals import Refusal, refusal_of, refused
 from tests.support.api.samples import SERVICE, errand, scenario_files
-from tests.support.scenarios.inside import Inside, inside
+from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
@@ -31,9 +31,9 @@ NASTY = "é\0\x1b[31m" * 100
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Inside]:
+async def served(tmp_path: Path) -> AsyncIterator[EmbeddedCoordinator]:
     """A coordinator with small limits. Teardown checks that it still works and stored no refused request."""
-    async with inside(tmp_path, payload_limit_bytes=LIMIT_BYTES, stop_grace_s=0.1) as coordinator:
+    async with embedded_coordinator(tmp_path, payload_limit_bytes=LIMIT_BYTES, stop_grace_s=0.1) as coordinator:
         await coordinator.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()))
         yield coordinator
         assert not (await coordinator.sagas.ListSagas(pb.ListSagasRequest())).sagas
@@ -56,7 +56,7 @@ def payload(kind: str, value: bytes = b"") -> AnyMessage:
     return AnyMessage(type_url=f"type.googleapis.com/{kind}", value=value)
 
 
-async def test_start_saga_reports_all_violations(served: Inside) -> None:
+async def test_start_saga_reports_all_violations(served: EmbeddedCoordinator) -> None:
     request = start(
         saga_id="a b/c",
         definition_name="Errand!",
@@ -95,7 +95,9 @@ async def test_start_saga_reports_all_violations(served: Inside) -> None:
         ({"saga_id": "good\n"}, "INVALID_ARGUMENT", "INVALID_REQUEST"),
     ],
 )
-async def test_invalid_start_is_refused(served: Inside, fields: dict[str, Any], code: str, reason: str) -> None:
+async def test_invalid_start_is_refused(
+    served: EmbeddedCoordinator, fields: dict[str, Any], code: str, reason: str
+) -> None:
     refusal = await refused(served.sagas.StartSaga(start(**fields)))
     assert (refusal.code.name, refusal.reason) == (code, reason)
     assert refusal.paths or refusal.resource
@@ -114,7 +116,7 @@ def broken_definition(count: int, text: str) -> saga_definition_pb2.SagaDefiniti
     return definition
 
 
-async def test_violations_are_truncated_to_fit_the_trailers(served: Inside) -> None:
+async def test_violations_are_truncated_to_fit_the_trailers(served: EmbeddedCoordinator) -> None:
     """The gRPC header limit is 8 KiB, so the rest are only counted."""
     for count, text in ((60, "No"), (60, NASTY), (500, "x" * 1_000), (1, "語" * 20_000)):
         request = pb.RegisterSagaDefinitionRequest(definition=broken_definition(count, text))
@@ -136,7 +138,7 @@ def on_the_wire(error: grpc.aio.AioRpcError) -> int:
     return text + int(sum(len(key) + size + 32 for key, size in pairs))
 
 
-async def test_small_definition_reports_all_violations(served: Inside) -> None:
+async def test_small_definition_reports_all_violations(served: EmbeddedCoordinator) -> None:
     definition = errand(name="odd")
     definition.timeout.CopyFrom(Duration(seconds=-1))
     definition.steps[0].action.timeout.CopyFrom(Duration(seconds=10**11))
@@ -162,7 +164,7 @@ async def test_small_definition_reports_all_violations(served: Inside) -> None:
     assert unknown.reason == "DEFINITION_NOT_FOUND"
 
 
-async def test_missing_or_empty_definition_is_refused(served: Inside) -> None:
+async def test_missing_or_empty_definition_is_refused(served: EmbeddedCoordinator) -> None:
     nothing = await refused(served.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest()))
     assert nothing.paths == ("definition",)
     request = pb.RegisterSagaDefinitionRequest(definition=saga_definition_pb2.SagaDefinition())
@@ -182,7 +184,7 @@ async def test_missing_or_empty_definition_is_refused(served: Inside) -> None:
     ],
     ids=str,
 )
-async def test_wait_saga_reports_all_violations(served: Inside, timeout: Duration) -> None:
+async def test_wait_saga_reports_all_violations(served: EmbeddedCoordinator, timeout: Duration) -> None:
     both = await refused(served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="?", wait_timeout=timeout)))
     assert (both.reason, both.paths) == ("INVALID_REQUEST", ("saga_id", "wait_timeout"))
     one = await refused(served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="x", wait_timeout=timeout)))
@@ -192,7 +194,7 @@ async def test_wait_saga_reports_all_violations(served: Inside, timeout: Duratio
 
 
 @pytest.mark.parametrize("token", ["=", "é", "AAAA", "x" * 100_000, "MTIv", "OTk5OTk5OTk5OTk5OTk5OTk5OTk5L2E"])
-async def test_list_sagas_reports_all_violations(served: Inside, token: str) -> None:
+async def test_list_sagas_reports_all_violations(served: EmbeddedCoordinator, token: str) -> None:
     states: Any = [0, 2, 99]  # open enums accept unknown numbers, but the stubs do not
     refusal = await refused(served.sagas.ListSagas(pb.ListSagasRequest(states=states, page_size=-1, page_token=token)))
     assert refusal.paths == ("states[0]", "states[2]", "page_size", "page_token")
@@ -211,12 +213,12 @@ def announcement(**fields: object) -> registry_service_pb2.RegisterParticipantRe
     return registry_service_pb2.RegisterParticipantRequest(**given)
 
 
-async def announced_badly(served: Inside, **fields: object) -> Refusal:
+async def announced_badly(served: EmbeddedCoordinator, **fields: object) -> Refusal:
     """Return the error for an invalid registration."""
     return await refused(served.registry.RegisterParticipant(announcement(**fields)))
 
 
-async def test_register_participant_reports_all_violations(served: Inside) -> None:
+async def test_register_participant_reports_all_violations(served: EmbeddedCoordinator) -> None:
     instance = registry_service_pb2.ParticipantInstance(instance_id="a b", address="unix:/tmp/x", capacity=-1)
     files = scenario_files()
     files.file[0].source_code_info.location.add(leading_comments="x" * 33_000)
@@ -239,14 +241,14 @@ async def test_register_participant_reports_all_violations(served: Inside) -> No
     assert (await announced_badly(served, descriptors=None)).reason == "PARTICIPANT_NOT_FOUND"
 
 
-async def test_participant_address_must_be_host_and_port(served: Inside) -> None:
+async def test_participant_address_must_be_host_and_port(served: EmbeddedCoordinator) -> None:
     no_ports = ["", "localhost", ":1", "a:0", "a:65536", "a:99999999999", "a:1\n"]
     for address in (*no_ports, "http://a:1", "dns:///a:1", "a:1,b:2", "a b:1", "[x]:1", "é:1"):
         instance = registry_service_pb2.ParticipantInstance(instance_id="i", address=address)
         assert (await announced_badly(served, instance=instance)).paths == ("instance.address",), address
 
 
-async def test_coordinator_survives_grpc_level_errors(served: Inside) -> None:
+async def test_coordinator_survives_grpc_level_errors(served: EmbeddedCoordinator) -> None:
     """Covers an oversized message, an unknown method and an expired deadline."""
     too_large = payload("scenario.v1.DoRequest", b"x" * (5 << 20))
     with pytest.raises(grpc.aio.AioRpcError) as large:
@@ -273,7 +275,7 @@ NO_JSON = Duration(seconds=2**63 - 1, nanos=-1)
 async def test_unusual_valid_input_is_preserved(delay: Duration, tmp_path: Path) -> None:
     """A payload that tools cannot display is returned as bytes."""
     odd = ScenarioInput(amount=-(2**63), note="a\0b\x1b[31m\u202e" * 50, delay=delay)
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         definition = errand(name="odd")
         definition.input_type = "scenario.v1.ScenarioInput"
         definition.ClearField("output")
@@ -304,7 +306,7 @@ async def test_large_registration_does_not_block_other_requests(tmp_path: Path) 
     files = scenario_files()
     for number in range(10_000):
         files.file[0].message_type.add(name=f"Type{number}").field.add(name="text", number=1, type=9, label=1)
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         request = announcement(services=[f"{files.file[0].package}.S"], descriptors=files)
         files.file[0].service.add(name="S").method.add(
             name="M", input_type=f".{files.file[0].package}.Type0", output_type=f".{files.file[0].package}.Type1"

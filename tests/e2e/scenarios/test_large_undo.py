@@ -7,7 +7,7 @@ import pytest
 from amends import Compensated, ParticipantServer, Rejected, Saga
 from scenario.v1 import scenario_pb2 as pb
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.sagas import Do, Undo
 
 pytestmark = pytest.mark.scenario
@@ -32,7 +32,7 @@ async def test_undo_binds_a_large_input_and_a_large_response(tmp_path, size, lim
     first = saga.step("first", Do(name=saga.input.note))
     first.compensated_by(Undo(effect_id=first.response.effect_id, name=saga.input.note))
     saga.pivot("second", Do())
-    async with inside(tmp_path, payload_limit_bytes=limit) as coordinator:
+    async with embedded_coordinator(tmp_path, payload_limit_bytes=limit) as coordinator:
         server = ParticipantServer("steps", coordinator=coordinator.address)
         server.add(servicer)
         async with server:

@@ -17,7 +17,7 @@ from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput, ScenarioOutput
 from tests.e2e.scenarios.one_step import BOUND, SHORT
 from tests.support.api.refusals import refused
-from tests.support.scenarios.inside import Inside, inside
+from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo, steps
 
@@ -52,7 +52,10 @@ async def test_payloads_at_the_limit_and_beyond(tmp_path: Path) -> None:
     grown = Reply(body=DoResponse(effect_id="x" * (LIMIT_BYTES - 4), name="").SerializeToString())
     over = Reply(body=DoResponse(effect_id="x" * LIMIT_BYTES).SerializeToString())
     plan = {"first": [full], "second": [full]}
-    async with raw_steps(plan) as participant, inside(tmp_path, payload_limit_bytes=LIMIT_BYTES) as coordinator:
+    async with (
+        raw_steps(plan) as participant,
+        embedded_coordinator(tmp_path, payload_limit_bytes=LIMIT_BYTES) as coordinator,
+    ):
         await coordinator.announce("raw", participant.address)
         client = coordinator.client
         note = ScenarioInput(note="n" * (LIMIT_BYTES - 4))
@@ -93,7 +96,7 @@ async def test_payloads_at_the_limit_and_beyond(tmp_path: Path) -> None:
 
 async def test_every_list_has_the_same_limits(tmp_path: Path) -> None:
     """Pages hold 100 unless asked for otherwise and 1,000 at most; anything else is refused with its path."""
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         desk = operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel)
         sagas, registry = coordinator.sagas, coordinator.registry
         # Any: every list has its own request.
@@ -116,7 +119,7 @@ async def test_every_list_has_the_same_limits(tmp_path: Path) -> None:
 async def test_labels_at_the_limit(tmp_path: Path) -> None:
     """16 labels of the longest keys and values are kept, and the saga is found by each."""
     labels = {f"k{number:02d}{'x' * 60}": "ü" * 256 for number in range(16)}
-    async with raw_steps() as participant, inside(tmp_path) as coordinator:
+    async with raw_steps() as participant, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         await coordinator.client.run(steps("a"), ScenarioInput(), saga_id="s", labels=labels)
         assert (await coordinator.client.get("s")).labels == labels
@@ -129,7 +132,7 @@ async def test_sixty_four_steps(tmp_path: Path) -> None:
     """The longest saga runs to its end, and its last step's refusal undoes all others, newest first (S5)."""
     names = [f"s{number:02d}" for number in range(63)]
     refusal = {"no": [Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="no")]}
-    async with raw_steps(refusal) as participant, inside(tmp_path) as coordinator:
+    async with raw_steps(refusal) as participant, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         saga = Saga("longest", input=ScenarioInput)
         for name in (*names, "no"):
@@ -141,7 +144,7 @@ async def test_sixty_four_steps(tmp_path: Path) -> None:
 
 async def test_extreme_client_deadlines(tmp_path: Path) -> None:
     """S11: every call ends, and an unanswered start creates a whole saga or none."""
-    async with raw_steps() as participant, inside(tmp_path) as coordinator:
+    async with raw_steps() as participant, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         await coordinator.client.run(steps("a"), ScenarioInput(), saga_id="first")
         known = await coordinator.client.get("first")
@@ -162,7 +165,7 @@ def replaced(saga_id: str, known: saga_pb2.Saga) -> pb.StartSagaRequest:
     return pb.StartSagaRequest(saga_id=saga_id, definition_name=known.definition_name, input=known.input)
 
 
-async def code_of(coordinator: Inside, request: pb.StartSagaRequest, timeout_s: float) -> grpc.StatusCode:
+async def code_of(coordinator: EmbeddedCoordinator, request: pb.StartSagaRequest, timeout_s: float) -> grpc.StatusCode:
     try:
         await coordinator.sagas.StartSaga(request, timeout=timeout_s)
     except grpc.aio.AioRpcError as error:
@@ -176,7 +179,7 @@ async def test_participant_text_is_escaped_and_truncated(tmp_path: Path, capsys:
     info.Pack(error_details_pb2.ErrorInfo(reason=NASTY[:1_000], domain="bank"))
     details = bytes(status_pb2.Status(code=9, details=[info]).SerializeToString())
     no = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text=NASTY, trailers=(("grpc-status-details-bin", details),))
-    async with raw_steps({"no": [no], "undo_a": [no]}) as participant, inside(tmp_path) as coordinator:
+    async with raw_steps({"no": [no], "undo_a": [no]}) as participant, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         saga = steps("a", "no", undo_retry=SHORT)
         end = await coordinator.client.run(saga, ScenarioInput(), saga_id="s", timeout=BOUND)

@@ -15,7 +15,7 @@ from scenario.v1.scenario_pb2 import (
     ScenarioInput,
     ScenarioOutput,
 )
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, DoFindable, Find, Undo
 from tests.support.waiting import pause
@@ -66,7 +66,7 @@ def undone(seen: list[str]) -> list[str]:
 @pytest.mark.parametrize("lookup", [[FOUND], [LOST, FOUND], [Reply(body=b"\xff garbage"), FOUND]])
 async def test_ok_lookup_supplies_the_action_response(tmp_path: Path, *, pivot: bool, lookup: list[Reply]) -> None:
     """S3."""
-    async with raw_steps({"b": [LOST], "find_b": lookup}) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps({"b": [LOST], "find_b": lookup}) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         handle = await coordinator.client.start(saga_of(pivot=pivot), ScenarioInput(), saga_id="s")
         end = await handle.wait(BOUND)
@@ -82,7 +82,7 @@ async def test_ok_lookup_supplies_the_action_response(tmp_path: Path, *, pivot: 
 @pytest.mark.parametrize("pivot", [False, True])
 async def test_sealed_not_found_rejects_the_step(tmp_path: Path, *, pivot: bool) -> None:
     """S4, S6."""
-    async with raw_steps({"b": [LOST], "find_b": [SEALED]}) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps({"b": [LOST], "find_b": [SEALED]}) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         handle = await coordinator.client.start(saga_of(pivot=pivot), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Compensated)
@@ -94,7 +94,7 @@ async def test_sealed_not_found_rejects_the_step(tmp_path: Path, *, pivot: bool)
 
 async def test_unsealed_not_found_is_compensated_by_key(tmp_path: Path) -> None:
     """S4, V2: the action may still arrive, so the saga is unproven."""
-    async with raw_steps({"b": [LOST], "find_b": [MISSING]}) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps({"b": [LOST], "find_b": [MISSING]}) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         handle = await coordinator.client.start(saga_of(by_key=True), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Compensated)
@@ -106,7 +106,7 @@ async def test_unsealed_not_found_is_compensated_by_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize("lookup", [MISSING, LOST, Reply(body=b"\xff"), Reply(code=grpc.StatusCode.UNIMPLEMENTED)])
 async def test_unknown_action_parks_if_compensation_needs_its_response(tmp_path: Path, lookup: Reply) -> None:
     """S4."""
-    async with raw_steps({"b": [LOST], "find_b": [lookup]}) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps({"b": [LOST], "find_b": [lookup]}) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         handle = await coordinator.client.start(saga_of(), ScenarioInput(), saga_id="s")
         end = await handle.wait(BOUND)
@@ -119,7 +119,7 @@ async def test_unknown_action_parks_if_compensation_needs_its_response(tmp_path:
 
 async def test_unknown_pivot_parks(tmp_path: Path) -> None:
     """S6, V1: the saga stays RUNNING and nothing is compensated."""
-    async with raw_steps({"b": [LOST], "find_b": [MISSING]}) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps({"b": [LOST], "find_b": [MISSING]}) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         await coordinator.client.start(saga_of(pivot=True), ScenarioInput(), saga_id="s")
         found = await parked(coordinator.client)

@@ -17,8 +17,8 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from amends import Committed, Compensated, Retry, Saga
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.e2e.scenarios.one_step import BOUND, SHORT, SOON, ends, one_step, outcomes, short
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.frames import Wire, message, speak_another_language, tcp_server, wire_server
-from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
 
@@ -58,7 +58,7 @@ async def test_unparsable_or_oversized_response_is_unknown(tmp_path: Path) -> No
         "large": Reply(body=DoResponse(effect_id="x" * 1_000_000).SerializeToString()),
     }
     plan = {name: [reply] for name, reply in (garbage | odd).items()}
-    async with raw_steps(plan) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps(plan) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         found = await ends(coordinator, {name: one_step(name) for name in plan})
     assert {short(found[name]) for name in garbage} == {("COMPENSATED", "UNKNOWN", "SUCCEEDED")}
@@ -83,7 +83,7 @@ async def test_malformed_error_text_and_details(tmp_path: Path) -> None:
         "soft_abort": Reply(trailers=(("amends-abort-bin", "zurück".encode()),)),
     }
     plan = {name: [reply] for name, reply in replies.items()}
-    async with raw_steps(plan) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps(plan) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         found = await ends(coordinator, {name: one_step(name) for name in plan})
     aborts = {name for name in plan if name.endswith("_abort")}
@@ -114,7 +114,7 @@ async def test_retry_info_is_obeyed_within_the_policy(tmp_path: Path, delay: Dur
     retry = Retry(initial_delay=SOON, maximum_delay=timedelta(seconds=longest_s), total_timeout=BOUND)
     saga = Saga("patient", input=ScenarioInput)
     saga.step("a", Do(name="a"), retry=retry).compensated_by(Undo(name="a"))
-    async with raw_steps({"a": [later, Reply()]}) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps({"a": [later, Reply()]}) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         handle = await coordinator.client.start(saga, ScenarioInput())
         assert isinstance(await handle.wait(BOUND), Committed)
@@ -153,7 +153,7 @@ async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> Non
         "not_found": (Wire(headers=((b":status", b"404"),)), rejected),
     }
     async with AsyncExitStack() as stack:
-        coordinator = await stack.enter_async_context(inside(tmp_path))
+        coordinator = await stack.enter_async_context(embedded_coordinator(tmp_path))
         for name, (wire, _) in cases.items():
             address = await stack.enter_async_context(wire_server(wire))
             await coordinator.announce(name.replace("_", "-"), address)
@@ -166,7 +166,7 @@ async def test_non_grpc_server_receives_no_calls(tmp_path: Path) -> None:
     """L1: the saga times out without a dead letter."""
     saga: Saga[ScenarioInput, None] = Saga("astray", input=ScenarioInput, timeout=timedelta(seconds=1))
     saga.step("a", Do(name="a"), retry=SHORT).compensated_by(Undo(name="a"))
-    async with tcp_server(speak_another_language) as address, inside(tmp_path) as coordinator:
+    async with tcp_server(speak_another_language) as address, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", address)
         end = await (await coordinator.client.start(saga, ScenarioInput(), saga_id="s")).wait(BOUND)
         found = await coordinator.client.get("s")

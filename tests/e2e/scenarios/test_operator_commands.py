@@ -15,8 +15,8 @@ from amends.v1 import operator_service_pb2 as pb
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import DoResponse, FindResponse, ScenarioInput, ScenarioOutput
 from tests.support.api.refusals import refused
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.desk import Desk, intent_of, resolution, state_of
-from tests.support.scenarios.inside import inside
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, DoFindable, Find, Undo
 
@@ -85,7 +85,7 @@ async def begun(
 ) -> AsyncGenerator[tuple[Desk, RawSteps]]:
     """Start a coordinator, a scripted participant and saga "s"."""
     given = {} if ledger_url is None else {"ledger_url": ledger_url}
-    async with raw_steps(plan) as steps, inside(data, **given) as coordinator:
+    async with raw_steps(plan) as steps, embedded_coordinator(data, **given) as coordinator:
         await coordinator.announce("raw", steps.address)
         await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
         yield Desk(coordinator), steps
@@ -332,7 +332,7 @@ async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
 
 
 async def test_not_found_errors_name_the_resource(tmp_path: Path) -> None:
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         desk = Desk(coordinator)
         for call, reason in (
             (desk.retry("nothing"), "DEAD_LETTER_NOT_FOUND"),

@@ -18,7 +18,7 @@ from amends.v1 import saga_pb2, saga_service_pb2_grpc
 from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.refusals import refused
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.oracle import judge
 from tests.support.scenarios.outside import writes_blocked, writing_steadily
 from tests.support.scenarios.raw import raw_steps
@@ -123,7 +123,7 @@ async def test_signal_stops_processes_cleanly(tmp_path: Path, way: str) -> None:
 async def test_client_disconnect_during_start(tmp_path: Path) -> None:
     """S11: the saga either runs to its end or does not exist."""
     chance = random.Random(7)
-    async with raw_steps() as participant, inside(tmp_path) as coordinator:
+    async with raw_steps() as participant, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         first = await (await coordinator.client.start(steps("a"), ScenarioInput(), saga_id="first")).get()
         for number in range(40):

@@ -15,7 +15,7 @@ from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import DoFindableRequest, FindRequest, FindResponse, ScenarioInput
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer
 from tests.support.api.samples import SERVICE
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import QUICK, Do, Undo, steps
 from tests.support.waiting import eventually, pause
@@ -23,7 +23,7 @@ from tests.support.waiting import eventually, pause
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tests.support.scenarios.inside import Inside
+    from tests.support.scenarios.coordinator import EmbeddedCoordinator
 
 pytestmark = pytest.mark.scenario
 
@@ -46,7 +46,7 @@ def choosing() -> Saga[ScenarioInput, None]:
     return saga
 
 
-async def saga_once_not_sent(coordinator: Inside, saga_id: str) -> saga_pb2.Saga:
+async def saga_once_not_sent(coordinator: EmbeddedCoordinator, saga_id: str) -> saga_pb2.Saga:
     """Wait until the saga's last attempt is NOT_SENT."""
     while not (saga := await coordinator.client.get(saga_id)).intents[-1].last_error:
         await pause()
@@ -66,13 +66,13 @@ async def test_all_calls_of_a_step_go_to_the_participant_that_the_input_names(tm
     """Action, lookup and compensation, on both sides of a restart; `GetSaga` names the participant with each."""
     saga = choosing()
     async with raw_steps({"a": [LOST], "find_a": [LOST]}) as one, raw_steps({"b": [NO]}) as two:
-        async with inside(tmp_path) as coordinator:
+        async with embedded_coordinator(tmp_path) as coordinator:
             await coordinator.announce("one", one.address)
             await coordinator.announce("two", two.address)
             await coordinator.client.start(saga, ScenarioInput(note="one"), saga_id="s")
             await eventually(lambda: len(one.calls("a/lookup")) > 0, what="the action is looked up")
         one.plan = {}
-        async with inside(tmp_path) as coordinator:
+        async with embedded_coordinator(tmp_path) as coordinator:
             handle = coordinator.client.handle(saga, "s")
             assert isinstance(await handle.wait(BOUND), Compensated)
             found = await handle.get()
@@ -89,7 +89,7 @@ async def test_queued_saga_is_found_by_selected_participant(tmp_path: Path) -> N
     saga = Saga("choosing", input=ScenarioInput)
     saga.read_only("a", Do(name="a"), participant=saga.input.note)
     saga.read_only("b", Do(name="b"), participant=saga.input.note)
-    async with inside(tmp_path, max_running_sagas=1) as coordinator:
+    async with embedded_coordinator(tmp_path, max_running_sagas=1) as coordinator:
         for number, name in enumerate(("one", "two", "one")):
             await coordinator.client.start(saga, ScenarioInput(note=name), saga_id=f"s-{number}")
         assert rows_of_chosen(tmp_path) == [("s-0", "one"), ("s-1", "two"), ("s-2", "one")]
@@ -98,7 +98,7 @@ async def test_queued_saga_is_found_by_selected_participant(tmp_path: Path) -> N
 async def test_saga_waits_for_unknown_participant(tmp_path: Path) -> None:
     """L1: no other participant is called instead."""
     saga = choosing()
-    async with raw_steps() as two, raw_steps() as three, inside(tmp_path) as coordinator:
+    async with raw_steps() as two, raw_steps() as three, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("two", two.address)
         handle = await coordinator.client.start(saga, ScenarioInput(note="three"), saga_id="s")
         waiting = await saga_once_not_sent(coordinator, "s")
@@ -114,7 +114,7 @@ async def test_saga_waits_for_unknown_participant(tmp_path: Path) -> None:
 async def test_ambiguous_participant_blocks_the_call(tmp_path: Path) -> None:
     """S2: one key could reach both. Sagas that name one continue (L2)."""
     saga = steps("a", "b", timeout=timedelta(minutes=5))
-    async with raw_steps() as one, raw_steps() as two, inside(tmp_path) as coordinator:
+    async with raw_steps() as one, raw_steps() as two, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("one", one.address)
         await coordinator.announce("two", two.address)
         handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
@@ -139,14 +139,14 @@ async def test_retry_and_compensation_stay_with_original_participant(tmp_path: P
     """S2, S4: also after a restart and a change of address."""
     saga = steps("a", "b", by_key=True)
     async with raw_steps() as other:
-        async with inside(tmp_path) as coordinator:
+        async with embedded_coordinator(tmp_path) as coordinator:
             async with raw_steps({"b": [LOST]}) as before:
                 await coordinator.announce("one", before.address, instance_id="before")
                 await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
                 await eventually(lambda: len(before.calls("b/action")) > 0, what="b is called")
             await coordinator.withdraw("one", "before")
             await coordinator.announce("two", other.address)
-        async with inside(tmp_path) as coordinator, raw_steps({"b": [SEALED]}) as back:
+        async with embedded_coordinator(tmp_path) as coordinator, raw_steps({"b": [SEALED]}) as back:
             waiting = await saga_once_not_sent(coordinator, "s")
             assert waiting.intents[-1].participant == "one"
             await coordinator.announce("one", back.address, instance_id="back")
@@ -158,7 +158,7 @@ async def test_retry_and_compensation_stay_with_original_participant(tmp_path: P
 
 async def test_compensation_reaches_moved_participant(tmp_path: Path) -> None:
     saga = steps("a", "b")
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         async with raw_steps({"b": [NO], "undo_a": [LOST]}) as before:
             await coordinator.announce("raw", before.address, instance_id="before")
             handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
@@ -175,7 +175,7 @@ async def test_compensation_waits_until_participant_serves_method_again(tmp_path
     """L1."""
     saga = steps("a", "b")
     plan = {"b": [NO], "undo_a": [LOST]}
-    async with inside(tmp_path) as coordinator, raw_steps(plan) as raw, raw_steps() as other:
+    async with embedded_coordinator(tmp_path) as coordinator, raw_steps(plan) as raw, raw_steps() as other:
         await coordinator.announce("raw", raw.address)
         handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
         await eventually(lambda: len(raw.calls("a/compensation")) > 0, what="the undo is called")

@@ -11,7 +11,7 @@ import pytest
 from amends import Compensated, CompensationFailed, Saga
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.e2e.scenarios.one_step import BOUND, SHORT, ends, one_step, outcomes, reasons, short
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
 
@@ -41,7 +41,7 @@ NEXT_IS_REFUSED = {"no": [Reply(code=Code.FAILED_PRECONDITION)]}
 async def test_every_status_code_from_an_action(tmp_path: Path) -> None:
     """S4: only a documented rejection proves no effect. Other codes are compensated."""
     plan = {code.name.lower(): [Reply(code=code, text=NO)] for code in Code if code is not Code.OK}
-    async with raw_steps(plan) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps(plan) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         found = await ends(coordinator, {name: one_step(name) for name in plan})
     rejected, unknown = ("COMPENSATED", "REJECTED", ""), ("COMPENSATED", "UNKNOWN", "SUCCEEDED")
@@ -61,7 +61,7 @@ async def test_every_status_code_from_a_compensation(tmp_path: Path) -> None:
     """S4: only OK succeeds. Other codes are retried, then parked."""
     codes = [code for code in Code if code is not Code.OK]
     plan = {f"undo_{code.name.lower()}": [Reply(code=code, text=NO)] for code in codes}
-    async with raw_steps(plan | NEXT_IS_REFUSED) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps(plan | NEXT_IS_REFUSED) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         names = [code.name.lower() for code in codes]
         found = await ends(coordinator, {name: one_step(name, refused_after=True) for name in names})
@@ -82,7 +82,7 @@ async def test_timed_out_action_is_compensated_by_key(tmp_path: Path) -> None:
         saga.step(name, Do(name=name), timeout=IMPATIENT if name == "b" else None, retry=SHORT).compensated_by(
             Undo(name=name), by_key=True, retry=SHORT
         )
-    async with raw_steps({"b": [slow]}) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps({"b": [slow]}) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         end = await (await coordinator.client.start(saga, ScenarioInput(), saga_id="s")).wait(BOUND)
         assert isinstance(end, Compensated)
@@ -100,7 +100,7 @@ async def test_timed_out_action_parks_if_compensation_needs_its_response(tmp_pat
     for name in ("a", "b"):
         step = saga.step(name, Do(name=name), timeout=IMPATIENT if name == "b" else None, retry=SHORT)
         step.compensated_by(Undo(effect_id=step.response.effect_id, name=name), retry=SHORT)
-    async with raw_steps({"b": [Reply(delay_s=0.4)]}) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps({"b": [Reply(delay_s=0.4)]}) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         end = await (await coordinator.client.start(saga, ScenarioInput(), saga_id="s")).wait(BOUND)
         found = await coordinator.client.get("s")
@@ -116,7 +116,7 @@ async def test_only_sealed_rejection_settles_unknown_attempt(tmp_path: Path) -> 
     lost, no = Reply(code=Code.UNAVAILABLE), Reply(code=Code.FAILED_PRECONDITION, text="no")
     sealed = Reply(code=Code.FAILED_PRECONDITION, text="no", trailers=(("amends-sealed", "1"),))
     plan = {"sealed": [lost, sealed], "unsealed": [lost, no], "sealed_later": [lost, no, sealed]}
-    async with raw_steps(plan) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps(plan) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         sagas = {name: one_step(name) for name in plan}
         found = await ends(coordinator, sagas)
@@ -132,7 +132,7 @@ async def test_not_found_by_a_compensation(tmp_path: Path) -> None:
     """S4: "not found" means "nothing to undo" only where the action was never proven to have happened."""
     missing = Reply(code=Code.NOT_FOUND, text="what?")
     plan = {"unknown": [Reply(code=Code.INTERNAL)], "undo_unknown": [missing], "undo_known": [missing]}
-    async with raw_steps(plan | NEXT_IS_REFUSED) as steps, inside(tmp_path) as coordinator:
+    async with raw_steps(plan | NEXT_IS_REFUSED) as steps, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         sagas = {"unknown": one_step("unknown"), "known": one_step("known", refused_after=True)}
         found = await ends(coordinator, sagas)

@@ -23,7 +23,7 @@ from tests.support.scenarios.acme import (
     charging,
     register_acme,
 )
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ pytestmark = pytest.mark.scenario
 
 async def test_registration_by_reflection(tmp_path: Path) -> None:
     """S2: the service deduplicates on the key in its own field."""
-    async with acme(tmp_path) as company, inside(tmp_path) as coordinator:
+    async with acme(tmp_path) as company, embedded_coordinator(tmp_path) as coordinator:
         known = await register_acme(coordinator, company.process.address)
         handle = await coordinator.client.start(charging("paid", "good", "good"), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Committed)
@@ -48,7 +48,7 @@ async def test_registration_by_reflection(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_registration_by_descriptor_file(tmp_path: Path) -> None:
     """Without reflection or a file, the error says what to do."""
-    async with acme(tmp_path, "--silent") as company, inside(tmp_path) as coordinator:
+    async with acme(tmp_path, "--silent") as company, embedded_coordinator(tmp_path) as coordinator:
         with pytest.raises(grpc.aio.AioRpcError, match=r"has no server reflection.*--descriptors FILE") as refused:
             await register_acme(coordinator, company.process.address)
         assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
@@ -65,7 +65,7 @@ async def test_registration_by_descriptor_file(tmp_path: Path) -> None:
 
 async def test_lost_response_is_looked_up(tmp_path: Path) -> None:
     """S3: the retry gets ALREADY_EXISTS, and the account is charged once."""
-    async with acme(tmp_path) as company, inside(tmp_path) as coordinator:
+    async with acme(tmp_path) as company, embedded_coordinator(tmp_path) as coordinator:
         await register_acme(coordinator, company.process.address)
         patient = Retry(initial_delay=timedelta(milliseconds=20), total_timeout=BOUND)
         lost = charging("lost", "lost-answer", retry=patient)
@@ -86,7 +86,7 @@ async def test_lost_response_is_looked_up(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_compensation_that_finds_nothing_is_unproven(tmp_path: Path) -> None:
     """S4: the service would still accept a late request."""
-    async with acme(tmp_path) as company, inside(tmp_path) as coordinator:
+    async with acme(tmp_path) as company, embedded_coordinator(tmp_path) as coordinator:
         await register_acme(coordinator, company.process.address)
         handle = await coordinator.client.start(charging("down", "good", "down"), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Compensated)
@@ -102,7 +102,7 @@ async def test_compensation_that_finds_nothing_is_unproven(tmp_path: Path) -> No
 
 @pytest.mark.slow
 async def test_later_rejection_refunds_first_charge(tmp_path: Path) -> None:
-    async with acme(tmp_path) as company, inside(tmp_path) as coordinator:
+    async with acme(tmp_path) as company, embedded_coordinator(tmp_path) as coordinator:
         await register_acme(coordinator, company.process.address)
         handle = await coordinator.client.start(charging("no", "good", "declined"), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Compensated)
@@ -116,7 +116,7 @@ async def test_later_rejection_refunds_first_charge(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_compensation_uses_new_address(tmp_path: Path) -> None:
     """L1: also after a coordinator restart."""
-    async with inside(tmp_path) as coordinator, acme(tmp_path) as company:
+    async with embedded_coordinator(tmp_path) as coordinator, acme(tmp_path) as company:
         await register_acme(coordinator, company.process.address)
         saga = charging("moved", "good")
         # The second step has no participant, so the saga waits after its first charge.
@@ -126,7 +126,7 @@ async def test_compensation_uses_new_address(tmp_path: Path) -> None:
         while company.charge("s", "charge1") is None:
             await pause()
         before = company.process.port
-    async with inside(tmp_path) as coordinator, acme(tmp_path, "--silent") as company:
+    async with embedded_coordinator(tmp_path) as coordinator, acme(tmp_path, "--silent") as company:
         assert company.process.port != before
         request = pb.RegisterParticipantRequest(
             name="acme",

@@ -17,7 +17,7 @@ from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.samples import files_of
 from tests.support.scenarios.acme import ATTEMPT, BOUND, CreateCharge, RefundCharge, acme
 from tests.support.scenarios.certificates import HOST, Authority
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
@@ -78,7 +78,10 @@ async def test_rotated_ca_and_token_are_used_and_never_leaked(
     (secrets / "token").write_text("outdated\n")
     wants = ("--expect", f"authorization=Bearer {TOKEN}", "--expect", "x-tenant=shop")
     secured = ("--certificate", str(certificate), "--key", str(key), "--client-ca", str(right.certificate), *wants)
-    async with acme(tmp_path, *secured) as company, inside(tmp_path, secrets_dir=str(secrets)) as coordinator:
+    async with (
+        acme(tmp_path, *secured) as company,
+        embedded_coordinator(tmp_path, secrets_dir=str(secrets)) as coordinator,
+    ):
         request = known(company.process.address)
         with pytest.raises(grpc.aio.AioRpcError, match=r"UNAVAILABLE.*the TLS settings match"):
             await coordinator.registry.RegisterParticipant(request)

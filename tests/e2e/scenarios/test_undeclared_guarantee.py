@@ -7,7 +7,7 @@ from amends import Guarantee, Saga
 from amends.v1 import registry_service_pb2 as pb
 from scenario.v1 import scenario_pb2
 from tests.support.api.samples import files_of
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import QUICK, Do, Undo
 
@@ -32,7 +32,7 @@ async def test_retry_without_a_declared_guarantee_is_unproven(tmp_path, static, 
     saga = Saga("pay", input=scenario_pb2.ScenarioInput)
     for name in "ab":
         saga.step(name, Do(name=name), guarantee=guarantee).compensated_by(Undo(name=name), retry=QUICK)
-    async with raw_steps(replies) as participant, inside(tmp_path) as coordinator:
+    async with raw_steps(replies) as participant, embedded_coordinator(tmp_path) as coordinator:
         if static:
             connection, files = pb.StaticConnection(target=participant.address), files_of(scenario_pb2.DESCRIPTOR)
             request = pb.RegisterParticipantRequest(name="steps", connection=connection, descriptors=files)

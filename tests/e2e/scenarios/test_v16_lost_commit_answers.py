@@ -14,7 +14,7 @@ from amends import Committed
 from amends_coordinator.ledger.sql.postgresql.dialect import PostgresqlDialect
 from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import steps
 
@@ -53,7 +53,7 @@ async def test_v16_every_saga_commits(tmp_path: Path, ledger_url: str, monkeypat
     def commit(dialect: PostgresqlDialect | SqliteDialect, connection: Connection) -> None:
         lossy.commit(dialect, connection)
 
-    async with raw_steps() as participant, inside(tmp_path, ledger_url=ledger_url) as coordinator:
+    async with raw_steps() as participant, embedded_coordinator(tmp_path, ledger_url=ledger_url) as coordinator:
         await coordinator.announce("raw", participant.address)
         monkeypatch.setattr(kind, "commit", commit)
         saga = steps("a", "b", "c", attempt_timeout=BOUND)

@@ -16,7 +16,7 @@ import pytest
 
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.processes import spawn_async
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import eventually
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
     from pathlib import Path
 
-    from tests.support.scenarios.inside import Inside
+    from tests.support.scenarios.coordinator import EmbeddedCoordinator
     from tests.support.scenarios.raw import RawSteps
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
@@ -78,14 +78,14 @@ async def on_a_terminal(*arguments: str) -> AsyncGenerator[tuple[Terminal, async
 
 
 @asynccontextmanager
-async def coordinator(data: Path, participant: RawSteps, port: int = 0) -> AsyncGenerator[Inside]:
+async def coordinator(data: Path, participant: RawSteps, port: int = 0) -> AsyncGenerator[EmbeddedCoordinator]:
     """Run a coordinator with the participant registered. Restarts reuse the ledger."""
-    async with inside(data, port=port) as found:
+    async with embedded_coordinator(data, port=port) as found:
         await found.announce("raw", participant.address)
         yield found
 
 
-def port_of(found: Inside) -> int:
+def port_of(found: EmbeddedCoordinator) -> int:
     return int(found.address.rpartition(":")[2])
 
 

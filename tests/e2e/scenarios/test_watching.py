@@ -12,7 +12,7 @@ import pytest
 from amends import SagaClient
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import scene, steps
 from tests.support.waiting import eventually
@@ -73,11 +73,14 @@ async def test_watch_delivers_each_change_once_across_a_kill(tmp_path: Path) -> 
 async def test_watchers_reconnect_after_graceful_stop(tmp_path: Path) -> None:
     """The stop does not wait for them."""
     async with AsyncExitStack() as stack:
-        async with inside(tmp_path) as first:
+        async with embedded_coordinator(tmp_path) as first:
             client = await stack.enter_async_context(SagaClient(first.address, unavailable_timeout=PATIENCE))
             await client.start(steps("a", "b"), ScenarioInput(), saga_id="w")
             watcher = Watcher(client, "w")
             await eventually(lambda: bool(watcher.sagas), what="the first update arrives")
-        async with raw_steps() as participant, inside(tmp_path, port=int(first.address.rpartition(":")[2])) as second:
+        async with (
+            raw_steps() as participant,
+            embedded_coordinator(tmp_path, port=int(first.address.rpartition(":")[2])) as second,
+        ):
             await second.announce("raw", participant.address)
             check(await watcher.all())

@@ -12,7 +12,7 @@ from amends_coordinator.grpc_api.validation import FIRST_SECOND, LAST_SECOND, en
 from tests.integration.api.conftest import start_request
 from tests.support.api.refusals import refused
 from tests.support.api.samples import errand
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.waiting import pause
 
 TEXTS = ["a\0b", "я🙂", "%_\\'", "a" * 5_000, encoded_token("0/a"), encoded_token(f"{LAST_SECOND}999999/\x01")]
@@ -51,9 +51,9 @@ async def statuses(coordinator):
 
 @pytest.mark.slow
 async def test_edge_values_get_the_same_status_on_both_databases(tmp_path, postgres_ledger):
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         sqlite = await statuses(coordinator)
-    async with inside(tmp_path, ledger_url=postgres_ledger) as coordinator:
+    async with embedded_coordinator(tmp_path, ledger_url=postgres_ledger) as coordinator:
         assert await statuses(coordinator) == sqlite
     assert set(sqlite.values()) <= {"OK", "INVALID_ARGUMENT", "NOT_FOUND", "FAILED_PRECONDITION", "UNIMPLEMENTED"}
     assert sqlite["RetryDeadLetter", "dead_letter_id", 0] == sqlite["AbortSaga", "reason", 0] == "INVALID_ARGUMENT"
@@ -63,7 +63,9 @@ async def test_edge_values_get_the_same_status_on_both_databases(tmp_path, postg
 @pytest.mark.crash
 async def test_liveness_stays_serving_through_a_postgresql_restart(tmp_path, postgres, postgres_ledger):
     serving = health_pb2.HealthCheckResponse.SERVING
-    async with inside(tmp_path, ledger_url=postgres_ledger, lease_ttl_s=3, heartbeat_interval_s=0.3) as coordinator:
+    async with embedded_coordinator(
+        tmp_path, ledger_url=postgres_ledger, lease_ttl_s=3, heartbeat_interval_s=0.3
+    ) as coordinator:
         health = health_pb2_grpc.HealthStub(coordinator.channel)
 
         async def is_serving(name):

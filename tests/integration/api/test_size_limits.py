@@ -12,7 +12,7 @@ from tests.integration.api.conftest import start_request
 from tests.support.api.refusals import refused
 from tests.support.api.samples import errand
 from tests.support.nginx import nginx
-from tests.support.scenarios.inside import announcement, inside
+from tests.support.scenarios.coordinator import announcement, embedded_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
 
@@ -45,7 +45,7 @@ async def fetch(stub, payload):
 
 async def test_default_client_reads_every_payload_of_a_large_saga(tmp_path):
     text = "x" * 700_000
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         await run_echo(coordinator, text, "abc")
         stub = coordinator.sagas
         saga = (await stub.GetSaga(pb.GetSagaRequest(saga_id="s-1"))).saga
@@ -64,7 +64,7 @@ async def test_default_client_reads_every_payload_of_a_large_saga(tmp_path):
 
 async def test_payload_above_4_mib_is_returned_in_chunks(tmp_path):
     text = "0123456789" * 450_000
-    async with inside(tmp_path, payload_limit_bytes=8 << 20) as coordinator:
+    async with embedded_coordinator(tmp_path, payload_limit_bytes=8 << 20) as coordinator:
         assert (await run_echo(coordinator, text, "a")).output.effect_id == text
         stub = coordinator.sagas
         for saga in (

@@ -16,7 +16,7 @@ from amends.cli.app import app
 from amends.v1 import registry_service_pb2 as pb
 from tests.support.api.samples import files_of
 from tests.support.scenarios.acme import acme
-from tests.support.scenarios.inside import announcement
+from tests.support.scenarios.coordinator import announcement
 from tests.support.scenarios.processes import coordinator
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from google.protobuf.json_format import MessageToJson
 from amends.v1 import registry_service_pb2, saga_service_pb2
 from tests.integration.grpcurl.clients import by_buf, by_grpcurl, methods_by_buf, run
 from tests.integration.grpcurl.odd_types import AS_BYTES, INVALID_UTF8, NOWHERE, SHOWN, odd, odd_definition
-from tests.support.scenarios.inside import Inside, inside
+from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -22,7 +22,7 @@ MANY = 50
 pytestmark = pytest.mark.timeout(120, func_only=True)  # the fixture may spend minutes building grpcurl
 
 
-async def start_odd_sagas(coordinator: Inside, payloads: dict[str, bytes]) -> None:
+async def start_odd_sagas(coordinator: EmbeddedCoordinator, payloads: dict[str, bytes]) -> None:
     request = saga_service_pb2.RegisterSagaDefinitionRequest(definition=odd_definition())
     await coordinator.sagas.RegisterSagaDefinition(request)
     for name, payload in payloads.items():
@@ -44,7 +44,7 @@ def odd_payloads() -> dict[str, bytes]:
 
 async def test_buf_curl_lists_methods_and_prints_every_payload(tmp_path: Path) -> None:
     """Covers L2."""
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         found = await methods_by_buf(coordinator.address)
         assert {"amends.v1.SagaService/GetSaga", "grpc.health.v1.Health/Check"} <= found
         await start_odd_sagas(coordinator, odd_payloads())
@@ -56,7 +56,7 @@ async def test_buf_curl_lists_methods_and_prints_every_payload(tmp_path: Path) -
 @pytest.mark.grpcurl
 async def test_grpcurl_prints_every_payload(grpcurl: Path, tmp_path: Path) -> None:
     """Covers L2."""
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         await start_odd_sagas(coordinator, odd_payloads())
         assert_all_listed(await by_grpcurl(grpcurl, coordinator.address, "SagaService/ListSagas"))
         await start_odd_sagas(coordinator, {"nowhere": odd('name: "n" ' + NOWHERE)})
@@ -69,11 +69,11 @@ async def test_grpcurl_prints_every_payload(grpcurl: Path, tmp_path: Path) -> No
 async def test_payloads_stay_readable_across_participant_changes_and_restarts(grpcurl: Path, tmp_path: Path) -> None:
     seen: list[Any] = []
 
-    async def look(coordinator: Inside) -> None:
+    async def look(coordinator: EmbeddedCoordinator) -> None:
         got = await by_grpcurl(grpcurl, coordinator.address, "SagaService/GetSaga", saga_id="plain")
         seen.append((got["saga"]["input"], got["saga"]["intents"][0]["request"]))
 
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         await start_odd_sagas(coordinator, {"plain": odd(SHOWN["plain"])})
         await look(coordinator)
         await coordinator.announce("steps", "127.0.0.1:1")
@@ -84,7 +84,7 @@ async def test_payloads_stay_readable_across_participant_changes_and_restarts(gr
         dropped.descriptors.file[0].name = "odd/v1/odd.proto"
         await coordinator.registry.RegisterParticipant(dropped)
         await look(coordinator)
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         await look(coordinator)
     assert seen[0] == (
         {"@type": "type.googleapis.com/odd.v1.Odd", "name": "n"},
@@ -115,7 +115,7 @@ def team(number: int) -> registry_service_pb2.RegisterParticipantRequest:
 
 @pytest.mark.grpcurl
 async def test_types_of_many_participants_stay_distinct(grpcurl: Path, tmp_path: Path) -> None:
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         for number in range(MANY):
             await coordinator.registry.RegisterParticipant(team(number))
         listed = await by_grpcurl(grpcurl, coordinator.address, "RegistryService/ListParticipants", page_size=MANY)
@@ -130,7 +130,7 @@ async def test_types_of_many_participants_stay_distinct(grpcurl: Path, tmp_path:
 
 @pytest.mark.grpcurl
 async def test_descriptor_conflict_is_explained(grpcurl: Path, tmp_path: Path) -> None:
-    async with inside(tmp_path) as coordinator:
+    async with embedded_coordinator(tmp_path) as coordinator:
         await coordinator.registry.RegisterParticipant(team(1))
         conflicting = team(1)
         conflicting.name = "others"

@@ -14,7 +14,7 @@ from amends import Retry
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.processes import free_port
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import steps
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
     from pathlib import Path
 
-    from tests.support.scenarios.inside import Inside
+    from tests.support.scenarios.coordinator import EmbeddedCoordinator
 
 BOUND = timedelta(seconds=60)
 NO = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="no")
@@ -39,7 +39,7 @@ STUCK = "order-1043"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AlertScenario:
-    coordinator: Inside
+    coordinator: EmbeddedCoordinator
     participant: RawSteps
     metrics_port: int
     letter: str
@@ -62,7 +62,7 @@ async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
         "participant_lease_s": 3_600,
         "connect_gate_s": 20,
     }
-    async with inside(data, **settings) as coordinator, raw_steps() as participant:
+    async with embedded_coordinator(data, **settings) as coordinator, raw_steps() as participant:
         await coordinator.announce("steps", participant.address)
         await run(coordinator, "order-1042")
         participant.plan["b/action"] = [NO]
@@ -80,7 +80,7 @@ async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
         yield AlertScenario(coordinator=coordinator, participant=participant, metrics_port=metrics_port, letter=letter)
 
 
-async def run(coordinator: Inside, saga_id: str, *names: str) -> None:
+async def run(coordinator: EmbeddedCoordinator, saga_id: str, *names: str) -> None:
     retry = replace(SOON, total_timeout=timedelta(milliseconds=100)) if names else SOON
     saga = steps(*(names or ("a", "b")), retry=retry, undo_retry=retry, by_key=bool(names))
     await coordinator.client.run(saga, ScenarioInput(amount=1), saga_id=saga_id, timeout=BOUND)

@@ -16,7 +16,7 @@ from amends_coordinator.system import SystemClock
 from amends_coordinator.telemetry.exports import Exports
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.samples import compiled_errand, failed_saga
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import steps
 from tests.support.telemetry.backends import absent, hangs, refuses
@@ -42,7 +42,7 @@ STOP_BOUND_S = 5.0
 async def test_failing_backend_blocks_neither_sagas_nor_shutdown(backend: Backend, tmp_path: Path) -> None:
     """If each saga waited for an export timeout, the runs would exceed their bound."""
     async with backend() as endpoint, raw_steps() as participant:
-        async with inside(tmp_path, otlp_endpoint=endpoint, metrics_interval_s=0.2) as coordinator:
+        async with embedded_coordinator(tmp_path, otlp_endpoint=endpoint, metrics_interval_s=0.2) as coordinator:
             await coordinator.announce("steps", participant.address)
             runs = (coordinator.client.run(steps("a"), ScenarioInput(), saga_id=f"s-{n}") for n in range(SAGAS))
             results = await asyncio.wait_for(asyncio.gather(*runs), BOUND.total_seconds())
@@ -53,7 +53,7 @@ async def test_failing_backend_blocks_neither_sagas_nor_shutdown(backend: Backen
 
 async def test_invalid_endpoint_names_the_setting(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="AMENDS_OTLP_ENDPOINT"):
-        async with inside(tmp_path, otlp_endpoint="http://[nowhere"):
+        async with embedded_coordinator(tmp_path, otlp_endpoint="http://[nowhere"):
             pass
 
 

@@ -17,7 +17,7 @@ from tests.integration.telemetry.queries import ALERTS, DEPLOY, alerts, query_te
 from tests.integration.telemetry.scenario import NO, run
 from tests.integration.telemetry.scrape import scrape
 from tests.support.processes import free_port, spawn_async
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import raw_steps
 from tests.support.waiting import eventually, pause
 
@@ -116,7 +116,7 @@ async def test_jaeger_stores_the_spans_sent_to_participants(tmp_path: Path) -> N
     async with (
         jaeger(tmp_path, "store", STORE.format(**ports)),
         jaeger(tmp_path, "collector", forwarding),
-        inside(tmp_path, **exporting) as coordinator,
+        embedded_coordinator(tmp_path, **exporting) as coordinator,
         raw_steps({"b": [NO]}) as participant,
     ):
         await coordinator.announce("steps", participant.address)

@@ -14,7 +14,7 @@ import pytest
 from amends import Retry
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_pb2, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps, served
 from tests.support.scenarios.sagas import steps
 from tests.support.telemetry.receiver import Receiver
@@ -22,7 +22,7 @@ from tests.support.telemetry.receiver import Receiver
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tests.support.scenarios.inside import Inside
+    from tests.support.scenarios.coordinator import EmbeddedCoordinator
     from tests.support.scenarios.raw import Seen
 
 pytestmark = pytest.mark.telemetry
@@ -42,7 +42,7 @@ def settings(sink: Receiver) -> dict[str, object]:
     }
 
 
-async def run_many(coordinator: Inside, ids: list[str], *names: str) -> None:
+async def run_many(coordinator: EmbeddedCoordinator, ids: list[str], *names: str) -> None:
     saga = steps(*(names or ("a", "b")), attempt_timeout=BOUND, retry=SOON, undo_retry=SOON)
 
     async def one(saga_id: str) -> None:
@@ -52,7 +52,7 @@ async def run_many(coordinator: Inside, ids: list[str], *names: str) -> None:
         await asyncio.gather(*map(one, ids[begin : begin + 100]))
 
 
-async def counted(coordinator: Inside, state: saga_pb2.Saga.State.ValueType) -> int:
+async def counted(coordinator: EmbeddedCoordinator, state: saga_pb2.Saga.State.ValueType) -> int:
     request = saga_service_pb2.ListSagasRequest(states=[state], page_size=1_000)
     return len((await coordinator.sagas.ListSagas(request)).sagas)
 
@@ -63,7 +63,7 @@ def plan(participant: RawSteps, *, a_undo: Reply | None = None, b: Reply | None 
 
 
 async def test_outcome_counters_match_the_ledger(sink: Receiver, tmp_path: Path) -> None:
-    async with inside(tmp_path, **settings(sink)) as coordinator, raw_steps() as participant:
+    async with embedded_coordinator(tmp_path, **settings(sink)) as coordinator, raw_steps() as participant:
         await coordinator.announce("steps", participant.address)
         await run_many(coordinator, [f"good-{number}" for number in range(30)])
         plan(participant, b=NO)
@@ -109,7 +109,7 @@ DAMAGE = (
 async def test_unreadable_saga_dead_letters_are_counted_once(sink: Receiver, tmp_path: Path) -> None:
     """Covers L2."""
     async with raw_steps({"a": [Reply(delay_s=60)]}) as participant:
-        async with inside(tmp_path, **settings(sink)) as coordinator:
+        async with embedded_coordinator(tmp_path, **settings(sink)) as coordinator:
             await coordinator.announce("steps", participant.address)
             for saga_id in ("a-state", "a-format", "an-input"):
                 await coordinator.client.start(steps("a", "b"), ScenarioInput(amount=1), saga_id=saga_id)
@@ -117,13 +117,13 @@ async def test_unreadable_saga_dead_letters_are_counted_once(sink: Receiver, tmp
             for statement in DAMAGE:
                 assert outside.execute(statement).rowcount == 1
         participant.plan["a/action"] = [Reply()]
-        async with inside(tmp_path, **settings(sink)):
+        async with embedded_coordinator(tmp_path, **settings(sink)):
             await sink.until(lambda it: it.value("amends.dead_letter.open") == 3, "three open dead letters")
             await sink.exported_again()
             assert sink.value("amends.dead_letter.opened", reason="unreadable") == 3
 
 
-async def retry_all(coordinator: Inside) -> None:
+async def retry_all(coordinator: EmbeddedCoordinator) -> None:
     stub = operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel)
     for letter in (await stub.ListDeadLetters(operator_service_pb2.ListDeadLettersRequest())).dead_letters:
         request = operator_service_pb2.RetryDeadLetterRequest(dead_letter_id=letter.dead_letter_id, reason="mended")
@@ -131,7 +131,10 @@ async def retry_all(coordinator: Inside) -> None:
 
 
 async def test_gauges_and_ledger_batches_are_measured(sink: Receiver, tmp_path: Path) -> None:
-    async with inside(tmp_path, **settings(sink)) as coordinator, raw_steps({"a": [Reply(delay_s=60)]}) as participant:
+    async with (
+        embedded_coordinator(tmp_path, **settings(sink)) as coordinator,
+        raw_steps({"a": [Reply(delay_s=60)]}) as participant,
+    ):
         await coordinator.announce("steps", participant.address)
         await coordinator.client.start(steps("a"), ScenarioInput(amount=1), saga_id="waits")
         await sink.until(lambda it: it.value("amends.participant.in_flight", participant="steps") == 1, "a call")
@@ -155,7 +158,7 @@ class UniqueErrors(RawSteps):
 async def test_f21_series_do_not_grow_with_sagas(sink: Receiver, tmp_path: Path) -> None:
     """Covers F21."""
     participant = UniqueErrors()
-    async with inside(tmp_path, **settings(sink), connect_gate_s=30) as coordinator, served(participant):
+    async with embedded_coordinator(tmp_path, **settings(sink), connect_gate_s=30) as coordinator, served(participant):
         await coordinator.announce("steps", participant.address)
         await run_many(coordinator, ["first"], "b")
         await sink.exported_again(3)

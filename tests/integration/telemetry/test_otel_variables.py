@@ -14,7 +14,7 @@ from tests.integration.telemetry.scenario import NO
 from tests.integration.telemetry.scrape import scrape
 from tests.support.api.samples import compiled_errand, failed_saga
 from tests.support.processes import free_port
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import steps
 from tests.support.telemetry.backends import absent
@@ -43,7 +43,10 @@ def otel(monkeypatch):
 
 async def run_failing_saga(tmp_path, *metadata, **settings):
     """Run one saga that rolls back, stop the coordinator, and return the metadata that the participant saw."""
-    async with inside(tmp_path, connect_gate_s=20, **settings) as coordinator, raw_steps({"a": [NO]}) as participant:
+    async with (
+        embedded_coordinator(tmp_path, connect_gate_s=20, **settings) as coordinator,
+        raw_steps({"a": [NO]}) as participant,
+    ):
         await coordinator.announce("steps", participant.address)
         definition = steps("a").definition()
         await coordinator.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=definition))
@@ -123,7 +126,7 @@ async def test_baggage_and_tracestate_are_propagated(otel, sink, tmp_path, propa
 async def test_prometheus_exporter(otel, tmp_path):
     port = free_port()
     otel(METRICS_EXPORTER="prometheus", EXPORTER_PROMETHEUS_PORT=str(port))
-    async with inside(tmp_path):
+    async with embedded_coordinator(tmp_path):
         assert ("amends_node_fenced_total", frozenset()) in await scrape(port)
 
 

@@ -15,7 +15,7 @@ from amends_coordinator.settings import Settings, SettingsError
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.integration.telemetry.scrape import Samples, scrape, value
 from tests.support.processes import free_port
-from tests.support.scenarios.inside import inside
+from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import pause
@@ -46,7 +46,7 @@ async def test_metrics_match_the_ledger(tmp_path: Path) -> None:
         port = free_port()
         folder = tmp_path / str(port)
         folder.mkdir()
-        async with inside(folder, **settings(port)) as coordinator, raw_steps() as participant:
+        async with embedded_coordinator(folder, **settings(port)) as coordinator, raw_steps() as participant:
             await coordinator.announce("steps", participant.address)
             for number in range(3):
                 await coordinator.client.run(
@@ -60,7 +60,7 @@ async def test_metrics_match_the_ledger(tmp_path: Path) -> None:
 
 async def test_api_errors_are_counted_for_known_methods(tmp_path: Path) -> None:
     port = free_port()
-    async with inside(tmp_path, **settings(port)) as coordinator:
+    async with embedded_coordinator(tmp_path, **settings(port)) as coordinator:
         unregistered = saga_service_pb2.StartSagaRequest(definition_name="nobody-knows")
         unregistered.input.Pack(ScenarioInput(amount=1))
         for request in (unregistered, unregistered, saga_service_pb2.StartSagaRequest()):
@@ -82,7 +82,7 @@ async def test_api_errors_are_counted_for_known_methods(tmp_path: Path) -> None:
 async def test_alerted_counters_start_at_zero(tmp_path: Path) -> None:
     """An alert on increase would otherwise miss the first event."""
     port = free_port()
-    async with inside(tmp_path, **settings(port)):
+    async with embedded_coordinator(tmp_path, **settings(port)):
         page = await scrape(port)
         for name in ("node_fenced", "ledger_unavailable", "driver_failed", "call_late_answer"):
             assert page[f"amends_{name}_total", frozenset()] == 0
@@ -98,7 +98,7 @@ async def test_port_in_use_is_reported(tmp_path: Path) -> None:
 
 async def test_shutdown_releases_the_port(tmp_path: Path) -> None:
     port = free_port()
-    async with inside(tmp_path, **settings(port)):
+    async with embedded_coordinator(tmp_path, **settings(port)):
         await scrape(port)
     with socket.socket() as probe:
         assert probe.connect_ex(("127.0.0.1", port)) != 0

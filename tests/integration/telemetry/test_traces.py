@@ -12,7 +12,7 @@ from amends import Committed, Compensated, Retry
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.integration.telemetry.scenario import SOON
-from tests.support.scenarios.inside import Inside, inside
+from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, steps
 from tests.support.telemetry.receiver import Receiver, Span
@@ -33,13 +33,13 @@ def settings(sink: Receiver, **more: object) -> dict[str, object]:
     return {"otlp_endpoint": f"http://{sink.address}", "metrics_interval_s": 0.2, "connect_gate_s": 20, **more}
 
 
-async def run(coordinator: Inside, participant: RawSteps, saga_id: str) -> object:
+async def run(coordinator: EmbeddedCoordinator, participant: RawSteps, saga_id: str) -> object:
     await coordinator.announce("steps", participant.address)
     handle = await coordinator.client.start(steps("a", "b", retry=ONCE_MORE), ScenarioInput(amount=1), saga_id=saga_id)
     return await handle.wait(timeout=BOUND)
 
 
-async def run_with_parent(coordinator: Inside, traceparent: str) -> None:
+async def run_with_parent(coordinator: EmbeddedCoordinator, traceparent: str) -> None:
     definition = steps("a").definition()
     await coordinator.sagas.RegisterSagaDefinition(
         saga_service_pb2.RegisterSagaDefinitionRequest(definition=definition)
@@ -70,7 +70,10 @@ def attempts_of(spans: list[Span]) -> list[str]:
 
 
 async def test_committed_saga_has_a_span_per_attempt(sink: Receiver, tmp_path: Path) -> None:
-    async with inside(tmp_path, **settings(sink)) as coordinator, raw_steps({"a": [LOST, Reply()]}) as participant:
+    async with (
+        embedded_coordinator(tmp_path, **settings(sink)) as coordinator,
+        raw_steps({"a": [LOST, Reply()]}) as participant,
+    ):
         assert isinstance(await run(coordinator, participant, "s-1"), Committed)
         spans = await sink.trace("s-1", span_count=4)
     root = assert_whole(spans, "s-1")
@@ -87,7 +90,7 @@ async def test_on_compensated_calls_are_exported_when_they_settle(sink: Receiver
     saga = steps("a", retry=ONCE_MORE)
     saga.on_compensated("letter", Do(name="letter", amount=1), retry=ONCE_MORE)
     plan = {"a": [NO], "letter": [LOST, Reply(delay_s=0.1)]}
-    async with inside(tmp_path, **settings(sink)) as coordinator, raw_steps(plan) as participant:
+    async with embedded_coordinator(tmp_path, **settings(sink)) as coordinator, raw_steps(plan) as participant:
         await coordinator.announce("steps", participant.address)
         handle = await coordinator.client.start(saga, ScenarioInput(amount=1), saga_id="s-1")
         assert isinstance(await handle.wait(timeout=BOUND), Compensated)
@@ -102,7 +105,7 @@ async def test_on_compensated_calls_are_exported_when_they_settle(sink: Receiver
 
 async def test_failed_saga_is_exported_at_ratio_zero(sink: Receiver, tmp_path: Path) -> None:
     silent = settings(sink, trace_ratio=0.0)
-    async with inside(tmp_path, **silent) as coordinator, raw_steps() as participant:
+    async with embedded_coordinator(tmp_path, **silent) as coordinator, raw_steps() as participant:
         assert isinstance(await run(coordinator, participant, "good"), Committed)
         participant.plan["b/action"] = [NO]
         assert isinstance(await run(coordinator, participant, "bad"), Compensated)
@@ -120,7 +123,10 @@ async def test_caller_context_sets_parent_and_sampling(
     sink: Receiver, tmp_path: Path, flags: str, *, is_seen: bool
 ) -> None:
     trace_id, parent_id = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
-    async with inside(tmp_path, **settings(sink, trace_ratio=0.0)) as coordinator, raw_steps() as participant:
+    async with (
+        embedded_coordinator(tmp_path, **settings(sink, trace_ratio=0.0)) as coordinator,
+        raw_steps() as participant,
+    ):
         await coordinator.announce("steps", participant.address)
         await run_with_parent(coordinator, f"00-{trace_id}-{parent_id}-{flags}")
         if is_seen:
@@ -135,14 +141,14 @@ async def test_caller_context_sets_parent_and_sampling(
 async def test_slow_saga_is_exported_at_ratio_zero(sink: Receiver, tmp_path: Path) -> None:
     slow = settings(sink, trace_ratio=0.0, trace_slow_s=0.1)
     slowly = Reply(delay_s=0.15)
-    async with inside(tmp_path, **slow) as coordinator, raw_steps({"a": [slowly]}) as participant:
+    async with embedded_coordinator(tmp_path, **slow) as coordinator, raw_steps({"a": [slowly]}) as participant:
         assert isinstance(await run(coordinator, participant, "s-1"), Committed)
         assert_whole(await sink.trace("s-1", span_count=3), "s-1")
 
 
 async def test_caller_context_passes_through_without_an_exporter(tmp_path: Path) -> None:
     starter = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-    async with inside(tmp_path) as coordinator, raw_steps() as participant:
+    async with embedded_coordinator(tmp_path) as coordinator, raw_steps() as participant:
         await coordinator.announce("steps", participant.address)
         await run_with_parent(coordinator, starter)
     assert [seen.metadata["traceparent"] for seen in participant.seen] == [starter]
@@ -155,7 +161,7 @@ async def test_repairs_and_restarts_never_change_an_exported_span(sink, tmp_path
     replies = [NO, Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="still no"), Reply()]
     async with raw_steps({"b": [NO], "undo_a": replies}) as participant:
         for repair in (1, 2):
-            async with inside(tmp_path, **settings(sink)) as coordinator:
+            async with embedded_coordinator(tmp_path, **settings(sink)) as coordinator:
                 await coordinator.announce("steps", participant.address)
                 await coordinator.client.run(steps("a", "b", undo_retry=SOON), ScenarioInput(), saga_id="s-1")
                 request = operator_service_pb2.RetryDeadLetterRequest(

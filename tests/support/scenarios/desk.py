@@ -20,7 +20,7 @@ from tests.support.waiting import pause
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from tests.support.scenarios.inside import Inside
+    from tests.support.scenarios.coordinator import EmbeddedCoordinator
 
 BOUND_S = 30.0
 
@@ -29,7 +29,7 @@ BOUND_S = 30.0
 class Desk:
     """A client of the operator API."""
 
-    coordinator: Inside
+    coordinator: EmbeddedCoordinator
 
     @property
     def stub(self) -> OperatorServiceStub:

@@ -39,7 +39,7 @@ class LoopErrors:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Inside:
+class EmbeddedCoordinator:
     """An in-process coordinator and its client."""
 
     address: str
@@ -73,7 +73,7 @@ def announcement(
 
 
 @asynccontextmanager
-async def inside(data: Path, **given: object) -> AsyncGenerator[Inside]:
+async def embedded_coordinator(data: Path, **given: object) -> AsyncGenerator[EmbeddedCoordinator]:
     """Run a coordinator with its ledger in `data`. Fail on exit if asyncio reported an error."""
     quick: dict[str, object] = {
         "ledger_url": f"sqlite:///{data / 'ledger.db'}",
@@ -89,7 +89,7 @@ async def inside(data: Path, **given: object) -> AsyncGenerator[Inside]:
     try:
         address = await _first(ready, serving)
         async with grpc.aio.insecure_channel(address) as channel, SagaClient(address) as client:
-            yield Inside(
+            yield EmbeddedCoordinator(
                 address=address,
                 client=client,
                 channel=channel,
