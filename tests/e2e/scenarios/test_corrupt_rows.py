@@ -18,7 +18,7 @@ from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.e2e.scenarios.one_step import BOUND
 from tests.support.api.refusals import refused
 from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
-from tests.support.scenarios.desk import Desk
+from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.raw import RawSteps, raw_steps
 from tests.support.scenarios.sagas import ScenarioSaga, steps
 from tests.support.waiting import eventually, pause
@@ -148,7 +148,7 @@ def key_of(kind: str) -> str:
 async def unreadable(coordinator: EmbeddedCoordinator) -> dict[str, str]:
     """The open dead letters of sagas that can't be read, by saga."""
     request = operator_service_pb2.ListDeadLettersRequest(reasons=[saga_pb2.DeadLetter.REASON_UNREADABLE])
-    letters = (await Desk(coordinator).stub.ListDeadLetters(request)).dead_letters
+    letters = (await OperatorClient(coordinator).stub.ListDeadLetters(request)).dead_letters
     assert all(letter.last_error for letter in letters)
     return {letter.saga_id: letter.dead_letter_id for letter in letters}
 
@@ -162,19 +162,19 @@ async def all_have_dead_letters(coordinator: EmbeddedCoordinator) -> None:
 async def check_saga_errors(coordinator: EmbeddedCoordinator, kind: str) -> None:
     """Reading the saga explains the corruption. Resolve and retry are refused."""
     letter_id = (await unreadable(coordinator))[kind]
-    desk = Desk(coordinator)
+    operator = OperatorClient(coordinator)
     retry = operator_service_pb2.RetryDeadLetterRequest(dead_letter_id=letter_id, reason="x")
     resolve = operator_service_pb2.ResolveDeadLetterRequest(
         dead_letter_id=letter_id, reason="x", resolution=saga_pb2.RESOLUTION_HAPPENED
     )
     if kind == "input":  # only its payload can't be read, so it is shown
-        assert (await refused(desk.stub.ResolveDeadLetter(resolve))).reason == "RESOLUTION_REFUSED"
+        assert (await refused(operator.stub.ResolveDeadLetter(resolve))).reason == "RESOLUTION_REFUSED"
         return
     calls: list[Awaitable[object]] = [
         coordinator.sagas.GetSaga(pb.GetSagaRequest(saga_id=kind)),
         coordinator.sagas.WaitSaga(pb.WaitSagaRequest(saga_id=kind)),
-        desk.stub.RetryDeadLetter(retry),
-        desk.stub.ResolveDeadLetter(resolve),
+        operator.stub.RetryDeadLetter(retry),
+        operator.stub.ResolveDeadLetter(resolve),
     ]
     if kind == "state":  # whether it may be aborted is read from its state
         calls.append(coordinator.sagas.AbortSaga(pb.AbortSagaRequest(saga_id=kind)))
@@ -201,9 +201,9 @@ async def check_definition_error(coordinator: EmbeddedCoordinator) -> None:
 
 async def all_end_once_retried(coordinator: EmbeddedCoordinator, participant: RawSteps) -> None:
     """Retry every dead letter; the sagas go on from where they were."""
-    desk = Desk(coordinator)
+    operator = OperatorClient(coordinator)
     for letter_id in (await unreadable(coordinator)).values():
-        await desk.retry(letter_id)
+        await operator.retry(letter_id)
     for kind in DAMAGES:
         assert isinstance(await coordinator.client.handle(saga_of(kind), kind).wait(BOUND), Committed), kind
         assert not (await coordinator.client.get(kind)).attention_required

@@ -23,7 +23,7 @@ from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.refusals import refused
 from tests.support.api.samples import errand
 from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
-from tests.support.scenarios.desk import Desk
+from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import ScenarioSaga, scene, steps
 
@@ -102,7 +102,7 @@ async def test_f05_purged_saga_keeps_its_result(ledger_url: str, tmp_path: Path)
             for saga, saga_id in ((GOOD, "good"), (BAD, "bad")):
                 await (await coordinator.client.start(saga, INPUT, saga_id=saga_id, labels={"try": "1"})).wait()
             for saga_id in ("good", "bad"):
-                await Desk(coordinator).once(lambda saga: saga.purged, saga_id)
+                await OperatorClient(coordinator).once(lambda saga: saga.purged, saga_id)
             calls = len(participant.seen)
             await check_results(coordinator)
             await check_other_input_type(coordinator)
@@ -155,13 +155,16 @@ async def check_other_input_type(coordinator: EmbeddedCoordinator) -> None:
 
 async def check_commands(coordinator: EmbeddedCoordinator) -> None:
     """S8, S10: aborts get their usual result. Run-now and terminate are refused."""
-    desk, before = Desk(coordinator), [await coordinator.client.get(saga_id) for saga_id in ("good", "bad")]
+    operator, before = (
+        OperatorClient(coordinator),
+        [await coordinator.client.get(saga_id) for saga_id in ("good", "bad")],
+    )
     with pytest.raises(PastPointOfNoReturnError):
         await coordinator.client.abort("good")
     assert (await coordinator.client.abort("bad")).state == saga_pb2.Saga.STATE_COMPENSATED
     for saga_id in ("good", "bad"):
         terminate = operator_service_pb2.TerminateSagaRequest(saga_id=saga_id, reason="x")
         run_now = operator_service_pb2.RunSagaNowRequest(saga_id=saga_id)
-        for call in (desk.stub.TerminateSaga(terminate), desk.stub.RunSagaNow(run_now)):
+        for call in (operator.stub.TerminateSaga(terminate), operator.stub.RunSagaNow(run_now)):
             assert (await refused(call)).reason == "SAGA_NOT_RUNNING"
     assert [await coordinator.client.get(saga_id) for saga_id in ("good", "bad")] == before

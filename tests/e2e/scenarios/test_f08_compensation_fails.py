@@ -77,7 +77,7 @@ async def test_f08_continue_compensates_past_dead_letter(tmp_path: Path) -> None
         ]
         assert (saga.compensations_owed, stage.participant.effects("a"), stage.participant.effects("b")) == (1, 0, 1)
         stage.participant.does("b/compensation", OK)
-        await stage.desk.retry(await stage.desk.open_letter("b", "compensation"))
+        await stage.operator.retry(await stage.operator.open_letter("b", "compensation"))
         stage.judge(await stage.once(lambda saga: saga.state == COMPENSATED))
         assert stage.participant.effects("b") == 0
 
@@ -92,6 +92,6 @@ async def test_f08_halt_waits_for_dead_letter(tmp_path: Path) -> None:
         stage.judge(saga)
         assert (saga.compensations_owed, stage.participant.effects("a")) == (2, 1)
         assert not stage.journal.begun("a", "compensation")
-        await stage.desk.resolve(await stage.desk.open_letter("b", "compensation"), "UNDONE_BY_HAND")
+        await stage.operator.resolve(await stage.operator.open_letter("b", "compensation"), "UNDONE_BY_HAND")
         stage.judge(await stage.once(lambda saga: saga.state == COMPENSATED))
         assert (stage.participant.effects("a"), stage.participant.effects("b")) == (0, 1)

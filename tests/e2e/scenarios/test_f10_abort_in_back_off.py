@@ -10,7 +10,7 @@ import pytest
 
 from amends import Retry
 from amends.v1 import saga_pb2
-from tests.support.scenarios.desk import intent_of
+from tests.support.scenarios.operator_client import intent_of
 from tests.support.timelines.participant import FAIL
 from tests.support.timelines.sagas import GUARDED, KEYED, Promise, Timeline, timeline, undoable
 from tests.support.timelines.stage import staged
@@ -42,7 +42,7 @@ async def test_f10_abort_interrupts_backoff(ledger_url: str, tmp_path: Path, pro
         await stage.start(definition(promise))
         await stage.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
         aborted_s = time.time()
-        assert (await stage.desk.abort()).abort_requested
+        assert (await stage.operator.abort()).abort_requested
         saga = await stage.wait_at_rest()
         assert (saga.state, saga.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, promise is KEYED)
         (undo,) = stage.journal.begun("b", "compensation")

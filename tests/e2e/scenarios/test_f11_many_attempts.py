@@ -14,7 +14,7 @@ from amends import DefinitionError, Retry
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest
 from tests.support.api.refusals import refused
-from tests.support.scenarios.desk import intent_of
+from tests.support.scenarios.operator_client import intent_of
 from tests.support.timelines.databases import sqlite_ledger
 from tests.support.timelines.participant import FAIL, OK, REFUSE
 from tests.support.timelines.sagas import GUARDED, Timeline, timeline, undoable

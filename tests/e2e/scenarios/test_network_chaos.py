@@ -183,11 +183,11 @@ async def settle(stage: Stage, life: SagaRun) -> None:
 
 async def _settle(stage: Stage, saga_id: str, letter: saga_pb2.DeadLetter) -> None:
     try:
-        await stage.desk.retry(letter.dead_letter_id)
+        await stage.operator.retry(letter.dead_letter_id)
     except grpc.aio.AioRpcError as error:
         if refusal_of(error).reason != "NOTHING_TO_REPEAT":
             return  # not its turn yet, or closed meanwhile
         effects = stage.journal.effects()
         happened = any((entry.saga_id, entry.step) == (saga_id, letter.step) for entry in effects)
         response = DoResponse(effect_id="by hand") if happened else None
-        await stage.desk.resolve(letter.dead_letter_id, "HAPPENED" if happened else "DID_NOT_HAPPEN", response)
+        await stage.operator.resolve(letter.dead_letter_id, "HAPPENED" if happened else "DID_NOT_HAPPEN", response)

@@ -14,16 +14,16 @@ from tests.support.processes import spawn_async
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tests.support.scenarios.desk import Desk
+    from tests.support.scenarios.operator_client import OperatorClient
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 
-async def run(desk: Desk, *command: str) -> str:
+async def run(operator: OperatorClient, *command: str) -> str:
     """Run a command in a subprocess and return its output."""
     async with spawn_async(
         *(sys.executable, "-c", "from amends.cli import main; raise SystemExit(main())"),
-        *(*command, "--coordinator", desk.coordinator.address),
+        *(*command, "--coordinator", operator.coordinator.address),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
@@ -35,17 +35,17 @@ async def run(desk: Desk, *command: str) -> str:
 
 async def test_detect_investigate_resolve(tmp_path: Path) -> None:
     """An operator lists, inspects and resolves a dead letter, and the audit names them."""
-    async with begun(tmp_path, saga_of("PR"), {"b": [NO]}) as (desk, _):
-        letter = await desk.open_letter("b")
-        listed = await run(desk, "deadletter", "list")
+    async with begun(tmp_path, saga_of("PR"), {"b": [NO]}) as (operator, _):
+        letter = await operator.open_letter("b")
+        listed = await run(operator, "deadletter", "list")
         assert "1 of StepService/Do, FAILED_PRECONDITION  REFUSED" in listed
         assert letter in listed
-        tree = await run(desk, "saga", "get", "s")
+        tree = await run(operator, "saga", "get", "s")
         assert "attention required: 1 open dead letter" in tree
         assert "dead letter open  REFUSED  b action  " in tree
         assert letter in tree
         done = await run(
-            desk,
+            operator,
             "deadletter",
             "resolve",
             letter,
@@ -56,17 +56,17 @@ async def test_detect_investigate_resolve(tmp_path: Path) -> None:
             '{"effectId": "x"}',
         )
         assert "saga s is RUNNING" in done
-        await desk.stands("COMMITTED")
-        (entry,) = await desk.audit()
-        assert f"resolved by {entry.claimed_actor}: happened" in await run(desk, "saga", "get", "s")
-        assert await run(desk, "deadletter", "list") == ""
+        await operator.wait_for_state("COMMITTED")
+        (entry,) = await operator.audit()
+        assert f"resolved by {entry.claimed_actor}: happened" in await run(operator, "saga", "get", "s")
+        assert await run(operator, "deadletter", "list") == ""
 
 
 async def test_terminate_and_retry(tmp_path: Path) -> None:
-    async with begun(tmp_path, saga_of("CR"), {"b": [NO]}) as (desk, steps):
-        await desk.open_letter("b")
-        assert "terminated; it is RUNNING" in await run(desk, "saga", "terminate", "s", "--reason", "harm")
+    async with begun(tmp_path, saga_of("CR"), {"b": [NO]}) as (operator, steps):
+        await operator.open_letter("b")
+        assert "terminated; it is RUNNING" in await run(operator, "saga", "terminate", "s", "--reason", "harm")
         steps.plan["b/action"] = []
-        letter = await desk.open_letter("b")
-        assert "closed: retrying" in await run(desk, "deadletter", "retry", letter, "--reason", "mended")
-        await desk.stands("COMMITTED")
+        letter = await operator.open_letter("b")
+        assert "closed: retrying" in await run(operator, "deadletter", "retry", letter, "--reason", "mended")
+        await operator.wait_for_state("COMMITTED")

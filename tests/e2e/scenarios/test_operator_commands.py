@@ -16,7 +16,7 @@ from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import DoResponse, FindResponse, ScenarioInput, ScenarioOutput
 from tests.support.api.refusals import refused
 from tests.support.scenarios.coordinator import embedded_coordinator
-from tests.support.scenarios.desk import Desk, intent_of, resolution, state_of
+from tests.support.scenarios.operator_client import OperatorClient, intent_of, resolution, state_of
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, DoFindable, Find, Undo
 
@@ -82,49 +82,49 @@ async def begun(
     plan: Mapping[str, list[Reply]],
     *,
     ledger_url: str | None = None,
-) -> AsyncGenerator[tuple[Desk, RawSteps]]:
+) -> AsyncGenerator[tuple[OperatorClient, RawSteps]]:
     """Start a coordinator, a scripted participant and saga "s"."""
     given = {} if ledger_url is None else {"ledger_url": ledger_url}
     async with raw_steps(plan) as steps, embedded_coordinator(data, **given) as coordinator:
         await coordinator.announce("raw", steps.address)
         await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
-        yield Desk(coordinator), steps
+        yield OperatorClient(coordinator), steps
 
 
 async def test_a_retry_gives_a_fresh_budget(tmp_path: Path) -> None:
     """L1: a retriable step that was parked is called again with its key, and the saga commits."""
-    async with begun(tmp_path, saga_of("PR"), {"b": [NO]}) as (desk, steps):
-        letter = await desk.open_letter("b")
+    async with begun(tmp_path, saga_of("PR"), {"b": [NO]}) as (operator, steps):
+        letter = await operator.open_letter("b")
         steps.plan["b/action"] = [Reply()]
-        answered = await desk.retry(letter)
+        answered = await operator.retry(letter)
         assert not answered.attention_required
-        ended = await desk.stands("COMMITTED")
+        ended = await operator.wait_for_state("COMMITTED")
         assert [each.HasField("close_time") for each in ended.dead_letters] == [True]
         assert {seen.metadata["idempotency-key"] for seen in steps.calls("b/action")} == {"s/b/action"}
-        (entry,) = await desk.audit()
+        (entry,) = await operator.audit()
         assert (entry.verb, entry.claimed_actor, entry.reason) == ("RetryDeadLetter", "ada", "it is back")
         assert entry.actor.startswith("unauthenticated:ipv4:127.0.0.1:")
         assert entry.dead_letter_id == letter
-        assert await desk.retry_error(letter) == (REFUSED, "DEAD_LETTER_CLOSED")
+        assert await operator.retry_error(letter) == (REFUSED, "DEAD_LETTER_CLOSED")
 
 
 @pytest.mark.timeline
 async def test_v14_resolved_retriable_step_lets_saga_commit(ledger_url: str, tmp_path: Path) -> None:
     """V14, S3."""
-    async with begun(tmp_path, saga_of("PR"), {"b": [NO]}, ledger_url=ledger_url) as (desk, steps):
-        letter = await desk.open_letter("b")
-        refusal = await refused(desk.stub.ResolveDeadLetter(resolution(letter, "HAPPENED")))
+    async with begun(tmp_path, saga_of("PR"), {"b": [NO]}, ledger_url=ledger_url) as (operator, steps):
+        letter = await operator.open_letter("b")
+        refusal = await refused(operator.stub.ResolveDeadLetter(resolution(letter, "HAPPENED")))
         assert (refusal.code, refusal.reason, refusal.paths) == (
             grpc.StatusCode.INVALID_ARGUMENT,
             "RESPONSE_REQUIRED",
             ("response",),
         )
         wrong = resolution(letter, "HAPPENED", FindResponse())
-        assert (await refused(desk.stub.ResolveDeadLetter(wrong))).paths == ("response",)
+        assert (await refused(operator.stub.ResolveDeadLetter(wrong))).paths == ("response",)
         contradiction = resolution(letter, "DID_NOT_HAPPEN", DoResponse(effect_id="e-1"))
-        assert (await refused(desk.stub.ResolveDeadLetter(contradiction))).paths == ("response",)
-        await desk.resolve(letter, "HAPPENED", DoResponse(effect_id="by hand"))
-        ended = await desk.stands("COMMITTED")
+        assert (await refused(operator.stub.ResolveDeadLetter(contradiction))).paths == ("response",)
+        await operator.resolve(letter, "HAPPENED", DoResponse(effect_id="by hand"))
+        ended = await operator.wait_for_state("COMMITTED")
         row = intent_of(ended, "b")
         assert (row.state, row.resolution, row.resolved_by) == (
             saga_pb2.Intent.STATE_RESOLVED,
@@ -140,23 +140,23 @@ async def test_v14_resolved_retriable_step_lets_saga_commit(ledger_url: str, tmp
 @pytest.mark.timeline
 async def test_v14_waived_retriable_step_is_skipped(ledger_url: str, tmp_path: Path) -> None:
     """V14."""
-    async with begun(tmp_path, saga_of("PRR"), {"b": [NO]}, ledger_url=ledger_url) as (desk, _):
-        await desk.resolve(await desk.open_letter("b"), "DID_NOT_HAPPEN")
-        ended = await desk.stands("COMMITTED")
+    async with begun(tmp_path, saga_of("PRR"), {"b": [NO]}, ledger_url=ledger_url) as (operator, _):
+        await operator.resolve(await operator.open_letter("b"), "DID_NOT_HAPPEN")
+        ended = await operator.wait_for_state("COMMITTED")
         assert intent_of(ended, "b").resolved_by == "ada"
 
 
 @pytest.mark.timeline
 async def test_v18_a_compensation_that_did_not_happen_is_still_owed(ledger_url: str, tmp_path: Path) -> None:
     """V18, S4: that resolution is refused. Only a manual compensation settles the step."""
-    async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO]}, ledger_url=ledger_url) as (desk, _):
-        letter = await desk.open_letter("a", "compensation")
-        failed = await desk.stands("COMPENSATION_FAILED")
+    async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO]}, ledger_url=ledger_url) as (operator, _):
+        letter = await operator.open_letter("a", "compensation")
+        failed = await operator.wait_for_state("COMPENSATION_FAILED")
         assert failed.compensations_owed == 1
-        assert await desk.resolve_error(letter, "DID_NOT_HAPPEN") == (REFUSED, "RESOLUTION_REFUSED")
-        assert (await desk.saga()).attention_required
-        await desk.resolve(letter, "UNDONE_BY_HAND")
-        ended = await desk.stands("COMPENSATED")
+        assert await operator.resolve_error(letter, "DID_NOT_HAPPEN") == (REFUSED, "RESOLUTION_REFUSED")
+        assert (await operator.saga()).attention_required
+        await operator.resolve(letter, "UNDONE_BY_HAND")
+        ended = await operator.wait_for_state("COMPENSATED")
         assert (ended.compensations_owed, ended.attention_required) == (0, False)
         assert intent_of(ended, "a", "compensation").resolved_by == "ada"
 
@@ -164,14 +164,14 @@ async def test_v18_a_compensation_that_did_not_happen_is_still_owed(ledger_url: 
 @pytest.mark.timeline
 async def test_v18_an_unknown_action_that_happened_is_compensated(ledger_url: str, tmp_path: Path) -> None:
     """V18, S4: the compensation uses the response that the operator supplies."""
-    async with begun(tmp_path, saga_of("CC", by_key=False), {"b": [LOST]}, ledger_url=ledger_url) as (desk, steps):
-        letter = await desk.open_letter("b")
-        await desk.stands("COMPENSATION_FAILED")
+    async with begun(tmp_path, saga_of("CC", by_key=False), {"b": [LOST]}, ledger_url=ledger_url) as (operator, steps):
+        letter = await operator.open_letter("b")
+        await operator.wait_for_state("COMPENSATION_FAILED")
         assert not steps.calls("b/compensation"), "nothing is undone with an empty id"
-        code, reason = await desk.resolve_error(letter, "HAPPENED")
+        code, reason = await operator.resolve_error(letter, "HAPPENED")
         assert (code, reason) == (grpc.StatusCode.INVALID_ARGUMENT, "RESPONSE_REQUIRED")
-        await desk.resolve(letter, "HAPPENED", DoResponse(effect_id="e-7"))
-        await desk.stands("COMPENSATED")
+        await operator.resolve(letter, "HAPPENED", DoResponse(effect_id="e-7"))
+        await operator.wait_for_state("COMPENSATED")
         assert [b"e-7" in seen.request for seen in steps.calls("b/compensation")] == [True]
 
 
@@ -179,37 +179,37 @@ async def test_v18_an_unknown_action_that_happened_is_compensated(ledger_url: st
 async def test_v19_second_operator_finds_dead_letter_closed(ledger_url: str, tmp_path: Path) -> None:
     """V19."""
     async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO, NO, Reply()]}, ledger_url=ledger_url) as (
-        desk,
+        operator,
         steps,
     ):
-        letter = await desk.open_letter("a", "compensation")
-        await desk.retry(letter)
-        assert await desk.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "DEAD_LETTER_CLOSED")
-        assert await desk.retry_error(letter) == (REFUSED, "DEAD_LETTER_CLOSED")
-        ended = await desk.stands("COMPENSATED")
+        letter = await operator.open_letter("a", "compensation")
+        await operator.retry(letter)
+        assert await operator.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "DEAD_LETTER_CLOSED")
+        assert await operator.retry_error(letter) == (REFUSED, "DEAD_LETTER_CLOSED")
+        ended = await operator.wait_for_state("COMPENSATED")
         assert intent_of(ended, "a", "compensation").state == saga_pb2.Intent.STATE_SUCCEEDED
         assert len(steps.calls("a/compensation")) == 3
-        assert [entry.verb for entry in await desk.audit()] == ["RetryDeadLetter"]
+        assert [entry.verb for entry in await operator.audit()] == ["RetryDeadLetter"]
 
 
 @pytest.mark.timeline
 async def test_v20_retries_after_terminate_keep_compensation_order(ledger_url: str, tmp_path: Path) -> None:
     """V20, S5."""
     plan = {"c": [Reply(delay_s=30)]}
-    async with begun(tmp_path, saga_of("CCC"), plan, ledger_url=ledger_url) as (desk, steps):
-        await desk.once(lambda saga: len(saga.intents) == 3)
-        assert state_of(await desk.terminate()) == "COMPENSATION_FAILED"
-        failed = await desk.stands("COMPENSATION_FAILED")
+    async with begun(tmp_path, saga_of("CCC"), plan, ledger_url=ledger_url) as (operator, steps):
+        await operator.once(lambda saga: len(saga.intents) == 3)
+        assert state_of(await operator.terminate()) == "COMPENSATION_FAILED"
+        failed = await operator.wait_for_state("COMPENSATION_FAILED")
         opened = {letter.step: letter.dead_letter_id for letter in failed.dead_letters}
         assert set(opened) == {"a", "b", "c"}
         assert {letter.reason for letter in failed.dead_letters} == {saga_pb2.DeadLetter.REASON_TERMINATED}
-        assert await desk.retry_error(opened["a"]) == (REFUSED, "RETRY_OUT_OF_ORDER")
-        assert await desk.retry_error(opened["c"]) == (REFUSED, "NOTHING_TO_REPEAT")
-        await desk.resolve(opened["c"], "DID_NOT_HAPPEN")
-        await desk.retry(opened["b"])
-        await desk.once(lambda saga: intent_of(saga, "b", "compensation").state == saga_pb2.Intent.STATE_SUCCEEDED)
-        await desk.retry(opened["a"])
-        await desk.stands("COMPENSATED")
+        assert await operator.retry_error(opened["a"]) == (REFUSED, "RETRY_OUT_OF_ORDER")
+        assert await operator.retry_error(opened["c"]) == (REFUSED, "NOTHING_TO_REPEAT")
+        await operator.resolve(opened["c"], "DID_NOT_HAPPEN")
+        await operator.retry(opened["b"])
+        await operator.once(lambda saga: intent_of(saga, "b", "compensation").state == saga_pb2.Intent.STATE_SUCCEEDED)
+        await operator.retry(opened["a"])
+        await operator.wait_for_state("COMPENSATED")
         assert [seen.side for seen in steps.seen if seen.side.endswith("/compensation")] == [
             "b/compensation",
             "a/compensation",
@@ -218,14 +218,14 @@ async def test_v20_retries_after_terminate_keep_compensation_order(ledger_url: s
 
 async def test_pivot_resolved_as_not_happened_rolls_back(tmp_path: Path) -> None:
     """V1, S6."""
-    async with begun(tmp_path, saga_of("CP"), {"b": [LOST]}) as (desk, steps):
-        letter = await desk.open_letter("b")
-        refusal = await refused(desk.abort())
+    async with begun(tmp_path, saga_of("CP"), {"b": [LOST]}) as (operator, steps):
+        letter = await operator.open_letter("b")
+        refusal = await refused(operator.abort())
         assert (refusal.code, refusal.reason) == (REFUSED, "PAST_POINT_OF_NO_RETURN")
-        assert await desk.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "RESOLUTION_REFUSED")
+        assert await operator.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "RESOLUTION_REFUSED")
         assert not steps.calls("a/compensation")
-        await desk.resolve(letter, "DID_NOT_HAPPEN")
-        ended = await desk.stands("COMPENSATED")
+        await operator.resolve(letter, "DID_NOT_HAPPEN")
+        ended = await operator.wait_for_state("COMPENSATED")
         assert ended.failure.reason == "RESOLVED_DID_NOT_HAPPEN"
         assert len(steps.calls("a/compensation")) == 1
 
@@ -233,25 +233,25 @@ async def test_pivot_resolved_as_not_happened_rolls_back(tmp_path: Path) -> None
 @pytest.mark.timeline
 async def test_v13_abort_is_idempotent(ledger_url: str, tmp_path: Path) -> None:
     """V13, S10: it leaves one audit entry."""
-    async with begun(tmp_path, saga_of("CC", retry=LONG), {"b": [LOST]}, ledger_url=ledger_url) as (desk, steps):
-        await desk.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
-        answers = [await desk.abort(), await desk.abort()]
+    async with begun(tmp_path, saga_of("CC", retry=LONG), {"b": [LOST]}, ledger_url=ledger_url) as (operator, steps):
+        await operator.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
+        answers = [await operator.abort(), await operator.abort()]
         assert all(each.abort_requested for each in answers)
-        ended = await desk.stands("COMPENSATED")
+        ended = await operator.wait_for_state("COMPENSATED")
         assert (ended.failure.reason, ended.failure.message) == ("ABORTED", "the customer left")
-        assert state_of(await desk.abort()) == "COMPENSATED"
-        assert [entry.verb for entry in await desk.audit()] == ["AbortSaga"]
+        assert state_of(await operator.abort()) == "COMPENSATED"
+        assert [entry.verb for entry in await operator.audit()] == ["AbortSaga"]
         assert len(steps.calls("b/action")) == 1, "no attempt after the abort (F10)"
         assert len(steps.calls("b/compensation")) == 1, "it counts as may-have-happened"
 
 
 async def test_run_now_skips_backoff(tmp_path: Path) -> None:
-    async with begun(tmp_path, saga_of("C", retry=LONG), {"a": [LOST, Reply()]}) as (desk, steps):
-        await desk.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
-        await desk.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id="s"))
-        await desk.stands("COMMITTED")
+    async with begun(tmp_path, saga_of("C", retry=LONG), {"a": [LOST, Reply()]}) as (operator, steps):
+        await operator.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
+        await operator.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id="s"))
+        await operator.wait_for_state("COMMITTED")
         assert len(steps.calls("a/action")) == 2
-        refusal = await refused(desk.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id="s")))
+        refusal = await refused(operator.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id="s")))
         assert (refusal.code, refusal.reason) == (REFUSED, "SAGA_NOT_RUNNING")
 
 
@@ -271,29 +271,29 @@ async def test_lookup_overrides_operator_resolution(
 ) -> None:
     """S4."""
     plan = {"b": [LOST], "find_b": [LOST]}
-    async with begun(tmp_path, saga_of("CF", sealing=True), plan) as (desk, steps):
-        letter = await desk.open_letter("b")
+    async with begun(tmp_path, saga_of("CF", sealing=True), plan) as (operator, steps):
+        letter = await operator.open_letter("b")
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [lookup]
         response = FindResponse(effect_id="by hand") if found == "HAPPENED" else None
         if reason:
-            refusal = await refused(desk.stub.ResolveDeadLetter(resolution(letter, found, response)))
+            refusal = await refused(operator.stub.ResolveDeadLetter(resolution(letter, found, response)))
             assert (refusal.code, refusal.reason) == (REFUSED, reason)
         else:
-            await desk.resolve(letter, found, response)
-        await desk.stands(end)
+            await operator.resolve(letter, found, response)
+        await operator.wait_for_state(end)
         assert len(steps.calls("b/lookup")) == before + 1
         assert not steps.calls("b/compensation")
 
 
 async def test_manually_compensated_step_is_not_looked_up(tmp_path: Path) -> None:
     """S4: a lookup would find the action and cause a second compensation."""
-    async with begun(tmp_path, saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (desk, steps):
-        letter = await desk.open_letter("b")
+    async with begun(tmp_path, saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (operator, steps):
+        letter = await operator.open_letter("b")
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [FOUND]
-        await desk.resolve(letter, "UNDONE_BY_HAND")
-        ended = await desk.stands("COMPENSATED")
+        await operator.resolve(letter, "UNDONE_BY_HAND")
+        ended = await operator.wait_for_state("COMPENSATED")
         assert intent_of(ended, "b").resolution == saga_pb2.RESOLUTION_UNDONE_BY_HAND
         assert len(steps.calls("b/lookup")) == before
         assert not steps.calls("b/compensation")
@@ -301,22 +301,22 @@ async def test_manually_compensated_step_is_not_looked_up(tmp_path: Path) -> Non
 
 
 async def test_refused_resolution_makes_no_lookup(tmp_path: Path) -> None:
-    async with begun(tmp_path, saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (desk, steps):
-        letter = await desk.open_letter("b")
+    async with begun(tmp_path, saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (operator, steps):
+        letter = await operator.open_letter("b")
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [FOUND]
-        code, reason = await desk.resolve_error(letter, "HAPPENED")
+        code, reason = await operator.resolve_error(letter, "HAPPENED")
         assert (code, reason) == (grpc.StatusCode.INVALID_ARGUMENT, "RESPONSE_REQUIRED")
         assert len(steps.calls("b/lookup")) == before
-        assert (await desk.saga()).attention_required
-        assert not await desk.audit()
+        assert (await operator.saga()).attention_required
+        assert not await operator.audit()
 
 
 async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
     """An operator sees what is parked by method, reason and code, and each with its id."""
-    async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO]}) as (desk, _):
-        letter = await desk.open_letter("a", "compensation")
-        listed = await desk.stub.ListDeadLetters(pb.ListDeadLettersRequest())
+    async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO]}) as (operator, _):
+        letter = await operator.open_letter("a", "compensation")
+        listed = await operator.stub.ListDeadLetters(pb.ListDeadLettersRequest())
         (one,), (group,) = listed.dead_letters, listed.groups
         assert (one.dead_letter_id, one.definition_name, one.method, one.last_status_code) == (
             letter,
@@ -326,19 +326,19 @@ async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
         )
         assert (group.method, group.reason, group.dead_letter_count) == (one.method, one.reason, 1)
         other = pb.ListDeadLettersRequest(reasons=[saga_pb2.DeadLetter.REASON_TIMED_OUT])
-        assert not (await desk.stub.ListDeadLetters(other)).dead_letters
-        nodes = (await desk.stub.ListNodes(pb.ListNodesRequest())).nodes
+        assert not (await operator.stub.ListDeadLetters(other)).dead_letters
+        nodes = (await operator.stub.ListNodes(pb.ListNodesRequest())).nodes
         assert [node.fenced for node in nodes] == [False]
 
 
 async def test_not_found_errors_name_the_resource(tmp_path: Path) -> None:
     async with embedded_coordinator(tmp_path) as coordinator:
-        desk = Desk(coordinator)
+        operator = OperatorClient(coordinator)
         for call, reason in (
-            (desk.retry("nothing"), "DEAD_LETTER_NOT_FOUND"),
-            (desk.resolve("nothing", "HAPPENED"), "DEAD_LETTER_NOT_FOUND"),
-            (desk.terminate("nothing"), "SAGA_NOT_FOUND"),
-            (desk.abort("nothing"), "SAGA_NOT_FOUND"),
+            (operator.retry("nothing"), "DEAD_LETTER_NOT_FOUND"),
+            (operator.resolve("nothing", "HAPPENED"), "DEAD_LETTER_NOT_FOUND"),
+            (operator.terminate("nothing"), "SAGA_NOT_FOUND"),
+            (operator.abort("nothing"), "SAGA_NOT_FOUND"),
         ):
             refusal = await refused(call)
             assert (refusal.code, refusal.reason, refusal.resource) == (grpc.StatusCode.NOT_FOUND, reason, "nothing")

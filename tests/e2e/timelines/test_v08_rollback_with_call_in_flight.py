@@ -46,7 +46,7 @@ async def begin_to_roll_back(stage: Stage, how: str, until: asyncio.Event) -> No
         until.set()
     else:
         await eventually(lambda: stage.participant.ever("c") == 1, what="c is done")
-        aborted = await stage.desk.abort()
+        aborted = await stage.operator.abort()
         assert aborted.abort_requested
     await stage.once(lambda saga: saga.state == COMPENSATING)
 
@@ -98,10 +98,10 @@ async def test_v08_an_abort_while_the_only_call_is_in_flight(ledger_url: str, tm
         await stage.start(saga)
         await eventually(lambda: bool(stage.journal.begun("a")), what="a is in flight")
         for _ in range(2):
-            assert (await stage.desk.abort()).abort_requested
+            assert (await stage.operator.abort()).abort_requested
         lands.set()
         found = await stage.wait_at_rest()
         assert (found.state, found.unproven, found.failure.reason) == (COMPENSATED, False, "ABORTED")
-        assert (await stage.desk.abort()).state == COMPENSATED
+        assert (await stage.operator.abort()).state == COMPENSATED
         assert (stage.participant.ever("a"), stage.participant.effects("a")) == (1, 0)
-        assert [entry.verb for entry in await stage.desk.audit()] == ["AbortSaga"]
+        assert [entry.verb for entry in await stage.operator.audit()] == ["AbortSaga"]

@@ -36,12 +36,12 @@ def definition(policy: CompensationFailurePolicy) -> Timeline:
 
 async def settle(stage: Stage, how: str) -> None:
     """Retry or resolve the dead letter of b's compensation."""
-    letter = await stage.desk.open_letter("b", "compensation")
+    letter = await stage.operator.open_letter("b", "compensation")
     if how == "resolved":
-        await stage.desk.resolve(letter, "UNDONE_BY_HAND")
+        await stage.operator.resolve(letter, "UNDONE_BY_HAND")
     else:
         stage.participant.does("b/compensation", OK)
-        await stage.desk.retry(letter)
+        await stage.operator.retry(letter)
 
 
 def undone(stage: Stage) -> list[str]:
@@ -79,7 +79,7 @@ async def test_v09_halt_blocks_earlier_compensations(ledger_url: str, tmp_path: 
         stage.participant.does("b/compensation", REFUSE)
         stage.participant.does("c/compensation", Turn(before=works))
         await stage.start(definition(HALT))
-        await stage.desk.open_letter("b", "compensation")
+        await stage.operator.open_letter("b", "compensation")
         await settle(stage, how)
         await stage.once(lambda saga: not saga.attention_required)
         assert not stage.journal.begun("a", "compensation")

@@ -38,7 +38,7 @@ async def test_v10_abort_before_retriable_step_is_accepted(ledger_url: str, tmp_
         stage.participant.does("a/action", Turn(before=works))
         await stage.start(definition())
         await eventually(lambda: bool(stage.journal.begun("a")), what="a is in flight")
-        aborted = await stage.desk.abort()
+        aborted = await stage.operator.abort()
         assert (aborted.abort_requested, aborted.point_of_no_return_passed) == (True, False)
         works.set()
         assert (await stage.wait_at_rest()).state == saga_pb2.Saga.STATE_COMPENSATED
@@ -55,12 +55,12 @@ async def test_v10_abort_after_retriable_intent_is_refused(ledger_url: str, tmp_
         await eventually(lambda: bool(stage.journal.begun("r")), what="r is in flight")
         before = await stage.client.get("s")
         for _ in range(2):
-            refusal = await refused(stage.desk.abort())
+            refusal = await refused(stage.operator.abort())
             assert (refusal.code, refusal.reason) == PAST_POINT
         assert await stage.client.get("s") == before
         works.set()
         assert (await stage.wait_at_rest()).state == saga_pb2.Saga.STATE_COMMITTED
-        refusal = await refused(stage.desk.abort())
+        refusal = await refused(stage.operator.abort())
         assert (refusal.code, refusal.reason) == PAST_POINT
-        assert not await stage.desk.audit()
+        assert not await stage.operator.audit()
         assert (stage.participant.effects("a"), stage.participant.effects("r")) == (1, 1)

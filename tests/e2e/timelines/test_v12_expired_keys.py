@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from amends.v1 import saga_pb2
-from tests.support.scenarios.desk import intent_of
+from tests.support.scenarios.operator_client import intent_of
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import MISSING, REFUSE
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, SHORT, Timeline, timeline, undoable
@@ -64,13 +64,13 @@ async def test_v12_compensation_is_not_retried_with_expired_key(ledger_url: str,
         assert stage.participant.effects("a") == 0
         await once_the_window_is_over(saga, "a", "compensation")
         stage.participant.key.forget()
-        letter = await stage.desk.open_letter("a", "compensation")
-        assert await stage.desk.retry_error(letter) == EXPIRED
+        letter = await stage.operator.open_letter("a", "compensation")
+        assert await stage.operator.retry_error(letter) == EXPIRED
         assert len(stage.journal.begun("a", "compensation")) == called
         assert await stage.client.get("s") == saga
         stage.network.does("a/compensation", Fate.PASS)
         stage.participant.does("a/compensation", MISSING)
-        await stage.desk.retry(letter, forced=True)
+        await stage.operator.retry(letter, forced=True)
         await eventually(lambda: len(stage.journal.begun("a", "compensation")) > called, what="it is called again")
         saga = await stage.wait_at_rest()
         assert saga.unproven
@@ -85,9 +85,9 @@ async def test_v12_pivot_is_not_retried_with_expired_key(ledger_url: str, tmp_pa
         called = len(stage.journal.begun("p"))
         await once_the_window_is_over(saga, "p", "action")
         stage.participant.barrier.forget()
-        letter = await stage.desk.open_letter("p")
-        assert await stage.desk.retry_error(letter) == EXPIRED
-        await stage.desk.resolve(letter, "HAPPENED")
+        letter = await stage.operator.open_letter("p")
+        assert await stage.operator.retry_error(letter) == EXPIRED
+        await stage.operator.resolve(letter, "HAPPENED")
         saga = await stage.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
         stage.judge(saga)
         assert (len(stage.journal.begun("p")), stage.participant.ever("p")) == (called, 1)
@@ -103,7 +103,7 @@ async def test_v12_retry_with_expired_key_uses_lookup(ledger_url: str, tmp_path:
         called = len(stage.journal.begun("p"))
         await once_the_window_is_over(saga, "p", "action")
         stage.network.does("p/lookup", Fate.PASS)
-        await stage.desk.retry(await stage.desk.open_letter("p"))
+        await stage.operator.retry(await stage.operator.open_letter("p"))
         saga = await stage.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
         stage.judge(saga)
         assert (len(stage.journal.begun("p")), stage.participant.ever("p")) == (called, 1)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends.v1 import saga_pb2
-from tests.support.scenarios.desk import intent_of
+from tests.support.scenarios.operator_client import intent_of
 from tests.support.timelines.books import Code
 from tests.support.timelines.network import Fate
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
@@ -43,7 +43,7 @@ async def test_v23_read_only_call_is_dropped_immediately(
         await stage.start(definition())
         await eventually(lambda: len(stage.journal.begun("q")) == len(fates), what="q is in flight")
         aborted_s = time.monotonic()
-        assert (await stage.desk.abort()).abort_requested
+        assert (await stage.operator.abort()).abort_requested
         saga = await stage.wait_at_rest()
         assert time.monotonic() - aborted_s < SOON_S
         assert (saga.state, saga.unproven, len(saga.dead_letters)) == (saga_pb2.Saga.STATE_COMPENSATED, False, 0)

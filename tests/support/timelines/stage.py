@@ -13,8 +13,8 @@ from amends import SagaClient
 from amends.v1 import registry_service_pb2, registry_service_pb2_grpc, saga_pb2
 from tests.support.api.samples import files_of
 from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
-from tests.support.scenarios.desk import Desk
 from tests.support.scenarios.journal import Journal
+from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.oracle import judge
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.timelines.network import Network, between
@@ -47,11 +47,11 @@ class Stage:
     _seen: dict[str, saga_pb2.Saga] = field(default_factory=dict[str, saga_pb2.Saga])
 
     @property
-    def desk(self) -> Desk:
+    def operator(self) -> OperatorClient:
         """An operator client. It needs an in-process coordinator."""
         if self.here is None:
             raise AssertionError("this stage's coordinator is a process of its own")
-        return Desk(self.here)
+        return OperatorClient(self.here)
 
     async def start(self, saga: Saga[timeline_pb2.TimelineInput, None], saga_id: str = "s") -> SagaHandle[None]:
         """Start a saga."""

@@ -26,7 +26,7 @@ BOUND_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Desk:
+class OperatorClient:
     """A client of the operator API."""
 
     coordinator: EmbeddedCoordinator
@@ -46,7 +46,7 @@ class Desk:
             await pause()
         return found
 
-    async def stands(self, state: str, saga_id: str = "s") -> saga_pb2.Saga:
+    async def wait_for_state(self, state: str, saga_id: str = "s") -> saga_pb2.Saga:
         """Wait until a saga is in this state."""
         return await self.once(lambda saga: state_of(saga) == state, saga_id)
 
