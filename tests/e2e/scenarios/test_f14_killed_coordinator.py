@@ -9,8 +9,8 @@ import pytest
 
 from amends import Committed, Compensated, SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.scenarios.external_writers import writes_blocked
 from tests.support.scenarios.oracle import judge
-from tests.support.scenarios.outside import writes_blocked
 from tests.support.scenarios.sagas import Scene, scene, steps
 from tests.support.waiting import eventually
 

@@ -15,7 +15,7 @@ import pytest
 from amends import Committed
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.coordinator import embedded_coordinator
-from tests.support.scenarios.outside import Writes, writing_steadily
+from tests.support.scenarios.external_writers import Writes, writing_steadily
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import steps
 

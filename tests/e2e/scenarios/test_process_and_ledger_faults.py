@@ -19,8 +19,8 @@ from amends.v1 import saga_service_pb2 as pb
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.refusals import refused
 from tests.support.scenarios.coordinator import embedded_coordinator
+from tests.support.scenarios.external_writers import writes_blocked, writing_steadily
 from tests.support.scenarios.oracle import judge
-from tests.support.scenarios.outside import writes_blocked, writing_steadily
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import ScenarioSaga, Scene, scene, steps
 from tests.support.waiting import eventually, pause

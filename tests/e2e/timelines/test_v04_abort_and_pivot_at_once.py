@@ -19,7 +19,7 @@ from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.system import SystemClock
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import Rig, rig, stored, succeed
-from tests.support.scenarios.outside import writes_blocked
+from tests.support.scenarios.external_writers import writes_blocked
 from tests.support.scenarios.sagas import Do, ScenarioSaga, Undo
 from tests.support.waiting import eventually
 

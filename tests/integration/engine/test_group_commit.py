@@ -16,7 +16,7 @@ from amends_coordinator.ports.ledger import NewSaga, Started, Write
 from amends_coordinator.settings import Settings
 from benchmarks.participant import Context, Nothing
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
-from tests.support.scenarios.outside import writes_blocked
+from tests.support.scenarios.external_writers import writes_blocked
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import eventually
 
