@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends.v1 import saga_pb2
-from tests.support.timelines.books import SEAL, Code, Result
 from tests.support.timelines.participant import OK, REFUSE, Turn
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, REFUSALS, Promise, Timeline, timeline, undoable
 from tests.support.timelines.stage import staged
+from tests.support.timelines.stores import SEAL, Code, Result
 
 if TYPE_CHECKING:
     from pathlib import Path

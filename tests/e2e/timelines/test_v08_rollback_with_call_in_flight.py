@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends.v1 import saga_pb2
-from tests.support.timelines.books import Code
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import FAIL, OK, REFUSE, Turn
 from tests.support.timelines.sagas import GUARDED, KEYED, LONG, Timeline, timeline, undoable
 from tests.support.timelines.stage import Stage, staged
+from tests.support.timelines.stores import Code
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from amends.v1 import saga_pb2
-from tests.support.timelines.books import Code
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import OK, REFUSE
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
 from tests.support.timelines.stage import staged
+from tests.support.timelines.stores import Code
 
 if TYPE_CHECKING:
     from pathlib import Path

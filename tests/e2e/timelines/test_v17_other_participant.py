@@ -8,11 +8,11 @@ import pytest
 
 from amends import Guarantee
 from amends.v1 import saga_pb2
-from tests.support.timelines.books import Code
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import MISSING
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, LONG, SHORT, Timeline, timeline, undoable
 from tests.support.timelines.stage import staged
+from tests.support.timelines.stores import Code
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,10 +9,10 @@ import pytest
 
 from amends.v1 import saga_pb2
 from tests.support.scenarios.operator_client import intent_of
-from tests.support.timelines.books import Code
 from tests.support.timelines.network import Fate
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
 from tests.support.timelines.stage import staged
+from tests.support.timelines.stores import Code
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:

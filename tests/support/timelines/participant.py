@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from tests.support.scenarios.journal import Entry, Journal, now_s
-from tests.support.timelines.books import BarrierStore, Code, KeyStore, PlainStore, ReceivedCall, Result, Store
+from tests.support.timelines.stores import BarrierStore, Code, KeyStore, PlainStore, ReceivedCall, Result, Store
 from timeline.v1 import timeline_pb2 as pb
 
 if TYPE_CHECKING:
