@@ -17,7 +17,7 @@ from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 from tests.support.scenarios.frames import say_nothing, tcp_server
 from tests.support.scenarios.journal import Journal
-from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import QUICK, Do, Undo, steps
 from tests.support.scenarios.steps import ScriptedSteps
@@ -144,7 +144,7 @@ async def full(data: Path, *, too_much: bool) -> list[saga_pb2.Saga]:
         sagas = [await handle.get() for handle in handles]
     assert all(isinstance(end, Committed) for end in ends)
     for saga in sagas:
-        judge(saga, journal)
+        verify(saga, journal)
     return sagas
 
 

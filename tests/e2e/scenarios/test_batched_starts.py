@@ -11,7 +11,7 @@ import pytest
 from amends import Committed
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.client.batching import BatchingClient
-from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.sagas import scene, steps
 from tests.support.waiting import eventually
 
@@ -38,5 +38,5 @@ async def test_f14_batched_starts_survive_coordinator_kill(tmp_path: Path) -> No
         await stage.coordinator.start()
         assert all(isinstance(end, Committed) for end in await asyncio.gather(*running))
         for number in range(COUNT):
-            judge(await client.get(f"f14-{number}"), stage.journal)
+            verify(await client.get(f"f14-{number}"), stage.journal)
         await client.close()

@@ -15,7 +15,7 @@ from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import ListSagasRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.sagas import Scene, scene, steps
 from tests.support.waiting import pause
 
@@ -47,7 +47,7 @@ async def test_f01_retry_uses_same_key_and_commits(tmp_path: Path) -> None:
         await _died(stage)
         await stage.start_participant()
         assert isinstance(await handle.wait(timedelta(seconds=60)), Committed)
-        judge(await client.get("f01"), stage.journal)
+        verify(await client.get("f01"), stage.journal)
         assert len({entry.attempt for entry in stage.journal.begun("b")}) > 1
         assert len([entry for entry in stage.journal.effects() if entry.step == "b"]) == 1
 
@@ -62,7 +62,7 @@ async def test_f01_unknown_action_is_compensated_by_key(tmp_path: Path) -> None:
         await stage.start_participant()
         assert isinstance(await handle.wait(timedelta(seconds=60)), Compensated)
         ended = await client.get("f01")
-        judge(ended, stage.journal)
+        verify(ended, stage.journal)
         assert [entry.step for entry in stage.journal.effects("compensation")] == ["b", "a"]
         assert ended.unproven, "the participant proved neither that b happened nor that it never will"
 
@@ -88,5 +88,5 @@ async def test_f01_compensation_waits_out_an_outage(tmp_path: Path) -> None:
                 await pause()
         await stage.start_participant()
         assert isinstance(await handle.wait(timedelta(seconds=60)), Compensated)
-        judge(await client.get("f01"), stage.journal)
+        verify(await client.get("f01"), stage.journal)
         assert not await _is_listed(sagas, stalled)

@@ -12,7 +12,7 @@ import pytest
 from amends import Committed, SagaClient, SagaIdInUseError
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
 from scenario.v1.scenario_pb2_grpc import StepServiceStub
-from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.sagas import scene, steps
 from tests.support.waiting import eventually
 
@@ -45,7 +45,7 @@ async def test_f06_concurrent_conflicting_starts_create_one_saga(ledger_url: str
         assert len(accepted) == 1
         assert refused == {10, 99} - accepted
         assert isinstance(await client.handle(saga, "f06").wait(), Committed)
-        judge(await client.get("f06"), stage.journal)
+        verify(await client.get("f06"), stage.journal)
         assert [saga.saga_id async for saga in client.list()] == ["f06"]
 
 

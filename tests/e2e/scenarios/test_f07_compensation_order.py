@@ -9,7 +9,7 @@ import pytest
 
 from amends import Compensated, SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.sagas import scene, steps
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
@@ -26,7 +26,7 @@ async def test_f07_compensations_run_sequentially_in_reverse(tmp_path: Path, see
         outcome = await handle.wait()
         assert isinstance(outcome, Compensated)
         assert outcome.reason == "SCRIPTED"
-        judge(await client.get("f07"), stage.journal)
+        verify(await client.get("f07"), stage.journal)
         undone = [e for e in stage.journal.read() if e.direction == "compensation" and e.event != "effect"]
         expected = [(step, event) for step in ("s4", "s3", "s2", "s1") for event in ("begin", "end")]
         assert [(entry.step, entry.event) for entry in undone] == expected

@@ -71,14 +71,14 @@ async def test_f08_continue_compensates_past_dead_letter(tmp_path: Path) -> None
         stage.participant.does("b/compensation", FAIL)
         await stage.start(definition(CONTINUE, SHORT))
         saga = await stage.once(lambda saga: saga.state == FAILED)
-        stage.judge(saga)
+        stage.verify(saga)
         assert [(each.step, each.reason) for each in saga.dead_letters] == [
             ("b", saga_pb2.DeadLetter.REASON_BUDGET_SPENT)
         ]
         assert (saga.compensations_owed, stage.participant.effects("a"), stage.participant.effects("b")) == (1, 0, 1)
         stage.participant.does("b/compensation", OK)
         await stage.operator.retry(await stage.operator.open_letter("b", "compensation"))
-        stage.judge(await stage.once(lambda saga: saga.state == COMPENSATED))
+        stage.verify(await stage.once(lambda saga: saga.state == COMPENSATED))
         assert stage.participant.effects("b") == 0
 
 
@@ -89,9 +89,9 @@ async def test_f08_halt_waits_for_dead_letter(tmp_path: Path) -> None:
         stage.participant.does("b/compensation", FAIL)
         await stage.start(definition(HALT, SHORT))
         saga = await stage.once(lambda saga: saga.state == FAILED)
-        stage.judge(saga)
+        stage.verify(saga)
         assert (saga.compensations_owed, stage.participant.effects("a")) == (2, 1)
         assert not stage.journal.begun("a", "compensation")
         await stage.operator.resolve(await stage.operator.open_letter("b", "compensation"), "UNDONE_BY_HAND")
-        stage.judge(await stage.once(lambda saga: saga.state == COMPENSATED))
+        stage.verify(await stage.once(lambda saga: saga.state == COMPENSATED))
         assert (stage.participant.effects("a"), stage.participant.effects("b")) == (0, 1)

@@ -8,7 +8,7 @@ import pytest
 
 from amends import Committed, Compensated, SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.sagas import scene, steps
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
@@ -22,7 +22,7 @@ async def test_f13_transient_failures_are_retried_with_one_key(tmp_path: Path, b
         handle = await client.start(steps("a", "b"), ScenarioInput(), saga_id="f13")
         assert isinstance(await handle.wait(), Committed)
         saga = await client.get("f13")
-        judge(saga, stage.journal)
+        verify(saga, stage.journal)
         calls = stage.journal.begun("b")
         assert [call.attempt for call in calls] == [1, 2, 3]
         assert len({call.key for call in calls}) == 1
@@ -35,6 +35,6 @@ async def test_f13_rejection_is_final(tmp_path: Path) -> None:
         stage.script(b=["reject"])
         handle = await client.start(steps("a", "b"), ScenarioInput(), saga_id="f13")
         assert isinstance(await handle.wait(), Compensated)
-        judge(await client.get("f13"), stage.journal)
+        verify(await client.get("f13"), stage.journal)
         assert len(stage.journal.begun("b")) == 1
         assert [entry.step for entry in stage.journal.effects("compensation")] == ["a"]

@@ -10,7 +10,7 @@ import pytest
 from amends import Committed, Compensated, SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.external_writers import writes_blocked
-from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.sagas import Scene, scene, steps
 from tests.support.waiting import eventually
 
@@ -36,7 +36,7 @@ async def test_f14_after_start_saga_answered(tmp_path: Path, node_name: str) -> 
         await _restart(stage, node_name)
         async with SagaClient(stage.coordinator.address) as client:
             assert isinstance(await client.handle(steps("a", "b"), "f14").wait(BOUND), Committed)
-            judge(await client.get("f14"), stage.journal)
+            verify(await client.get("f14"), stage.journal)
 
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
@@ -52,7 +52,7 @@ async def test_f14_during_an_action(tmp_path: Path, node_name: str) -> None:
         await _restart(stage, node_name)
         async with SagaClient(stage.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "f14").wait(BOUND), Committed)
-            judge(await client.get("f14"), stage.journal)
+            verify(await client.get("f14"), stage.journal)
         assert [call.attempt for call in stage.journal.begun("b")] == [1, 2]
 
 
@@ -71,7 +71,7 @@ async def test_f14_between_reply_and_record(tmp_path: Path, node_name: str) -> N
         await _restart(stage, node_name)
         async with SagaClient(stage.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "f14").wait(BOUND), Committed)
-            judge(await client.get("f14"), stage.journal)
+            verify(await client.get("f14"), stage.journal)
         assert [call.attempt for call in stage.journal.begun("b")] == [1, 2]
 
 
@@ -88,5 +88,5 @@ async def test_f14_during_a_compensation(tmp_path: Path, node_name: str) -> None
         await _restart(stage, node_name)
         async with SagaClient(stage.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "f14").wait(BOUND), Compensated)
-            judge(await client.get("f14"), stage.journal)
+            verify(await client.get("f14"), stage.journal)
         assert [entry.step for entry in stage.journal.effects("compensation")] == ["b", "a"]

@@ -11,7 +11,7 @@ import pytest
 
 from amends import SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.sagas import scene, steps
 from tests.support.waiting import eventually
 
@@ -43,4 +43,4 @@ async def test_f15_sagas_recover_without_traffic(tmp_path: Path) -> None:
         await eventually(lambda: ended() == COUNT, what="all sagas ended", bound_s=60)
         async with SagaClient(stage.coordinator.address) as client:
             for number in range(COUNT):
-                judge(await client.get(f"f15-{number}"), stage.journal)
+                verify(await client.get(f"f15-{number}"), stage.journal)

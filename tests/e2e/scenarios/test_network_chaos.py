@@ -122,7 +122,7 @@ class SagaRun:
 
     def check(self, stage: Stage, saga: saga_pb2.Saga) -> None:
         """Verify the saga and its abort result against the journal."""
-        stage.judge(saga)
+        stage.verify(saga)
         if self.aborted:
             assert saga.state != saga_pb2.Saga.STATE_COMMITTED, f"S10: {self.saga_id} was aborted"
         if "-b-" in self.saga.name:

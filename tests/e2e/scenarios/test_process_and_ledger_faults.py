@@ -20,7 +20,7 @@ from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.refusals import refused
 from tests.support.scenarios.coordinator import embedded_coordinator
 from tests.support.scenarios.external_writers import writes_blocked, writing_steadily
-from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import ScenarioSaga, Scene, scene, steps
 from tests.support.waiting import eventually, pause
@@ -66,7 +66,7 @@ async def all_end_well(stage: Scene, count: int = MANY) -> None:
         for number in range(count):
             end = await client.handle(definition(number), f"s-{number}").wait(BOUND)
             assert isinstance(end, Compensated if number % 3 == 2 else Committed), f"s-{number}: {end}"
-            judge(await client.get(f"s-{number}"), stage.journal)
+            verify(await client.get(f"s-{number}"), stage.journal)
 
 
 async def test_sagas_resume_after_ledger_lock(tmp_path: Path) -> None:

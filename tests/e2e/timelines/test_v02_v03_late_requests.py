@@ -84,7 +84,7 @@ async def test_v02_without_a_barrier_the_end_is_unproven(ledger_url: str, tmp_pa
         assert (saga.state, saga.unproven) == (COMPENSATED, True)
         assert Code.OK in await stage.network.deliver("b/action")
         assert stage.participant.effects("b") == 1
-        stage.judge(await stage.client.get("s"))
+        stage.verify(await stage.client.get("s"))
 
 
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])
@@ -100,7 +100,7 @@ async def test_v03_a_pivot_is_not_rolled_back_on_an_unsealed_not_found(
         assert saga.state == RUNNING
         assert saga.attention_required
         assert Code.OK in await stage.network.deliver("p/action")
-        stage.judge(await stage.client.get("s"))
+        stage.verify(await stage.client.get("s"))
         assert (stage.participant.effects("a"), stage.participant.effects("p")) == (1, 1)
 
 

@@ -41,7 +41,7 @@ async def test_v07_late_abort_only_opens_dead_letter(
         stage.network.does(f"{step}/action", *fates)
         await stage.start(definition(ATTEMPT if fates == (Fate.PASS,) else SILENT))
         saga = await stage.once(lambda saga: saga.state != saga_pb2.Saga.STATE_RUNNING)
-        stage.judge(saga)
+        stage.verify(saga)
         assert saga.state == saga_pb2.Saga.STATE_COMMITTED
         assert saga.attention_required
         assert [(each.step, each.reason, each.last_error) for each in saga.dead_letters] == [

@@ -65,7 +65,7 @@ async def test_v09_continue_compensates_past_dead_letter(ledger_url: str, tmp_pa
         assert (await stage.client.get("s")).state == COMPENSATING
         works.set()
         saga = await stage.once(lambda saga: saga.state == COMPENSATED)
-        stage.judge(saga)
+        stage.verify(saga)
         assert len(stage.journal.begun("a", "compensation")) == 1
         assert stage.participant.effects("b") == (1 if how == "resolved" else 0)
 
@@ -85,7 +85,7 @@ async def test_v09_halt_blocks_earlier_compensations(ledger_url: str, tmp_path: 
         assert not stage.journal.begun("a", "compensation")
         works.set()
         saga = await stage.once(lambda saga: saga.state == COMPENSATED)
-        stage.judge(saga)
+        stage.verify(saga)
         assert undone(stage)[-1] == "a"
 
 
@@ -96,10 +96,10 @@ async def test_v09_halt_waits_for_operator(ledger_url: str, tmp_path: Path) -> N
         stage.participant.does("b/compensation", REFUSE)
         await stage.start(definition(HALT))
         saga = await stage.once(lambda saga: saga.state == FAILED)
-        stage.judge(saga)
+        stage.verify(saga)
         assert saga.compensations_owed == 2
         assert sorted(undone(stage)) == ["b", "c"]
         await settle(stage, "retried")
         saga = await stage.once(lambda saga: saga.state == COMPENSATED)
-        stage.judge(saga)
+        stage.verify(saga)
         assert [stage.participant.effects(step) for step in "abcd"] == [0, 0, 0, 0]

@@ -43,4 +43,4 @@ async def test_v11_duplicate_is_rejected_too(ledger_url: str, tmp_path: Path, *,
         assert outcomes == [saga_pb2.OUTCOME_REJECTED_SEALED]
         assert await stage.network.deliver("b/action") == [Code.FAILED_PRECONDITION]
         assert (stage.participant.ever("b"), stage.participant.effects("a")) == (0, 0)
-        stage.judge(await stage.client.get("s"))
+        stage.verify(await stage.client.get("s"))

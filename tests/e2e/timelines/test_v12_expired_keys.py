@@ -89,7 +89,7 @@ async def test_v12_pivot_is_not_retried_with_expired_key(ledger_url: str, tmp_pa
         assert await stage.operator.retry_error(letter) == EXPIRED
         await stage.operator.resolve(letter, "HAPPENED")
         saga = await stage.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
-        stage.judge(saga)
+        stage.verify(saga)
         assert (len(stage.journal.begun("p")), stage.participant.ever("p")) == (called, 1)
 
 
@@ -105,5 +105,5 @@ async def test_v12_retry_with_expired_key_uses_lookup(ledger_url: str, tmp_path:
         stage.network.does("p/lookup", Fate.PASS)
         await stage.operator.retry(await stage.operator.open_letter("p"))
         saga = await stage.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
-        stage.judge(saga)
+        stage.verify(saga)
         assert (len(stage.journal.begun("p")), stage.participant.ever("p")) == (called, 1)

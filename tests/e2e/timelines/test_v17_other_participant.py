@@ -45,7 +45,7 @@ async def test_v17_compensation_elsewhere_is_unproven(ledger_url: str, tmp_path:
         assert stage.network.targets["a/compensation"] == {"same"}
         assert Code.OK in await stage.network.deliver("b/action")
         assert stage.participant.effects("b") == 1
-        stage.judge(await stage.client.get("s"))
+        stage.verify(await stage.client.get("s"))
 
 
 def looked_up_elsewhere() -> Timeline:
@@ -71,4 +71,4 @@ async def test_v17_the_seal_of_another_participant_proves_nothing(ledger_url: st
         }
         assert Code.OK in await stage.network.deliver("b/action")
         assert stage.participant.effects("b") == 1
-        stage.judge(await stage.client.get("s"))
+        stage.verify(await stage.client.get("s"))

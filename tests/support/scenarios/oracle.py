@@ -33,7 +33,7 @@ DIRECTIONS = {
 UNANSWERED = frozenset({"no answer", "cancelled"})
 
 
-def judge(saga: saga_pb2.Saga, journal: Journal, definition: Saga[Any, Any] | None = None) -> None:
+def verify(saga: saga_pb2.Saga, journal: Journal, definition: Saga[Any, Any] | None = None) -> None:
     """Fail if the journal contradicts the saga. Without `definition`, each step depends on all earlier ones."""
     entries = [entry for entry in journal.read() if entry.saga_id == saga.saga_id]
     done = [entry for entry in entries if entry.event == "effect" and entry.direction == "action"]

@@ -15,7 +15,7 @@ from tests.support.api.samples import files_of
 from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.operator_client import OperatorClient
-from tests.support.scenarios.oracle import judge
+from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.timelines.network import Network, between
 from tests.support.timelines.participant import BARRIER, KEY, PLAIN, Participant, participating
@@ -67,12 +67,12 @@ class Stage:
     async def wait_at_rest(self, saga_id: str = "s") -> saga_pb2.Saga:
         """Wait until the saga ends or needs an operator, then verify it."""
         saga = await self.once(at_rest, saga_id)
-        self.judge(saga)
+        self.verify(saga)
         return saga
 
-    def judge(self, saga: saga_pb2.Saga) -> None:
+    def verify(self, saga: saga_pb2.Saga) -> None:
         """Fail if the journal contradicts the saga."""
-        judge(saga, self.journal, self.definitions.get(saga.saga_id))
+        verify(saga, self.journal, self.definitions.get(saga.saga_id))
         if saga.state in ENDED:
             self._seen[saga.saga_id] = saga
 
