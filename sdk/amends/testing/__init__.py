@@ -1,6 +1,6 @@
-"""Rehearsing sagas with the author's own services: a coordinator in the same process, on virtual time, with faults.
+"""Test sagas against your own servicers, with an in-process coordinator, virtual time and fault injection.
 
-Needs `amends[coordinator]`.
+Requires the `coordinator` extra.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ __all__ = [
     "run",
 ]
 
-HOMES = (
+_MODULES = (
     "amends.testing._runtime.virtual_time",
     "amends.testing._runtime.seam",
     "amends.testing._runtime.journal",
@@ -86,36 +86,31 @@ HOMES = (
     "amends.testing._matrix.matrix",
     "amends_coordinator.bootstrap",
 )
-"""The modules that the names come from, those that need little first: a pytest plugin lives here, too, and a run that
-rehearses nothing must not load a coordinator.
-"""
+"""Modules that define the exports, cheapest first. Imports are lazy so that the pytest plugin loads no coordinator."""
 
 OWN_PACKAGES = frozenset({"amends", "amends_coordinator"})
 
 
-def _loaded(home: str) -> ModuleType:
-    """One of these modules; says in one sentence that what it needs is not installed."""
+def _import(module_name: str) -> ModuleType:
     try:
-        return import_module(home)
+        return import_module(module_name)
     except ModuleNotFoundError as error:
         missing = (error.name or "").split(".")[0]
         if missing in OWN_PACKAGES:
             raise
         raise ModuleNotFoundError(
-            "amends.testing runs a coordinator, which needs its extra "
-            f"(no module {missing}): pip install 'amends[coordinator]'",
+            f"amends.testing requires the coordinator extra (no module {missing}): " 'run pip install ".[coordinator]" in an amends checkout',
             name=error.name,
         ) from error
 
 
-# Hidden from type checkers, which would take every misspelt name for one that this function answers.
+# Hidden from type checkers, which would otherwise accept misspelt names.
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        """The value of one of the names above, asked for the first time."""
         if name in __all__:
-            for home in HOMES:
-                module = _loaded(home)
+            for module_name in _MODULES:
+                module = _import(module_name)
                 if name in vars(module):
                     globals()[name] = found = vars(module)[name]
                     return found

@@ -1,10 +1,8 @@
-"""Runs fault matrices without pytest, or one case of them again.
+"""Runs fault matrices, or single cases, without pytest.
 
-    python -m amends.testing tests.support.faults.shop_world:ORDER tests.support.faults.bank_world:TRANSFER
-    python -m amends.testing tests.support.faults.shop_world:ORDER --case order/reserve/action/reply-lost --seed 7
+    python -m amends.testing my_tests:ORDER --case order/reserve/action/reply-lost --seed 7
 
-Shows how far it is, tells of every case that went wrong, and ends with one line of counts. The exit code is 0 if every
-world was consistent, 1 if one was not, 2 if there was nothing to run.
+Prints progress, each failed case and a summary. Exits with 0 if all cases pass, 1 if any fails, and 2 on a usage error.
 """
 
 from __future__ import annotations
@@ -32,21 +30,21 @@ SHOW_EVERY = 25
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One case to play: the matrix as "module:name", the case's name, the seed."""
+    """One case to run. `import_path` locates the matrix as "module:name"."""
 
-    place: str
+    import_path: str
     case: str
     seed: int
 
     @property
     def command(self) -> str:
-        """What plays it again."""
-        return f"python -m amends.testing {self.place} --case {shlex.quote(self.case)} --seed {self.seed}"
+        """The command that replays this case."""
+        return f"python -m amends.testing {self.import_path} --case {shlex.quote(self.case)} --seed {self.seed}"
 
 
 @dataclass(frozen=True, slots=True)
-class Played:
-    """How a job went, as it travels between processes."""
+class JobResult:
+    """The picklable result of a job."""
 
     consistent: bool
     met: bool
@@ -54,83 +52,79 @@ class Played:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Reads the command line, runs, and says how it went."""
-    chosen = _parser().parse_args(arguments)
+    """Run the matrices named on the command line and return the exit code."""
+    options = _parser().parse_args(arguments)
     sys.path.insert(0, os.getcwd())  # noqa: PTH109 - as `python -m pytest` does
     try:
-        jobs = [Job(place, name, chosen.seed) for place in chosen.matrix for name in _names(load(place), chosen.case)]
+        jobs = [Job(import_path, name, options.seed) for import_path in options.matrix for name in _names(load(import_path), options.case)]
     except (ImportError, LookupError, TypeError) as error:
         sys.stderr.write(f"fault_matrix: {error}\n")
         return 2
     begin_s = time.monotonic()
-    results = list(_shown(_played(jobs, chosen.workers), len(jobs)))
+    results = list(_with_progress(_run_jobs(jobs, options.workers), len(jobs)))
     consistent = sum(result.consistent for result in results)
     unmet = [job.case for job, result in zip(jobs, results, strict=True) if result.consistent and not result.met]
     if unmet:
-        _say(f"{len(unmet)} not judged, because what goes wrong there never could: {', '.join(unmet)}")
+        _print(f"{len(unmet)} skipped because the fault was never triggered: {', '.join(unmet)}")
     judged, good = len(results) - len(unmet), consistent - len(unmet)
-    _say(f"played with seed {chosen.seed} in {time.monotonic() - begin_s:.0f} s")
-    _say(f"fault_matrix: sagas={len(chosen.matrix)} cases={judged} consistent={good}")
+    _print(f"ran with seed {options.seed} in {time.monotonic() - begin_s:.0f} s")
+    _print(f"fault_matrix: sagas={len(options.matrix)} cases={judged} consistent={good}")
     return 0 if judged == good else 1
 
 
-def load(place: str) -> AnyMatrix:
-    """The matrix at "module:name".
-
-    Raises:
-        ImportError, TypeError: there is none; the text says what is right.
-    """
-    module, _, name = place.partition(":")
+def load(import_path: str) -> AnyMatrix:
+    """Import the matrix at "module:name", or raise `ImportError` or `TypeError`."""
+    module, _, name = import_path.partition(":")
     found: object = getattr(import_module(module), name, None) if name else None
     if not is_matrix(found):
-        raise TypeError(f"{place} is no fault matrix: write MODULE:NAME, as in tests.support.faults.shop_world:ORDER")
+        raise TypeError(f"{import_path} is not a FaultMatrix: expected MODULE:NAME, such as my_tests:ORDER")
     return found
 
 
-def play(job: Job) -> Played:
-    """Plays one case, in a process of its own if need be."""
-    logging.getLogger().addHandler(logging.NullHandler())  # faults are meant here: nobody needs to be warned of them
+def run_job(job: Job) -> JobResult:
+    """Run one case, possibly in a worker process."""
+    logging.getLogger().addHandler(logging.NullHandler())  # silence warnings about injected faults
     try:
-        result = load(job.place).run(job.case, seed=job.seed)
-    except Exception:  # noqa: BLE001 - a world that can't be made, for example: told, and the other cases are played
-        return Played(consistent=False, met=True, text=f"{job.case} could not be played\n{traceback.format_exc()}")
+        result = load(job.import_path).run(job.case, seed=job.seed)
+    except Exception:  # noqa: BLE001 - report it and run the other cases
+        return JobResult(consistent=False, met=True, text=f"{job.case} could not be run\n{traceback.format_exc()}")
     text = "" if result.consistent else result.told(replay=job.command)
-    return Played(consistent=result.consistent, met=result.met, text=text)
+    return JobResult(consistent=result.consistent, met=result.met, text=text)
 
 
 def _names(matrix: AnyMatrix, wanted: Sequence[str]) -> Iterable[str]:
     return [matrix.case(name).name for name in wanted] or [case.name for case in matrix.cases()]
 
 
-def _played(jobs: Sequence[Job], workers: int) -> Iterator[Played]:
+def _run_jobs(jobs: Sequence[Job], workers: int) -> Iterator[JobResult]:
     if workers < 2 or len(jobs) < 2:
-        yield from map(play, jobs)
+        yield from map(run_job, jobs)
         return
     # Fresh processes, because gRPC does not survive a fork.
     with ProcessPoolExecutor(workers, mp_context=multiprocessing.get_context("spawn")) as pool:
-        yield from pool.map(play, jobs, chunksize=4)
+        yield from pool.map(run_job, jobs, chunksize=4)
 
 
-def _shown(results: Iterable[Played], count: int) -> Iterator[Played]:
+def _with_progress(results: Iterable[JobResult], count: int) -> Iterator[JobResult]:
     wrong = 0
     for number, result in enumerate(results, 1):
         if not result.consistent:
             wrong += 1
-            _say(f"{result.text}\n")
+            _print(f"{result.text}\n")
         if number % SHOW_EVERY == 0 and number < count:
-            _say(f"{number} of {count} cases, {wrong} inconsistent")
+            _print(f"{number} of {count} cases, {wrong} inconsistent")
         yield result
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m amends.testing", description="Runs fault matrices.")
-    parser.add_argument("matrix", nargs="+", metavar="MODULE:NAME", help="where a FaultMatrix is")
+    parser.add_argument("matrix", nargs="+", metavar="MODULE:NAME", help="import path of a FaultMatrix")
     parser.add_argument("--case", action="append", default=[], metavar="NAME", help="only this case; may be repeated")
-    parser.add_argument("--seed", type=int, default=0, help="seed of ids and chance (default: 0)")
-    parser.add_argument("--workers", type=int, default=1, help="processes at once (default: 1)")
+    parser.add_argument("--seed", type=int, default=0, help="seed for IDs and jitter (default: 0)")
+    parser.add_argument("--workers", type=int, default=1, help="number of worker processes (default: 1)")
     return parser

@@ -1,1 +1,1 @@
-"""Every fault at every call of the shop's orders and the bank's transfers, and planted bugs that are found so."""
+"""Fault matrix tests on the shop and bank sagas, including planted bugs."""

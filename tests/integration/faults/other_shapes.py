@@ -1,4 +1,4 @@
-"""Sagas of other shapes over the shop's services: side by side, without a pivot, with a letter once rolled back."""
+"""A shop saga with parallel steps, no pivot and a notification after rollback."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ gift.on_compensated("apologise", Send(email=wanted.email, template="sorry"))
 
 
 class GiftWorld(ShopWorld):
-    """The shop when somebody gives a present."""
+    """The shop running the gift saga."""
 
     async def check(self, end: End) -> None:
-        """All of it stands or nothing, no stock is gone, and whoever gets nothing is told so once."""
+        """Check that the gift is atomic, stock is conserved, and a rollback sends one notification."""
         books = self.books()
         standing = [row.thing for row in books.standing]
         kept = isinstance(end, Committed)

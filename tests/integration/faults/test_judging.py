@@ -1,4 +1,4 @@
-"""What a fault matrix judges beside the promises: what an author forbids, and checks that fail in whatever way."""
+"""Forbidden traits and failing `World.check` methods."""
 
 from __future__ import annotations
 
@@ -15,68 +15,63 @@ if TYPE_CHECKING:
     from amends.testing import End
 
 
-class DispleasedWorld(BankWorld):
-    """A world whose author fails the test as pytest does, which is no `Exception`."""
+class PytestFailWorld(BankWorld):
+    """Fails with pytest's outcome, which is not an `Exception`."""
 
     async def check(self, end: End) -> None:
-        """Nothing is ever right."""
         pytest.fail("this is not what I meant")
 
 
 class SilentWorld(BankWorld):
-    """A world whose check fails without a word."""
+    """Fails without a message."""
 
     async def check(self, end: End) -> None:
-        """Says nothing."""
         raise LookupError
 
 
-def test_an_end_that_needed_a_person_may_be_forbidden() -> None:
-    """L1 allows it; an author need not."""
+def test_operator_intervention_can_be_forbidden() -> None:
+    """L1 allows it by default."""
     case = "transfer/complete/action/refused-until-parked"
     assert TRANSFER.run(case).consistent
     strict = FaultMatrix(transfer, input=RENT, world=BankWorld, forbid=[Trait.PARKED])
     result = strict.run(case)
-    assert result.findings == ("the saga waited for a person, which this matrix forbids",)
+    assert result.findings == ("the saga needed an operator, which this matrix forbids",)
     assert result.end == "COMMITTED, after an operator's retry"
 
 
-def test_an_end_that_this_fault_can_not_lead_to() -> None:
-    """S12: what goes over by itself leads no saga back."""
+def test_unexpected_final_state_is_reported() -> None:
+    """S12."""
     case = TRANSFER.case("transfer/debit/action/rejected")
     wrong = replace(case, ends=frozenset({"COMMITTED"}))
     assert TRANSFER.run(wrong).findings == ("this fault must lead to COMMITTED, and the saga is COMPENSATED",)
 
 
-def test_a_check_that_fails_in_pytests_own_way() -> None:
-    """It is told like an assertion, and the test fails with the whole story."""
-    matrix = FaultMatrix(transfer, input=RENT, world=DispleasedWorld)
+def test_pytest_fail_in_check_is_reported() -> None:
+    matrix = FaultMatrix(transfer, input=RENT, world=PytestFailWorld)
     with pytest.raises(FaultMatrixFailure, match="this is not what I meant"):
         MatrixCase(matrix, matrix.case("transfer/no-fault")).run()
 
 
-def test_a_check_that_says_nothing() -> None:
-    """Then its line speaks for it."""
+def test_error_without_message_quotes_its_source_line() -> None:
     (finding,) = FaultMatrix(transfer, input=RENT, world=SilentWorld).run("transfer/no-fault").findings
     assert finding.startswith(
-        "the author's check: LookupError: raise LookupError\ntests/integration/faults/test_judging.py:"
+        "World.check: LookupError: raise LookupError\ntests/integration/faults/test_judging.py:"
     )
 
 
-def test_the_same_seed_is_the_same_play() -> None:
-    """Chance included: pauses between attempts, and what a killed coordinator leaves behind."""
+def test_same_seed_gives_same_result() -> None:
     case = "transfer/debit/action/killed-after-effect"
     first, again, other = (TRANSFER.run(case, seed=seed) for seed in (3, 3, 4))
     assert first == replace(again, case=first.case)
     assert TRANSFER.run("transfer/debit/action/reply-lost", seed=3).timeline != other.timeline
 
 
-def test_a_case_that_can_not_go_wrong_is_told_to_the_test() -> None:
-    """So that the plugin can skip it instead of calling it good."""
-    told: list[str] = []
+def test_untriggered_fault_calls_unmet() -> None:
+    """The plugin then skips the case instead of passing it."""
+    reasons: list[str] = []
     case = replace(
         TRANSFER.case("transfer/no-fault"), troubles=TRANSFER.case("transfer/debit/lookup/reply-lost").troubles
     )
     never = replace(case, troubles=lambda: case.troubles()[:1])
-    MatrixCase(TRANSFER, never, unmet=told.append).run()
-    assert told == ["what goes wrong in transfer/no-fault never could"]
+    MatrixCase(TRANSFER, never, unmet=reasons.append).run()
+    assert reasons == ["the fault of transfer/no-fault was never triggered"]

@@ -1,4 +1,4 @@
-"""Faults at sagas of another shape than the shop's orders: what they alone can come to."""
+"""The fault matrix of the gift saga."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @pytest.mark.fault_matrix(GIFT, every=29)
 def test_a_gift_leaves_the_shop_consistent(fault_case: MatrixCase) -> None:
-    """S2 to S6, S8, S10, S12, L1 with steps side by side, one called at most once, no pivot, and a letter."""
+    """S2 to S6, S8, S10, S12, L1 with parallel steps, an at-most-once step and no pivot."""
     fault_case.run()
 
 
@@ -27,8 +27,8 @@ def test_a_gift_leaves_the_shop_consistent(fault_case: MatrixCase) -> None:
         "gift/apologise/action/request-lost-until-parked",
     ],
 )
-def test_what_once_went_wrong(name: str) -> None:
-    """L1: a letter is sent also where the saga's timeout is over; and what a lost record of such steps may lead to."""
+def test_regression_cases(name: str) -> None:
+    """L1: the notification is sent after a timeout too, and lost step results are handled."""
     result = GIFT.run(name)
     assert result.consistent, result.told()
     assert result.met

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.faults.over_grpc import play_over_grpc
+from tests.integration.faults.over_grpc import run_over_grpc
 from tests.support.faults.bank_world import TRANSFER
 from tests.support.faults.shop_world import ORDER
 
@@ -24,7 +24,7 @@ from tests.support.faults.shop_world import ORDER
     ],
 )
 async def test_a_case_holds_over_a_network(name: str) -> None:
-    """S2 to S6, S8, S10, and the author's own checks."""
-    result = await play_over_grpc(ORDER if name.startswith("order/") else TRANSFER, name)
+    """S2 to S6, S8, S10 and `World.check`."""
+    result = await run_over_grpc(ORDER if name.startswith("order/") else TRANSFER, name)
     assert result.consistent, result.told()
     assert result.met

@@ -1,4 +1,4 @@
-"""Does the fault matrix find what it is for? One planted bug after the other, and the failure that must tell of it."""
+"""The fault matrix detects and explains each planted bug."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from tests.support.faults.planted import (
 from tests.support.faults.shop_world import TEAPOT
 
 WITHOUT_BARRIER = FaultMatrix(order, input=TEAPOT, world=WithoutBarrierWorld)
-REMEMBERS_BY_HEART = FaultMatrix(order, input=TEAPOT, world=RemembersByHeartWorld)
+KEYS_IN_MEMORY = FaultMatrix(order, input=TEAPOT, world=RemembersByHeartWorld)
 REFUNDS_EACH_TIME = FaultMatrix(transfer, input=RENT, world=RefundsEachTimeWorld)
-FORGETS_WHAT_NEVER_CAME = FaultMatrix(order, input=TEAPOT, world=ForgetsWhatNeverCameWorld)
+IGNORES_NULL_COMPENSATION = FaultMatrix(order, input=TEAPOT, world=ForgetsWhatNeverCameWorld)
 MAY_REFUSE_TO_CAPTURE = FaultMatrix(order, input=TEAPOT, world=MayRefuseToCaptureWorld)
 EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWorld)
 
@@ -39,15 +39,15 @@ EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWo
             id="no-barrier",
         ),
         pytest.param(
-            REMEMBERS_BY_HEART,
+            KEYS_IN_MEMORY,
             "order/reserve/action/participant-dies-before-reply",
             "reserve, action",
-            "the participant's process dies before it replies",
+            "the participant crashes before it replies",
             "2 of reservation stand",
             id="keys-in-memory",
         ),
         pytest.param(
-            REMEMBERS_BY_HEART,
+            KEYS_IN_MEMORY,
             "order/reserve/action/duplicate-later",
             "reserve, action",
             "a copy of the request arrives after the saga's end",
@@ -63,7 +63,7 @@ EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWo
             id="refund-not-idempotent",
         ),
         pytest.param(
-            FORGETS_WHAT_NEVER_CAME,
+            IGNORES_NULL_COMPENSATION,
             "order/reserve/action/late-arrival",
             "reserve, action",
             "the first does after the saga's end",
@@ -74,7 +74,7 @@ EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWo
             MAY_REFUSE_TO_CAPTURE,
             "order/capture/action/down-until-timeout",
             "capture, action",
-            "nobody is there to be called until the saga's timeout is over",
+            "the participant is down until the saga times out",
             "L1: the saga is RUNNING and never ends",
             id="refuses-behind-the-pivot",
         ),
@@ -82,14 +82,14 @@ EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWo
             EFFECT_BEFORE_GUARD,
             "order/reserve/action/participant-dies-before-commit",
             "reserve, action",
-            "the participant's process dies",
+            "the participant crashes",
             "pieces of stock are neither free nor held",
             id="effect-before-guard",
         ),
     ],
 )
 def test_a_planted_bug_is_found(matrix: AnyMatrix, case: str, step: str, fault: str, wrong: str) -> None:
-    """The failure names the step and the fault, and says what is wrong; without a fault nothing is."""
+    """The report names the step, fault and failed check. The baseline case passes."""
     assert matrix.run(matrix.cases()[0]).consistent
     result = matrix.run(case)
     assert result.met

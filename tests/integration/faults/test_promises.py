@@ -1,19 +1,19 @@
-"""Does the fault matrix see a coordinator that breaks its promises? Made-up calls, each breaking one."""
+"""Synthetic call histories that each violate one invariant."""
 
 from __future__ import annotations
 
 from amends.testing._matrix.cases import COMMITTED, COMPENSATED
-from amends.testing._matrix.promises import Seen, SeenCall, broken
+from amends.testing._matrix.promises import History, ObservedCall, violations
 from shop.saga import order
 
 STEPS = tuple(step.name for step in order.steps)
 UNDONE = ("create_order", "reserve", "authorize")
 
 
-def calls(*made: tuple[str, str, str]) -> list[SeenCall]:
+def calls(*made: tuple[str, str, str]) -> list[ObservedCall]:
     """Calls one after the other, each given as step, direction and outcome."""
     return [
-        SeenCall(
+        ObservedCall(
             step=step,
             direction=direction,
             key=f"saga/{step}/{direction}",
@@ -26,12 +26,12 @@ def calls(*made: tuple[str, str, str]) -> list[SeenCall]:
     ]
 
 
-def committed() -> list[SeenCall]:
-    """The calls of an order that went through."""
+def committed() -> list[ObservedCall]:
+    """The calls of a committed order."""
     return calls(*((step, "action", "SUCCEEDED") for step in STEPS))
 
 
-def compensated() -> list[SeenCall]:
+def compensated() -> list[ObservedCall]:
     """The calls of an order whose shipment was refused."""
     return calls(
         *((step, "action", "SUCCEEDED") for step in UNDONE),
@@ -40,13 +40,11 @@ def compensated() -> list[SeenCall]:
     )
 
 
-def complaints(made: list[SeenCall], state: str, *, abort_accepted: bool | None = None) -> list[str]:
-    """What is broken."""
-    return broken(Seen(saga=order, calls=made, state=state, abort_accepted=abort_accepted))
+def complaints(made: list[ObservedCall], state: str, *, abort_accepted: bool | None = None) -> list[str]:
+    return violations(History(saga=order, calls=made, state=state, abort_accepted=abort_accepted))
 
 
-def test_what_is_in_order_is_not_complained_about() -> None:
-    """All of them at once."""
+def test_valid_histories_have_no_violations() -> None:
     assert complaints(committed(), COMMITTED) == []
     assert complaints(compensated(), COMPENSATED) == []
     assert complaints(compensated(), COMPENSATED, abort_accepted=True) == []
@@ -81,7 +79,7 @@ def test_committed_after_an_undo() -> None:
     assert [each for each in complaints([*committed(), *compensated()[-1:]], COMMITTED) if "was made" in each]
 
 
-def test_compensated_with_something_left() -> None:
+def test_compensated_with_an_uncompensated_step() -> None:
     """S4."""
     assert (
         "reserve may have happened"
@@ -98,7 +96,7 @@ def test_compensated_although_an_answer_never_came() -> None:
     assert "ship may have happened" in complaints(made, COMPENSATED)[0]
 
 
-def test_undone_while_an_action_is_under_way() -> None:
+def test_compensation_overlapping_an_action() -> None:
     """S5."""
     made = compensated()
     made[3].end_order = 100
@@ -112,7 +110,7 @@ def test_undone_in_the_wrong_order() -> None:
     assert [each for each in complaints(wrong, COMPENSATED) if "was undone before authorize" in each]
 
 
-def test_an_abort_that_was_accepted_and_is_not_kept() -> None:
+def test_committed_after_an_accepted_abort() -> None:
     """S10."""
     assert complaints(committed(), COMMITTED, abort_accepted=True)
     assert complaints(compensated(), COMPENSATED, abort_accepted=False)

@@ -1,4 +1,4 @@
-"""`python -m amends.testing`: how far it is, what went wrong, how to play it again, and one line of counts."""
+"""Output and exit codes of `python -m amends.testing`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SHOP, PLANTED = "tests.support.faults.shop_world:ORDER", "tests.integration.faul
 
 
 class NoWorld(ShopWorld):
-    """A world that can't be made."""
+    """Fails during setup."""
 
     async def __aenter__(self) -> Self:
         raise OSError("no place for a shop")
@@ -34,7 +34,7 @@ def test_a_consistent_case(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_an_inconsistent_case(capsys: pytest.CaptureFixture[str]) -> None:
-    """It is told in full, with the one command that plays it again with its seed."""
+    """The report includes the replay command and seed."""
     case = "order/reserve/action/reply-lost"
     assert main([PLANTED, "--case", case, "--seed", "7"]) == 1
     said = capsys.readouterr().out
@@ -43,19 +43,18 @@ def test_an_inconsistent_case(capsys: pytest.CaptureFixture[str]) -> None:
     assert said.splitlines()[-1] == "fault_matrix: sagas=1 cases=1 consistent=0"
 
 
-def test_a_case_that_can_not_go_wrong_is_named(capsys: pytest.CaptureFixture[str]) -> None:
-    """A participant without a guard has no moment before its commit: the case isn't judged, and that is said."""
+def test_untriggered_case_is_listed_as_skipped(capsys: pytest.CaptureFixture[str]) -> None:
+    """A participant without a guard never reaches the commit hook."""
     assert main([PLANTED, "--case", "order/reserve/action/participant-dies-before-commit"]) == 0
     said = capsys.readouterr().out
-    assert "1 not judged, because what goes wrong there never could: order/reserve/action/" in said
+    assert "1 skipped because the fault was never triggered: order/reserve/action/" in said
     assert said.splitlines()[-1] == "fault_matrix: sagas=1 cases=0 consistent=0"
 
 
-def test_a_world_that_can_not_be_made(capsys: pytest.CaptureFixture[str]) -> None:
-    """It is told, and counts as a case that isn't consistent; the others are played nevertheless."""
+def test_world_setup_error_fails_the_case(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["tests.integration.faults.test_runner:NOWHERE", "--case", "order/no-fault"]) == 1
     said = capsys.readouterr().out
-    assert "order/no-fault could not be played" in said
+    assert "order/no-fault could not be run" in said
     assert "no place for a shop" in said
 
 
@@ -66,11 +65,10 @@ def test_a_world_that_can_not_be_made(capsys: pytest.CaptureFixture[str]) -> Non
             [SHOP, "--case", "order/reserve/action/flood"],
             "has no case 'order/reserve/action/flood'; it has: order/reserve",
         ),
-        (["tests.support.faults.shop_world:TEAPOT"], "is no fault matrix: write MODULE:NAME"),
+        (["tests.support.faults.shop_world:TEAPOT"], "is not a FaultMatrix: expected MODULE:NAME"),
         (["tests.nowhere:ORDER"], "No module named 'tests.nowhere'"),
     ],
 )
-def test_what_can_not_be_run(arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """The error says what there is instead."""
+def test_usage_errors_exit_with_2(arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(arguments) == 2
     assert said in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""A spread of all faults at the shop's orders and the bank's transfers; `make fault-matrix` tries every one of them."""
+"""A sample of the shop and bank matrices. `make fault-matrix` runs all cases."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.fault_matrix(ORDER, every=9)
 def test_an_order_leaves_the_shop_consistent(fault_case: MatrixCase) -> None:
-    """S2 to S6, S8, S10, S12, L1, and the shop's own: all of an order stands, or nothing of it."""
+    """S2 to S6, S8, S10, S12, L1; an order is atomic."""
     fault_case.run()
 
 
 @pytest.mark.fault_matrix(TRANSFER, every=9)
-def test_a_transfer_leaves_the_money_somewhere(fault_case: MatrixCase) -> None:
-    """S2 to S6, S8, S10, S12, L1, and the banks' own: no money is gone, or there twice."""
+def test_a_transfer_conserves_money(fault_case: MatrixCase) -> None:
+    """S2 to S6, S8, S10, S12, L1."""
     fault_case.run()

@@ -1,1 +1,1 @@
-"""Rehearsals: virtual time, gRPC without a network, and the seam for faults."""
+"""Rehearsals: virtual time, in-process gRPC and fault hooks."""

@@ -1,4 +1,4 @@
-"""A run with whatever could make two runs differ (`test_same_run`)."""
+"""A run with every source of nondeterminism, for `test_same_run`."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ SAGA = side_by_side("a", "b", "c", "d")
 
 
 class Busy(Steps):
-    """Works in threads, each of which may be the first to end."""
+    """Sync handlers whose threads may finish in any order."""
 
     async def Do(self, request: DoRequest, context: Context) -> DoResponse:
-        """An action that works the first time for nothing."""
+        """Fail on the first attempt."""
         await asyncio.gather(*(asyncio.to_thread(time.sleep, 0.001) for _ in range(3)))
         async with aiosqlite.connect(":memory:") as database:
             await database.execute("create table t (x)")
@@ -50,7 +50,6 @@ class Storm(NoFault):
 
 
 async def busy() -> str:
-    """What happened."""
     storm = Storm()
     async with Rehearsal({"steps": [Busy(refuses={"d"})]}, fault=storm) as rehearsal:
         storm.rehearsal = rehearsal

@@ -1,4 +1,4 @@
-"""The saga and the participant that rehearsals play here: steps that remember what they did."""
+"""The saga and recording participant shared by the rehearsal tests."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ if TYPE_CHECKING:
 
 @dataclass
 class Steps(StepServiceServicer):
-    """Does and undoes whatever it is told to.
+    """Records its calls.
 
     Attributes:
-        refuses: the steps whose action it refuses.
-        done: the steps that it did, "-" before those that it undid.
-        seen: every call, as its handler saw it.
+        refuses: Steps whose action it rejects.
+        done: Completed steps. Compensations have a "-" prefix.
+        seen: Every call that reached a handler.
     """
 
     refuses: set[str] = field(default_factory=set[str])
@@ -70,7 +70,7 @@ class Steps(StepServiceServicer):
 
 
 def side_by_side(*names: str) -> ScenarioSaga:
-    """A saga of steps none of which waits for another."""
+    """A saga of parallel steps."""
     saga: ScenarioSaga = Saga("side-by-side", input=ScenarioInput, output=ScenarioOutput)
     for name in names:
         step = saga.step(name, Do(name=name, amount=saga.input.amount), after=())
@@ -83,7 +83,7 @@ Play: TypeAlias = "Callable[[CallSite, Callable[[], Awaitable[Answer]]], Awaitab
 
 
 class At(NoFault):
-    """Plays a fault at the first attempt of one call, "step/direction"; `rehearsal` is for the fault to use."""
+    """Injects a fault at the first attempt of the call "step/direction"."""
 
     def __init__(self, place: str, play: Play) -> None:
         self.rehearsal: Rehearsal

@@ -1,4 +1,4 @@
-"""Rehearsals of a participant under a barrier: what is in its database afterwards is what the promises say."""
+"""Rehearsals of a participant that uses the barrier."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Barred(Steps):
             return await super().Undo(request, context)
 
     async def work(self) -> list[str]:
-        """What has become true."""
+        """Return the committed work."""
         async with self._sessions() as session:
             return list(await session.scalars(select(WORK.c.what).order_by(WORK.c.id)))
 
@@ -66,7 +66,7 @@ async def database(folder: Path) -> AsyncGenerator[async_sessionmaker[AsyncSessi
     await engine.dispose()
 
 
-def test_two_copies_at_once_run_once(tmp_path: Path) -> None:
+def test_concurrent_duplicates_run_once(tmp_path: Path) -> None:
     """The second one waits for the first, and both answer the same."""
 
     async def double(site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
@@ -84,7 +84,7 @@ def test_two_copies_at_once_run_once(tmp_path: Path) -> None:
     run(main)
 
 
-def test_a_process_that_dies_before_it_commits_did_nothing(tmp_path: Path) -> None:
+def test_crash_before_commit_has_no_effect(tmp_path: Path) -> None:
     """The guard row is gone with the work, so the next attempt does it."""
 
     class Dying(NoFault):

@@ -1,4 +1,4 @@
-"""`import amends.testing`: a pytest plugin lives here, so it loads nothing that isn't asked for."""
+"""Lazy exports of `amends.testing`."""
 
 from __future__ import annotations
 
@@ -23,13 +23,12 @@ import amends.testing
 try:
     amends.testing.Rehearsal
 except ModuleNotFoundError as error:
-    sys.exit(0 if "pip install 'amends[coordinator]'" in str(error) else str(error))
+    sys.exit(0 if 'pip install ".[coordinator]"' in str(error) else str(error))
 sys.exit("it was there")
 """
 
 
-def test_the_names_are_what_type_checkers_see() -> None:
-    """Each name is the very object of the module that the checkers read it from; none is missing, none is more."""
+def test_runtime_exports_match_type_checking_imports() -> None:
     tree = ast.parse(Path(testing.__file__).read_text("utf-8"))
     block = next(node for node in tree.body if isinstance(node, ast.If))
     imports = [node for node in block.body if isinstance(node, ast.ImportFrom) and node.module != "types"]
@@ -41,12 +40,11 @@ def test_the_names_are_what_type_checkers_see() -> None:
 
 
 def test_a_run_without_rehearsals_loads_no_coordinator() -> None:
-    """Every pytest run of everybody who has amends loads the plugin."""
+    """pytest loads the plugin wherever amends is installed."""
     done = subprocess.run([sys.executable, "-c", LIGHT], check=False, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
 
-def test_a_missing_extra_is_told() -> None:
-    """In a sentence that says what to install."""
+def test_missing_extra_error_names_the_install_command() -> None:
     done = subprocess.run([sys.executable, "-c", WITHOUT_THE_EXTRA], check=False, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

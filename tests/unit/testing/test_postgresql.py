@@ -1,4 +1,4 @@
-"""Virtual time stands still while PostgreSQL works, whose driver watches its socket itself."""
+"""Virtual time with a driver that watches its own socket."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from amends.testing import run
 
 
-def test_time_stands_still_while_postgresql_works(postgres_database: str) -> None:
-    """No timeout of a handler is over because its database took its time."""
+def test_clock_pauses_during_postgresql_queries(postgres_database: str) -> None:
 
     async def main() -> float:
         engine = create_async_engine(make_url(postgres_database).set(drivername="postgresql+psycopg"))

@@ -1,4 +1,4 @@
-"""A rehearsal: a real coordinator on virtual time, and servicers that can't tell it from a network."""
+"""Running sagas with `Rehearsal`."""
 
 from __future__ import annotations
 
@@ -51,7 +51,6 @@ def with_a_pivot() -> ScenarioSaga:
 
 
 def test_a_saga_commits() -> None:
-    """The end comes with the saga's own types, at once."""
     servicer = Steps()
 
     async def main() -> None:
@@ -106,7 +105,7 @@ def test_handlers_get_what_a_coordinator_sends() -> None:
 
 
 def test_time_passes_between_attempts_only() -> None:
-    """Back-off is waited for in virtual time; `TryLater` and other failures are read as everywhere."""
+    """Backoff uses virtual time."""
     answers: list[BaseException | None] = [TryLater("not now", timedelta(seconds=3)), RuntimeError("a fault"), None]
 
     class Failing(Steps):
@@ -128,8 +127,7 @@ def test_time_passes_between_attempts_only() -> None:
     assert [step.attempt for step in servicer.seen] == [3]
 
 
-def test_plain_handlers_run_in_threads() -> None:
-    """A servicer that isn't asynchronous is rehearsed as it is, and time waits for it."""
+def test_sync_handlers_run_in_threads() -> None:
 
     class Plain(Steps):
         def Do(self, request: DoRequest, context: Context) -> DoResponse:  # type: ignore[override]  # pyright: ignore[reportIncompatibleMethodOverride] - a plain one
@@ -149,8 +147,7 @@ def test_plain_handlers_run_in_threads() -> None:
     assert threading.current_thread().name not in servicer.done
 
 
-def test_a_handler_that_is_too_slow_is_cancelled_at_its_deadline() -> None:
-    """What a handler sleeps is virtual time, and its call ends at the deadline as over a network."""
+def test_slow_handler_is_cancelled_at_its_deadline() -> None:
     cancelled: list[float] = []
 
     class Slow(Steps):
@@ -172,8 +169,7 @@ def test_a_handler_that_is_too_slow_is_cancelled_at_its_deadline() -> None:
     assert cancelled == [2.0]
 
 
-def test_a_handler_that_never_ends_is_told_with_its_line() -> None:
-    """What waits for something outside that never comes would keep time from moving for ever."""
+def test_stuck_handler_is_reported_with_its_line() -> None:
 
     class Endless(Steps):
         async def Do(self, request: DoRequest, context: Context) -> DoResponse:
@@ -194,8 +190,7 @@ def test_a_handler_that_never_ends_is_told_with_its_line() -> None:
         run(main, patience_s=0.3)
 
 
-def test_an_operator_retries_what_waits_for_a_person() -> None:
-    """A compensation that is refused until a person is called ends the run; retried, the saga ends."""
+def test_retry_finishes_a_failed_compensation() -> None:
     refusing = {"a"}
 
     class Stubborn(Steps):
@@ -222,8 +217,7 @@ def test_an_operator_retries_what_waits_for_a_person() -> None:
     assert servicer.done == ["a", "-a"]
 
 
-def test_a_running_saga_that_waits_for_a_person_is_told() -> None:
-    """Behind the point of no return nothing is given up: who rehearses hears that nothing goes on, and resolves it."""
+def test_parked_saga_raises_and_can_be_resolved() -> None:
 
     class Refusing(Steps):
         async def Do(self, request: DoRequest, context: Context) -> DoResponse:
@@ -233,7 +227,7 @@ def test_a_running_saga_that_waits_for_a_person_is_told() -> None:
 
     async def main() -> None:
         async with Rehearsal({"steps": [Refusing()]}) as rehearsal:
-            with pytest.raises(StandsStillError, match="waits for a person: c REFUSED") as told:
+            with pytest.raises(StandsStillError, match="needs an operator: c REFUSED") as told:
                 await rehearsal.run(with_a_pivot(), INPUT, saga_id="s-1")
             (letter,) = told.value.saga.dead_letters
             await rehearsal.resolve(
@@ -245,8 +239,7 @@ def test_a_running_saga_that_waits_for_a_person_is_told() -> None:
     run(main)
 
 
-def test_the_client_is_the_sdks_own() -> None:
-    """Start, wait, get, watch, list and abort, with their errors; what it waits is virtual time."""
+def test_client_supports_the_sdk_operations() -> None:
 
     class Waiting(Steps):
         async def Do(self, request: DoRequest, context: Context) -> DoResponse:
@@ -279,8 +272,7 @@ def test_the_client_is_the_sdks_own() -> None:
     assert servicer.done == ["a", "-a", "a", "b", "c"]
 
 
-def test_registration_finds_the_same_faults() -> None:
-    """A definition is checked as everywhere."""
+def test_definitions_are_validated() -> None:
 
     async def main() -> None:
         async with Rehearsal({"steps": [Steps()]}) as rehearsal:
@@ -290,8 +282,7 @@ def test_registration_finds_the_same_faults() -> None:
     run(main)
 
 
-def test_a_method_that_nobody_serves_is_not_sent() -> None:
-    """A participant that was forgotten is told of in the timeline, and the saga ends with its timeout."""
+def test_missing_participant_appears_in_the_timeline() -> None:
 
     async def main() -> str:
         async with Rehearsal({}) as rehearsal:
@@ -303,8 +294,7 @@ def test_a_method_that_nobody_serves_is_not_sent() -> None:
     assert "no participant" in run(main)
 
 
-def test_what_cannot_be_served_is_refused() -> None:
-    """As `ParticipantServer.add` refuses it."""
+def test_invalid_servicer_is_rejected() -> None:
 
     async def main() -> None:
         with pytest.raises(InvalidParticipantError, match="is a class"):
@@ -314,6 +304,5 @@ def test_what_cannot_be_served_is_refused() -> None:
 
 
 async def test_a_rehearsal_needs_virtual_time() -> None:
-    """On an ordinary loop it would wait for real."""
     with pytest.raises(WrongLoopError, match=r"amends\.testing\.run\(\)"):
         Rehearsal({"steps": [Steps()]})

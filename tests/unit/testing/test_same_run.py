@@ -22,9 +22,7 @@ print(timeline(int(sys.argv[1])))
 
 
 def timeline(seed: int) -> str:
-    """What happens in a run with whatever could make two of them differ: steps side by side whose handlers work in
-    threads, back-off with its random part, ids, a killed coordinator, and calls that are delivered twice.
-    """
+    """Run parallel sync handlers with jitter, generated IDs, a coordinator crash and duplicate calls."""
     from amends.testing import run
     from tests.unit.testing.busy_run import busy
 
@@ -32,7 +30,7 @@ def timeline(seed: int) -> str:
 
 
 def in_a_process(seed: int, *, hash_seed: int) -> str:
-    """The same in a process of its own, whose sets have another order."""
+    """Repeat the run in a subprocess with a different set order."""
     done = subprocess.run(
         [sys.executable, "-c", RUN, str(seed)],
         check=True,
@@ -46,7 +44,6 @@ def in_a_process(seed: int, *, hash_seed: int) -> str:
 
 
 def test_the_same_seed_makes_the_same_run() -> None:
-    """Here and elsewhere; another seed makes another one."""
     first = timeline(7)
     assert first.count("reply") > 20
     assert timeline(7) == first == in_a_process(7, hash_seed=1)

@@ -1,4 +1,4 @@
-"""The seam for faults: around every call, around every write, and in the participant just before it commits."""
+"""Fault hooks for calls, ledger writes and participant commits."""
 
 from __future__ import annotations
 
@@ -57,8 +57,7 @@ async def rehearsed(servicer: Steps, fault: NoFault, saga: ScenarioSaga) -> tupl
     return rehearsal, end
 
 
-def test_a_site_says_which_call_it_is() -> None:
-    """Everything that a fault chooses by."""
+def test_call_site_identifies_the_call() -> None:
     sites: list[CallSite] = []
 
     class Watching(NoFault):
@@ -84,8 +83,7 @@ def test_a_site_says_which_call_it_is() -> None:
     ]
 
 
-def test_a_request_that_is_lost() -> None:
-    """`send` is never awaited: the handler never hears of it, and the coordinator repeats the call."""
+def test_lost_request_is_retried() -> None:
     servicer = Steps()
 
     async def lose(site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
@@ -99,8 +97,8 @@ def test_a_request_that_is_lost() -> None:
     assert [step.attempt for step in servicer.seen] == [2]
 
 
-def test_a_reply_that_is_lost() -> None:
-    """The work is done and the coordinator doesn't know: the same key comes again (S2)."""
+def test_lost_reply_is_retried_with_the_same_key() -> None:
+    """S2."""
     servicer = Steps()
 
     async def lose(site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
@@ -114,8 +112,7 @@ def test_a_reply_that_is_lost() -> None:
     assert [(step.key, step.attempt) for step in servicer.seen] == [("s-1/a/action", 1), ("s-1/a/action", 2)]
 
 
-def test_a_request_that_is_delivered_twice() -> None:
-    """`send` is awaited twice, one after the other or side by side: both copies are one attempt."""
+def test_duplicate_requests_share_one_attempt() -> None:
     servicer = Steps()
 
     async def double(site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
@@ -131,8 +128,8 @@ def test_a_request_that_is_delivered_twice() -> None:
     assert [step.attempt for step in servicer.seen] == [1, 1, 1]
 
 
-def test_a_request_that_arrives_when_everything_is_over() -> None:
-    """`send` in a task of `later`: the handler has all of its time, and nobody hears the answer."""
+def test_request_can_arrive_after_the_saga_ends() -> None:
+    """The handler gets its full timeout, and its reply is discarded."""
     servicer, remaining = Steps(refuses={"b"}), list[float | None]()
 
     class Watching(Steps):
@@ -161,8 +158,8 @@ def test_a_request_that_arrives_when_everything_is_over() -> None:
     assert remaining == [2.0, 2.0, 2.0]
 
 
-def test_an_answer_that_is_replaced() -> None:
-    """What the fault returns is what the coordinator hears; the timeline shows both."""
+def test_fault_can_replace_the_answer() -> None:
+    """The timeline shows both answers."""
 
     async def ask_to_abort(site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
         return replace(await send(), abort_reason="no more")
@@ -176,8 +173,7 @@ def test_an_answer_that_is_replaced() -> None:
     run(main)
 
 
-def test_a_call_that_is_held_back_ends_at_its_deadline() -> None:
-    """The coordinator waits no longer for a fault than for a network."""
+def test_delayed_call_ends_at_its_deadline() -> None:
 
     async def hold_back(site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
         await asyncio.sleep(60)
@@ -234,12 +230,10 @@ def records(step: str) -> Callable[[WriteSite], bool]:
         pytest.param(records("b"), False, ["a1", "b1"], id="after-the-record"),
     ],
 )
-def test_a_coordinator_that_is_killed_around_a_write(
+def test_crash_around_a_write(
     when: Callable[[WriteSite], bool], before: bool, attempts: list[str]
 ) -> None:
-    """S1, S2, S7: a killed one writes nothing more; the next one takes the saga up from what is durable, after the
-    lease.
-    """
+    """S1, S2, S7: a killed coordinator stops writing, and its replacement resumes from durable state."""
     servicer = Steps()
 
     async def main() -> None:
@@ -259,8 +253,7 @@ def test_a_coordinator_that_is_killed_around_a_write(
 
 
 @pytest.mark.parametrize(("orphans", "done"), [(Orphans.CANCELLED, ["a"]), (Orphans.RUN_ON, ["a", "a"])])
-def test_what_a_killed_coordinator_has_called(orphans: Orphans, done: list[str]) -> None:
-    """Its handlers are cancelled, since their connection breaks, or run to their end, since they don't hear of it."""
+def test_orphaned_handlers_are_cancelled_or_run_on(orphans: Orphans, done: list[str]) -> None:
 
     class Slow(Steps):
         async def Do(self, request: DoRequest, context: Context) -> DoResponse:
@@ -284,8 +277,8 @@ def test_what_a_killed_coordinator_has_called(orphans: Orphans, done: list[str])
     assert servicer.done == done
 
 
-def test_a_fault_with_a_fault_is_told() -> None:
-    """What a fault raises by mistake is no answer of a participant, and nobody takes it for one."""
+def test_exception_in_a_fault_is_reported() -> None:
+    """It must not be mistaken for a participant's answer."""
 
     async def slip(site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
         raise LookupError("a slip of the author's")
@@ -297,8 +290,7 @@ def test_a_fault_with_a_fault_is_told() -> None:
         run(main)
 
 
-def test_a_coordinator_that_does_not_come_back_is_told() -> None:
-    """Whoever waits for a saga hears at once that nothing will ever happen to it."""
+def test_failed_coordinator_restart_is_reported() -> None:
 
     async def main() -> None:
         async with Rehearsal({"steps": [Steps()]}) as rehearsal:
@@ -311,13 +303,13 @@ def test_a_coordinator_that_does_not_come_back_is_told() -> None:
         run(main)
 
 
-def test_a_client_lives_through_the_death_of_its_coordinator() -> None:
-    """While there is none its calls are repeated, as over a network, and no saga is begun twice (S9)."""
+def test_client_survives_a_coordinator_crash() -> None:
+    """S9: the client retries without starting the saga twice."""
 
     async def main() -> None:
         async with Rehearsal({"steps": [Steps()]}) as rehearsal:
             rehearsal.kill(restart_after=timedelta(seconds=3))
-            rehearsal.kill()  # there is none any more
+            rehearsal.kill()  # no-op: already killed
             handle = await rehearsal.client.start(steps("a"), INPUT, saga_id="s-1")
             assert isinstance(await handle.wait(), Committed)
             assert 3 < asyncio.get_running_loop().time() < 8
@@ -326,7 +318,7 @@ def test_a_client_lives_through_the_death_of_its_coordinator() -> None:
 
 
 class Holding(Steps):
-    """Its first call holds something of its process until it is cancelled, and takes a moment to let go of it."""
+    """Its first call holds a resource until cancelled, then releases it slowly."""
 
     held = False
 
@@ -349,10 +341,8 @@ class Holding(Steps):
         return DoResponse(effect_id="e-1")
 
 
-def test_a_process_begins_when_the_one_before_it_has_ended() -> None:
-    """L1: what a dead process had locked is free when the next one starts, as it is where processes are real; a world
-    that opens its database then would wait on the loop for a handler that needs the loop.
-    """
+def test_restart_waits_for_old_handlers() -> None:
+    """L1: otherwise a world that opens its database would block the loop on a lock held by an old handler."""
     began_with: list[bool] = []
 
     def processes() -> dict[str, list[Steps]]:
@@ -371,7 +361,7 @@ def test_a_process_begins_when_the_one_before_it_has_ended() -> None:
 
 
 class Guarding(Steps):
-    """Guards its actions as the barrier does, without a database: what is true is in `done`."""
+    """An in-memory stand-in for the barrier. Committed work is in `done`."""
 
     async def Do(self, request: DoRequest, context: Context) -> DoResponse:
         """An action."""
@@ -398,8 +388,7 @@ class Work:
         self._servicer.done.append(f"{self._name} rolled back")
 
 
-def test_a_participant_that_dies_before_it_commits() -> None:
-    """Nothing of what the handler did becomes true, the coordinator gets no answer, and repeats the call."""
+def test_crash_before_commit_is_retried() -> None:
     servicer = Guarding()
 
     class Dying(NoFault):
@@ -418,8 +407,7 @@ def test_a_participant_that_dies_before_it_commits() -> None:
     assert servicer.done == ["a rolled back", "a"]
 
 
-def test_a_process_that_dies_takes_everything_with_it() -> None:
-    """Whatever else it was doing ends, too, and so does what it had in memory; another process is there at once."""
+def test_crash_cancels_other_calls_and_resets_memory() -> None:
     cancelled: list[str] = []
 
     class Waiting(Guarding):

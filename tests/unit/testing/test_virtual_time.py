@@ -1,4 +1,4 @@
-"""Virtual time: it stands still while something really goes on, and jumps when nothing does."""
+"""The virtual clock pauses during external work and otherwise jumps to the next timer."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ def now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-def test_time_jumps_where_only_timers_are_left() -> None:
-    """A day passes at once, and every timer has its own moment, exactly."""
+def test_clock_jumps_exactly_to_each_timer() -> None:
     seen: list[float] = []
 
     async def tick() -> None:
@@ -42,7 +41,7 @@ def test_time_jumps_where_only_timers_are_left() -> None:
     assert time.monotonic() - began_s < 5
 
 
-def test_time_stands_still_while_a_thread_works() -> None:
+def test_clock_pauses_for_threads() -> None:
     """Nothing times out because a machine is slow."""
     go = threading.Event()
 
@@ -60,8 +59,7 @@ def test_time_stands_still_while_a_thread_works() -> None:
     assert run(main) == 0
 
 
-def test_time_stands_still_while_a_database_works() -> None:
-    """A driver with a thread of its own is work outside the loop, whoever waits for it."""
+def test_clock_pauses_for_threaded_database_drivers() -> None:
 
     async def main() -> float:
         async with aiosqlite.connect(":memory:") as database, asyncio.timeout(0.001):
@@ -72,8 +70,7 @@ def test_time_stands_still_while_a_database_works() -> None:
     assert run(main) == 0
 
 
-def test_time_stands_still_while_a_socket_is_waited_for() -> None:
-    """The same of what comes over a network, and of a driver that watches its socket itself."""
+def test_clock_pauses_for_sockets() -> None:
 
     async def main() -> float:
         loop = asyncio.get_running_loop()
@@ -104,8 +101,7 @@ def test_time_stands_still_while_a_socket_is_waited_for() -> None:
     assert run(main) == 0
 
 
-def test_time_moves_while_something_is_held() -> None:
-    """What a fault keeps waiting keeps nobody else waiting."""
+def test_clock_advances_inside_held() -> None:
     go = threading.Event()
 
     async def hold() -> None:
@@ -122,8 +118,7 @@ def test_time_moves_while_something_is_held() -> None:
     assert run(main) == 60
 
 
-def test_turns_come_one_after_the_other_when_nothing_goes_on() -> None:
-    """Whoever asks for a turn gets it before time moves, and only once what the one before does outside has ended."""
+def test_turns_run_in_order_after_external_work() -> None:
     told: list[str] = []
 
     async def take(name: str) -> None:
@@ -142,8 +137,7 @@ def test_turns_come_one_after_the_other_when_nothing_goes_on() -> None:
     assert told == ["a begins", "a ends", "b begins", "b ends"]
 
 
-def test_what_never_ends_is_told_with_its_place() -> None:
-    """A run is bounded in real time: a handler that never ends says where it stands."""
+def test_stuck_task_is_reported_with_its_location() -> None:
 
     async def never_ends() -> None:
         await asyncio.get_running_loop().create_future()
@@ -157,8 +151,7 @@ def test_what_never_ends_is_told_with_its_place() -> None:
         run(main, patience_s=0.05)
 
 
-def test_a_thread_that_never_ends_is_told_once() -> None:
-    """What is cleaned up afterwards can't end either, and hides nothing of what was told first."""
+def test_stuck_cleanup_does_not_hide_the_first_error() -> None:
     go = threading.Event()
 
     async def main() -> None:
@@ -171,40 +164,36 @@ def test_a_thread_that_never_ends_is_told_once() -> None:
         go.set()
 
 
-def test_what_spins_is_told() -> None:
-    """The same of a loop that never lets time move."""
+def test_busy_loop_is_reported() -> None:
 
     async def main() -> None:
         while True:  # noqa: ASYNC110 - the planted fault
             await asyncio.sleep(0)
 
-    with pytest.raises(StuckError, match="stood still"):
+    with pytest.raises(StuckError, match="was paused"):
         run(main, patience_s=0.05)
 
 
-def test_what_waits_for_nothing_is_told() -> None:
-    """Nobody will ever set this event, and no timer is left."""
+def test_deadlock_is_reported() -> None:
 
     async def main() -> None:
         await asyncio.Event().wait()
 
-    with pytest.raises(StuckError, match="nothing will ever happen any more"):
+    with pytest.raises(StuckError, match="deadlock"):
         run(main)
 
 
-def test_what_waits_for_ever_is_told() -> None:
-    """Virtual time is bounded, too: a day of heartbeats would not end by itself."""
+def test_virtual_duration_is_limited() -> None:
 
     async def main() -> None:
         while True:  # noqa: ASYNC110 - the same
             await asyncio.sleep(3_600)
 
-    with pytest.raises(StuckError, match=r"more than 1 day, 0:00:00 of virtual time"):
+    with pytest.raises(StuckError, match=r"exceeded 1 day, 0:00:00 of virtual time"):
         run(main, longest=timedelta(days=1))
 
 
-def test_a_run_is_the_same_each_time() -> None:
-    """Chance comes from the seed, and the caller's own is left as it was."""
+def test_random_is_seeded_and_restored() -> None:
 
     async def main() -> float:
         return random.random()
@@ -216,11 +205,20 @@ def test_a_run_is_the_same_each_time() -> None:
     assert random.random() == expected
 
 
-async def test_a_run_needs_a_loop_of_its_own() -> None:
-    """An `async def` test runs on a loop already, and is told what to do instead."""
+async def test_run_rejects_a_running_loop() -> None:
 
     async def main() -> None:
         """Never runs."""
 
-    with pytest.raises(WrongLoopError, match="write the test as a plain function"):
+    with pytest.raises(WrongLoopError, match="write the test as a sync function"):
         run(main)
+
+
+def test_stuck_error_reports_the_configured_patience(monkeypatch):
+    monkeypatch.setattr("amends.testing._runtime.virtual_time.CLEAN_UP_S", 0.02)
+
+    async def main():
+        await asyncio.get_running_loop().create_future()
+
+    with pytest.raises(StuckError, match=r"0\.05 real seconds"):
+        run(main, patience_s=0.05)

@@ -1,9 +1,4 @@
-"""What can go wrong with a call: each trouble by itself.
-
-A trouble stands at one call of one step and strikes there once, or until it is lifted. It may keep the request from
-arriving, lose or replace the answer, let a copy arrive, end the coordinator before or after one of its writes, or end
-the participant before it commits. What it holds back arrives when the matrix says so: after the saga's end.
-"""
+"""Fault injectors. Each targets one call of one step and fires once, or until it is lifted."""
 
 from __future__ import annotations
 
@@ -12,7 +7,6 @@ from abc import ABC, abstractmethod
 from enum import Enum
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
-from amends.testing._runtime import answers
 from amends.testing._runtime.in_process_context import ProcessDied
 
 if TYPE_CHECKING:
@@ -27,8 +21,8 @@ if TYPE_CHECKING:
 ACTION, COMPENSATION, LOOKUP = "action", "compensation", "lookup"
 
 
-class Scene(Protocol):
-    """What a trouble can do beside answering a call."""
+class Controls(Protocol):
+    """Actions available to an injector besides changing a call's answer."""
 
     @property
     def deadline_s(self) -> float:
@@ -41,7 +35,7 @@ class Scene(Protocol):
         ...
 
     async def kill(self) -> NoReturn:
-        """End this incarnation of the coordinator, and whoever calls this with it; another one takes over."""
+        """Kill the coordinator, including the calling task. A replacement takes over."""
         ...
 
     async def abort(self) -> None:
@@ -49,244 +43,233 @@ class Scene(Protocol):
         ...
 
     def abort_soon(self) -> None:
-        """The same, as soon as whoever calls this has gone on."""
+        """Abort the saga in a background task."""
         ...
 
     async def restart(self, participant: str) -> None:
-        """End a participant's process and begin another one: what it had in memory is gone."""
+        """Restart a participant, discarding its in-memory state."""
         ...
 
     def keep(self, send: Send) -> None:
-        """Keep a request on its way until after the saga's end."""
+        """Delay a request until after the saga ends."""
         ...
 
     async def arrive(self) -> None:
-        """Let what was kept arrive now, one after the other."""
+        """Deliver the delayed requests now, in order."""
         ...
 
 
-class Trouble:
-    """One thing that goes wrong at one call of one step. This one lets everything pass.
+class Injector:
+    """Base class of injectors. Its hooks do nothing.
 
     Args:
-        step: the step's name.
-        direction: which of its calls.
-        for_good: whether it strikes until it is lifted; else only once.
+        step: The step's name.
+        direction: The call to target.
+        persistent: Whether to fire until lifted instead of once.
     """
 
-    def __init__(self, step: str, direction: str = ACTION, *, for_good: bool = False) -> None:
+    def __init__(self, step: str, direction: str = ACTION, *, persistent: bool = False) -> None:
         self.at = (step, direction)
-        self.for_good = for_good
-        self.strike_count = 0
+        self.persistent = persistent
+        self.fire_count = 0
         self.lifted = False
 
-    def strikes(self, step: str, direction: str) -> bool:
-        """Whether it strikes here and now; that is counted."""
-        if (step, direction) != self.at or self.lifted or (self.strike_count and not self.for_good):
+    def fires(self, step: str, direction: str) -> bool:
+        """Return whether the injector fires at this call, and count it if so."""
+        if (step, direction) != self.at or self.lifted or (self.fire_count and not self.persistent):
             return False
-        self.strike_count += 1
+        self.fire_count += 1
         return True
 
-    async def call(self, scene: Scene, site: CallSite, send: Send) -> Answer | None:
-        """Around a call of any step; None where it leaves the call alone."""
+    async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
+        """Wrap a call of any step. Return None to leave the call unchanged."""
         return None
 
-    async def before_write(self, scene: Scene, site: WriteSite) -> None:
-        """Before a write of the ledger."""
+    async def before_write(self, controls: Controls, site: WriteSite) -> None:
+        """Run before a ledger write."""
 
-    async def after_write(self, scene: Scene, site: WriteSite) -> None:
-        """After it."""
+    async def after_write(self, controls: Controls, site: WriteSite) -> None:
+        """Run after a ledger write."""
 
     def before_commit(self, site: CallSite) -> None:
         """In the participant, just before a guard commits."""
 
 
-class _AtCalls(Trouble, ABC):
-    """A trouble with calls only."""
+class _CallInjector(Injector, ABC):
 
-    async def call(self, scene: Scene, site: CallSite, send: Send) -> Answer | None:
-        return await self.strike(scene, site, send) if self.strikes(site.step, site.direction) else None
+    async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
+        return await self.inject(controls, site, send) if self.fires(site.step, site.direction) else None
 
     @abstractmethod
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        """What it makes of the call."""
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        """Inject the fault and return the answer that the coordinator sees."""
 
 
-class RequestLost(_AtCalls):
-    """The request never arrives, and nobody is told so."""
+class RequestLost(_CallInjector):
+    """The request never arrives, and its outcome is unknown."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        return answers.lost("the connection broke before the request arrived")
-
-
-class RequestLate(_AtCalls):
-    """The first request arrives after everything; all others never do."""
-
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        if self.strike_count == 1:
-            scene.keep(send)
-        return answers.lost("the network holds the request back")
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        return _lost("the connection broke before the request arrived")
 
 
-class RequestLateOnce(_AtCalls):
-    """The first request arrives after everything; the others arrive as they should."""
+class RequestLate(_CallInjector):
+    """The first request arrives after the saga ends. If `persistent`, later requests are lost."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        scene.keep(send)
-        return answers.lost("the network holds the request back")
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        if self.fire_count == 1:
+            controls.keep(send)
+        return _lost("the network holds the request back")
 
 
-class ArrivesBesideUndo(_AtCalls):
-    """What was kept arrives at the same moment as the call that this stands at."""
+class ArrivesBesideUndo(_CallInjector):
+    """Delayed requests arrive concurrently with the targeted call."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        answer, _ = await asyncio.gather(send(), scene.arrive())
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        answer, _ = await asyncio.gather(send(), controls.arrive())
         return answer
 
 
-class NotSent(_AtCalls):
-    """Nobody is there to be called, for `down_s` seconds or (0) until the saga's deadline is over."""
+class NotSent(_CallInjector):
+    """The participant is down for `down_s` seconds or, if that is 0, until the saga times out."""
 
     def __init__(self, step: str, direction: str = ACTION, *, down_s: float = 0.0) -> None:
-        super().__init__(step, direction, for_good=True)
+        super().__init__(step, direction, persistent=True)
         self._down_s = down_s
         self._until_s: float | None = None
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         now_s = asyncio.get_running_loop().time()
         if self._until_s is None:
-            self._until_s = now_s + self._down_s if self._down_s else scene.deadline_s + 1.0
-        return answers.not_sent("the participant is down") if now_s < self._until_s else await send()
+            self._until_s = now_s + self._down_s if self._down_s else controls.deadline_s + 1.0
+        return _not_sent("the participant is down") if now_s < self._until_s else await send()
 
 
-class Refused(_AtCalls):
-    """The participant says no, and does nothing."""
+class Refused(_CallInjector):
+    """The participant rejects the request without any effect."""
 
-    def __init__(self, step: str, direction: str = ACTION, *, sealed: bool = False, for_good: bool = False) -> None:
-        super().__init__(step, direction, for_good=for_good)
+    def __init__(self, step: str, direction: str = ACTION, *, sealed: bool = False, persistent: bool = False) -> None:
+        super().__init__(step, direction, persistent=persistent)
         self._sealed = sealed
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        return answers.refused("the fault matrix says no", sealed=self._sealed)
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        return _refused("rejected by the fault matrix", sealed=self._sealed)
 
 
-class ReplyLost(_AtCalls):
+class ReplyLost(_CallInjector):
     """The participant does its work, and its reply is lost."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         await send()
-        return answers.lost("the connection broke before the reply arrived")
+        return _lost("the connection broke before the reply arrived")
 
 
-class DiesBeforeReply(_AtCalls):
-    """The participant does its work, for good, and its process dies before it has replied."""
+class DiesBeforeReply(_CallInjector):
+    """The participant commits its work and crashes before it replies."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         await send()
-        await scene.restart(site.participant)
-        return answers.lost("the participant's process died before its reply had left")
+        await controls.restart(site.participant)
+        return _lost("the participant crashed before it replied")
 
 
-class ReplyLate(_AtCalls):
-    """The participant does its work, and its reply comes when the call's deadline is over."""
+class ReplyLate(_CallInjector):
+    """The participant does its work and replies after the call's deadline."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         await send()
-        await asyncio.sleep(scene.too_late_s)
-        return answers.lost("the reply came too late", code="DEADLINE_EXCEEDED")
+        await asyncio.sleep(controls.too_late_s)
+        return _lost("the reply came too late", code="DEADLINE_EXCEEDED")
 
 
-class LostThenRefused(_AtCalls):
-    """The participant does its work, the reply is lost, and the second attempt is answered with a no."""
+class LostThenRefused(_CallInjector):
+    """The participant does its work, the reply is lost, and the second attempt is rejected."""
 
     def __init__(self, step: str, direction: str = ACTION) -> None:
-        super().__init__(step, direction, for_good=True)
+        super().__init__(step, direction, persistent=True)
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        if self.strike_count == 2:
-            return answers.refused("the fault matrix says no", sealed=False)
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        if self.fire_count == 2:
+            return _refused("rejected by the fault matrix", sealed=False)
         answer = await send()
-        return answers.lost("the connection broke before the reply arrived") if self.strike_count == 1 else answer
+        return _lost("the connection broke before the reply arrived") if self.fire_count == 1 else answer
 
 
-class DuplicateAtOnce(_AtCalls):
+class DuplicateAtOnce(_CallInjector):
     """Two copies of the request arrive at the same moment; the first answer counts."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         first, _ = await asyncio.gather(send(), send())
         return first
 
 
-class DuplicateLater(_AtCalls):
+class DuplicateLater(_CallInjector):
     """A copy of the request arrives after the saga's end."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        scene.keep(send)
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        controls.keep(send)
         return await send()
 
 
-class GarbageReply(_AtCalls):
-    """The participant does its work, and what arrives of its reply can't be read."""
+class GarbageReply(_CallInjector):
+    """The participant does its work, and its reply cannot be parsed."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         await send()
-        return answers.garbage()
+        return _garbage()
 
 
-class SoftAbort(_AtCalls):
+class SoftAbort(_CallInjector):
     """The participant does its work and asks for the saga to be rolled back."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        return answers.with_abort(await send(), "the fault matrix asks for it")
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        return _with_abort(await send(), "requested by the fault matrix")
 
 
-class AbortBefore(_AtCalls):
-    """Somebody aborts the saga just before the request arrives."""
+class AbortBefore(_CallInjector):
+    """A client aborts the saga just before the request arrives."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        await scene.abort()
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        await controls.abort()
         return await send()
 
 
-class AbortDuring(_AtCalls):
-    """Somebody aborts the saga when the work is done and the reply is on its way."""
+class AbortDuring(_CallInjector):
+    """A client aborts the saga while the reply is in transit."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         answer = await send()
-        await scene.abort()
+        await controls.abort()
         return answer
 
 
-class TimeoutDuring(_AtCalls):
-    """The participant is down until just before the saga's deadline; then its work is done, and no reply comes before
-    the deadline is over.
-    """
+class TimeoutDuring(_CallInjector):
+    """The participant recovers just before the saga's deadline, does its work, and replies after the deadline."""
 
     MARGIN_S = 6.0
-    """Longer than the longest pause between two attempts before the point of no return."""
+    """Longer than the maximum backoff before the point of no return."""
 
     def __init__(self, step: str, direction: str = ACTION) -> None:
-        super().__init__(step, direction, for_good=True)
+        super().__init__(step, direction, persistent=True)
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
-        left_s = scene.deadline_s - asyncio.get_running_loop().time()
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        left_s = controls.deadline_s - asyncio.get_running_loop().time()
         if left_s > self.MARGIN_S:
-            return answers.not_sent("the participant is down")
+            return _not_sent("the participant is down")
         answer = await send()
         await asyncio.sleep(max(0.0, left_s + 1.0))
         return answer
 
 
-class KilledAfterEffect(_AtCalls):
+class KilledAfterEffect(_CallInjector):
     """The coordinator is killed when the work is done and the reply is on its way."""
 
-    async def strike(self, scene: Scene, site: CallSite, send: Send) -> Answer:
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         await send()
-        return await scene.kill()
+        return await controls.kill()
 
 
-class Moment(Enum):
-    """Where, about a write of the ledger, something happens to the coordinator."""
+class WritePoint(Enum):
+    """A point just before or after a ledger write."""
 
     BEFORE_INTENT = "before the write that announces the call"
     AFTER_INTENT = "after the write that announces the call"
@@ -294,57 +277,56 @@ class Moment(Enum):
     AFTER_RECORD = "after the write that records the answer"
 
 
-_ANNOUNCED = frozenset({Moment.BEFORE_INTENT, Moment.AFTER_INTENT})
-_BEFORE = frozenset({Moment.BEFORE_INTENT, Moment.BEFORE_RECORD})
+_ANNOUNCED = frozenset({WritePoint.BEFORE_INTENT, WritePoint.AFTER_INTENT})
+_BEFORE = frozenset({WritePoint.BEFORE_INTENT, WritePoint.BEFORE_RECORD})
 
 
-class _AtWrites(Trouble, ABC):
-    """A trouble with a write about one call."""
+class _WriteInjector(Injector, ABC):
 
-    def __init__(self, step: str, direction: str = ACTION, *, moment: Moment) -> None:
+    def __init__(self, step: str, direction: str = ACTION, *, moment: WritePoint) -> None:
         super().__init__(step, direction)
         self._moment = moment
 
-    def _is_it(self, site: WriteSite) -> bool:
+    def _matches(self, site: WriteSite) -> bool:
         announced = self._moment in _ANNOUNCED
         return any(
             (each.step, each.direction) == self.at and announced is (each.state == "PENDING" and each.begins)
             for each in site.changes
-        ) and self.strikes(*self.at)
+        ) and self.fires(*self.at)
 
-    async def before_write(self, scene: Scene, site: WriteSite) -> None:
-        if self._moment in _BEFORE and self._is_it(site):
-            await self.strike(scene)
+    async def before_write(self, controls: Controls, site: WriteSite) -> None:
+        if self._moment in _BEFORE and self._matches(site):
+            await self.inject(controls)
 
-    async def after_write(self, scene: Scene, site: WriteSite) -> None:
-        if self._moment not in _BEFORE and self._is_it(site):
-            await self.strike(scene)
+    async def after_write(self, controls: Controls, site: WriteSite) -> None:
+        if self._moment not in _BEFORE and self._matches(site):
+            await self.inject(controls)
 
     @abstractmethod
-    async def strike(self, scene: Scene) -> None:
-        """What happens then."""
+    async def inject(self, controls: Controls) -> None:
+        """Inject the fault."""
 
 
-class Killed(_AtWrites):
-    """The coordinator is killed about a write."""
+class Killed(_WriteInjector):
+    """The coordinator is killed just before or after a write."""
 
-    async def strike(self, scene: Scene) -> None:
-        await scene.kill()
+    async def inject(self, controls: Controls) -> None:
+        await controls.kill()
 
 
-class AbortAfter(_AtWrites):
-    """Somebody aborts the saga as soon as an answer is recorded."""
+class AbortAfter(_WriteInjector):
+    """A client aborts the saga as soon as an answer is recorded."""
 
     def __init__(self, step: str, direction: str = ACTION) -> None:
-        super().__init__(step, direction, moment=Moment.AFTER_RECORD)
+        super().__init__(step, direction, moment=WritePoint.AFTER_RECORD)
 
-    async def strike(self, scene: Scene) -> None:
-        scene.abort_soon()
+    async def inject(self, controls: Controls) -> None:
+        controls.abort_soon()
 
 
-class DiesBeforeCommit(Trouble):
-    """The participant's process dies when its handler has returned, before what it did is committed."""
+class DiesBeforeCommit(Injector):
+    """The participant crashes after its handler returns, before the commit."""
 
     def before_commit(self, site: CallSite) -> None:
-        if self.strikes(site.step, site.direction):
+        if self.fires(site.step, site.direction):
             raise ProcessDied

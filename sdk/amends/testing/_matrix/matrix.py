@@ -1,4 +1,4 @@
-"""The fault matrix: a saga is played once for every fault at every call of it, each time in a new world, and judged."""
+"""The fault matrix: runs and checks a saga once per fault and call, each time in a new world."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from google.protobuf.message import Message
 from amends._definition.saga import Saga
 from amends.testing._matrix.cases import FaultCase, cases_of
 from amends.testing._matrix.report import FaultMatrixFailure, Result
-from amends.testing._matrix.virtual_stage import play
-from amends.testing._matrix.world import Trait, WorldMaker
+from amends.testing._matrix.virtual_stage import run_case
+from amends.testing._matrix.world import MatrixSpec, Trait, WorldMaker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -29,10 +29,10 @@ class FaultMatrix(Generic[In, Out]):
             fault_case.run()
 
     Args:
-        saga: the saga.
-        input: what it is started with; without faults it commits with that.
-        world: makes the world of one case: an async context manager whose value is the `World`.
-        forbid: what of an end is not allowed, where it would be.
+        saga: The saga under test.
+        input: An input with which the saga commits when no fault is injected.
+        world: Called once per case. Returns an async context manager that yields the `World`.
+        forbid: Traits that fail a case even though the saga ended correctly.
     """
 
     def __init__(
@@ -49,14 +49,14 @@ class FaultMatrix(Generic[In, Out]):
         return f"<fault matrix of {self.saga.name!r}>"
 
     def cases(self) -> tuple[FaultCase, ...]:
-        """Every case, in the order of the steps; nothing is run for that."""
+        """List the cases in step order without running them."""
         return cases_of(self.saga)
 
     def case(self, name: str) -> FaultCase:
-        """The case of this name.
+        """Return the case with this name.
 
         Raises:
-            LookupError: there is none; the text says what there is.
+            LookupError: No case has this name. The message lists the alternatives.
         """
         found = {case.name: case for case in self.cases()}
         if name not in found:
@@ -67,14 +67,14 @@ class FaultMatrix(Generic[In, Out]):
         return found[name]
 
     def run(self, case: FaultCase | str, *, seed: int = 0) -> Result:
-        """Plays a case on virtual time, on an event loop of its own, and judges. The same seed gives the same play.
+        """Run and check a case on virtual time. The same seed gives the same run.
 
-        To be called where no event loop runs.
+        This method creates an event loop, so call it from synchronous code.
         """
-        return play(self, self.case(case) if isinstance(case, str) else case, seed=seed)
+        return run_case(MatrixSpec(self.saga, self.input, self.world, self.forbid), self.case(case) if isinstance(case, str) else case, seed=seed)
 
 
-AnyMatrix: TypeAlias = FaultMatrix[Any, Any]  # whatever its saga takes and gives
+AnyMatrix: TypeAlias = FaultMatrix[Any, Any]
 
 
 def is_matrix(given: object) -> TypeGuard[AnyMatrix]:
@@ -83,18 +83,17 @@ def is_matrix(given: object) -> TypeGuard[AnyMatrix]:
 
 
 class MatrixCase:
-    """A case of a matrix as a test gets it.
+    """One case of a matrix, passed to a test as `fault_case`.
 
     Args:
-        matrix: the matrix.
-        case: the case.
-        seed: what ids and chance are made from.
-        replay: the command that runs exactly this test again.
-        unmet: is told why the case says nothing, where what goes wrong in it never could: `pytest.skip`, for example.
+        matrix: The matrix that the case belongs to.
+        case: The case to run.
+        seed: Seed for IDs and jitter.
+        replay: The command that reruns this test.
+        unmet: Called with a reason if the fault was never triggered, for example `pytest.skip`.
 
     Attributes:
-        replay: as above.
-        was_run: whether `run` was called.
+        was_run: Whether `run` was called.
     """
 
     def __init__(
@@ -113,16 +112,16 @@ class MatrixCase:
         return f"<case {self.case.name}>"
 
     def run(self) -> Result:
-        """Plays the case.
+        """Run the case.
 
         Raises:
-            FaultMatrixFailure: the world is not consistent; the text tells the whole story.
+            FaultMatrixFailure: A check failed. The message is the full report.
         """
-        __tracebackhide__ = True  # pytest shows the story, not this frame
+        __tracebackhide__ = True  # hide this frame from pytest's report
         self.was_run = True
         result = self.matrix.run(self.case, seed=self.seed)
         if not result.consistent:
             raise FaultMatrixFailure(result.told(replay=self.replay))
         if not result.met and self._unmet is not None:
-            self._unmet(f"what goes wrong in {self.case.name} never could")
+            self._unmet(f"the fault of {self.case.name} was never triggered")
         return result

@@ -1,7 +1,4 @@
-"""The coordinator's promises, held against what it was seen to do: the calls of one saga, and how it ended.
-
-An author's own checks look at the world; these look at the calls. They read nothing of the ledger but the saga's end.
-"""
+"""Checks the coordinator's invariants against the observed calls and final state of one saga."""
 
 from __future__ import annotations
 
@@ -23,11 +20,11 @@ _SETTLES_AN_UNDO = frozenset({SUCCEEDED, REJECTED, SEALED})
 
 
 @dataclass(slots=True, kw_only=True)
-class SeenCall:
-    """One attempt as it left the coordinator.
+class ObservedCall:
+    """One attempt sent by the coordinator.
 
-    `order` and `end_order` count beginnings and ends of all calls. `outcome` is what the answer proved; "" where it
-    never came: whoever made the call is gone. `incarnation` counts the coordinators.
+    `order` and `end_order` share one counter across all calls. `outcome` is "" if the coordinator was killed before the
+    answer. `incarnation` is the number of that coordinator.
     """
 
     step: str
@@ -44,34 +41,34 @@ class SeenCall:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
-    """What was seen of one saga.
+class History:
+    """The observed history of one saga.
 
     Attributes:
-        saga: its description.
-        calls: every attempt, in the order in which they began.
-        state: the state in which it ended, by name.
-        abort_accepted: whether somebody was told that the saga will be rolled back; None: nobody asked.
-        settled_by_hand: steps whose dead letter was resolved by a person.
+        saga: Its definition.
+        calls: Every attempt, in start order.
+        state: The name of its final state.
+        abort_accepted: Whether an abort was accepted, or None if none was requested.
+        settled_by_hand: Steps whose dead letter an operator resolved.
     """
 
     saga: AnySaga
-    calls: Sequence[SeenCall]
+    calls: Sequence[ObservedCall]
     state: str
     abort_accepted: bool | None = None
     settled_by_hand: frozenset[str] = frozenset()
 
-    def of(self, step: str, direction: str) -> list[SeenCall]:
+    def of(self, step: str, direction: str) -> list[ObservedCall]:
         """The attempts of one call of one step."""
         return [call for call in self.calls if (call.step, call.direction) == (step, direction)]
 
 
-def broken(seen: Seen) -> list[str]:
-    """Every promise that is not kept, in a sentence that begins with its number."""
-    return [f"{number}: {complaint}" for number, check in _CHECKS for complaint in check(seen)]
+def violations(seen: History) -> list[str]:
+    """Describe each violation, prefixed with the invariant's number."""
+    return [f"{number}: {violation}" for number, check in _CHECKS for violation in check(seen)]
 
 
-def _one_key(seen: Seen) -> Iterator[str]:
+def _one_key(seen: History) -> Iterator[str]:
     keys: dict[tuple[str, str], str] = {}
     for call in seen.calls:
         key = keys.setdefault((call.step, call.direction), call.key)
@@ -80,11 +77,11 @@ def _one_key(seen: Seen) -> Iterator[str]:
     if len(set(keys.values())) != len(keys):
         yield "two different calls were made with one key"
     for earlier, later in combinations(seen.calls, 2):
-        if earlier.key == later.key and _was_under_way(earlier, later):
+        if earlier.key == later.key and _overlaps(earlier, later):
             yield f"{later} began before {earlier} had ended"
 
 
-def _committed_means_done(seen: Seen) -> Iterator[str]:
+def _committed_means_done(seen: History) -> Iterator[str]:
     if seen.state != COMMITTED:
         return
     for step in seen.saga.steps:
@@ -97,7 +94,7 @@ def _committed_means_done(seen: Seen) -> Iterator[str]:
             return
 
 
-def _compensated_means_undone(seen: Seen) -> Iterator[str]:
+def _compensated_means_undone(seen: History) -> Iterator[str]:
     if seen.state != COMPENSATED:
         return
     for step in seen.saga.steps:
@@ -108,7 +105,7 @@ def _compensated_means_undone(seen: Seen) -> Iterator[str]:
             yield f"the saga is COMPENSATED, but {step.name} may have happened and was not undone"
 
 
-def _may_have_happened(seen: Seen, step: str) -> bool:
+def _may_have_happened(seen: History, step: str) -> bool:
     actions, lookups = seen.of(step, ACTION), seen.of(step, LOOKUP)
     outcomes = {call.outcome for call in (*actions, *lookups)}
     if SUCCEEDED in outcomes:
@@ -118,15 +115,15 @@ def _may_have_happened(seen: Seen, step: str) -> bool:
     return bool(outcomes & {UNKNOWN, ""}) and bool(actions)
 
 
-def _nothing_undone_beside(seen: Seen) -> Iterator[str]:
+def _no_concurrent_compensation(seen: History) -> Iterator[str]:
     undos = [call for call in seen.calls if call.direction == COMPENSATION]
     for undo in undos:
         for call in seen.calls:
-            if call.direction != COMPENSATION and call.order < undo.order and _was_under_way(call, undo):
+            if call.direction != COMPENSATION and call.order < undo.order and _overlaps(call, undo):
                 yield f"{undo} began while {call} was under way"
 
 
-def _newest_first(seen: Seen) -> Iterator[str]:
+def _newest_first(seen: History) -> Iterator[str]:
     begun = {step.name: seen.of(step.name, COMPENSATION) for step in seen.saga.steps}
     for step in seen.saga.steps:
         for earlier in ancestors_of(step.after):
@@ -137,31 +134,32 @@ def _newest_first(seen: Seen) -> Iterator[str]:
                 f"{old} began while {undo} was under way"
                 for undo in undos
                 for old in older
-                if _was_under_way(undo, old)
+                if _overlaps(undo, old)
             )
 
 
-def _abort_is_kept(seen: Seen) -> Iterator[str]:
+def _abort_is_kept(seen: History) -> Iterator[str]:
     if seen.abort_accepted and seen.state == COMMITTED:
         yield "an abort was accepted, and the saga is COMMITTED"
     if seen.abort_accepted is False and seen.state != COMMITTED:
         yield f"an abort was refused, and the saga is {seen.state}"
 
 
-def _was_under_way(earlier: SeenCall, later: SeenCall) -> bool:
-    """Whether a call had not ended when a later one of the same incarnation began. A call whose coordinator was killed
-    may still be under way at its participant; that nobody can wait for that is part of what participants are told.
+def _overlaps(earlier: ObservedCall, later: ObservedCall) -> bool:
+    """Whether two calls of one coordinator overlapped.
+
+    A killed coordinator's calls may still be running; the participant contract allows that overlap.
     """
     if earlier.incarnation != later.incarnation or earlier.end_order is None:
         return False
     return earlier.order < later.order < earlier.end_order
 
 
-_CHECKS: Iterable[tuple[str, Callable[[Seen], Iterator[str]]]] = (
+_CHECKS: Iterable[tuple[str, Callable[[History], Iterator[str]]]] = (
     ("S2", _one_key),
     ("S3", _committed_means_done),
     ("S4", _compensated_means_undone),
-    ("S5", _nothing_undone_beside),
+    ("S5", _no_concurrent_compensation),
     ("S5", _newest_first),
     ("S10", _abort_is_kept),
 )

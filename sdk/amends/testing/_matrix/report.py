@@ -1,4 +1,4 @@
-"""How a case went, and how that is told: what a person needs who has never seen the matrix before."""
+"""The result of a case and its failure report."""
 
 from __future__ import annotations
 
@@ -14,21 +14,20 @@ if TYPE_CHECKING:
     from amends.testing._matrix.cases import FaultCase
 
 FIRST_LINES, LAST_LINES = 40, 20
-"""How much is shown of a long timeline."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """How a case went.
+    """The result of one case.
 
     Attributes:
-        case: the case.
-        seed: what ids and chance were made from.
-        end: how the saga ended, in words.
-        findings: everything that is wrong; empty: the world is consistent.
-        timeline: what happened, in virtual time.
-        met: whether what goes wrong in this case could go wrong at all: a participant without a barrier, for example,
-            never reaches the moment before the barrier's commit. Then the case says nothing.
+        case: The case that ran.
+        seed: Seed for IDs and jitter.
+        end: A description of how the saga ended.
+        findings: The failed checks. Empty if the world is consistent.
+        timeline: The formatted events, in virtual time.
+        met: Whether the fault was triggered. If not, the case proves nothing. For example, a participant without a
+            barrier never reaches the barrier's commit.
     """
 
     case: FaultCase
@@ -40,14 +39,14 @@ class Result:
 
     @property
     def consistent(self) -> bool:
-        """Whether nothing is wrong."""
+        """Whether all checks passed."""
         return not self.findings
 
     def told(self, *, replay: str = "") -> str:
-        """The whole story of a case that went wrong.
+        """Format the failure report.
 
         Args:
-            replay: the command that runs exactly this case again.
+            replay: The command that reruns this case.
         """
         case = self.case
         rows = [
@@ -68,33 +67,33 @@ class Result:
 
 
 class FaultMatrixFailure(AssertionError):
-    """A world that a fault leaves inconsistent. The text tells step, fault, timeline and what was wrong."""
+    """A fault left the world inconsistent. The message has the step, fault, failed checks and timeline."""
 
 
 def letter_text(letter: saga_pb2.DeadLetter) -> str:
-    """A dead letter in words."""
+    """Describe a dead letter."""
     reason = saga_pb2.DeadLetter.Reason.Name(letter.reason).removeprefix("REASON_")
     direction = saga_pb2.Direction.Name(letter.direction).removeprefix("DIRECTION_").lower()
     where = f"{letter.step}/{direction}" if letter.step else "the saga"
-    return f"{where} waits for a person: {reason}" + (f" ({letter.last_error})" if letter.last_error else "")
+    return f"{where} needs an operator: {reason}" + (f" ({letter.last_error})" if letter.last_error else "")
 
 
 def state_text(saga: saga_pb2.Saga) -> str:
-    """A saga's state by its name."""
+    """Return the name of a saga's state."""
     return saga_pb2.Saga.State.Name(saga.state).removeprefix("STATE_")
 
 
 def check_text(error: BaseException) -> str:
-    """What the author's check said, and where: without a word of its own, the line itself."""
+    """Describe a failure of `World.check`, quoting the source line if the error has no message."""
     frames = traceback.extract_tb(error.__traceback__)
     here = next((frame for frame in reversed(frames) if frame.name == "check"), frames[-1] if frames else None)
-    said = str(error) or (here.line if here is not None else "") or "no word"
+    message = str(error) or (here.line if here is not None else "") or "no message"
     place = f"\n{_relative(here.filename)}:{here.lineno}, in {here.name}" if here is not None else ""
-    return f"the author's check: {type(error).__name__}: {said}{place}"
+    return f"World.check: {type(error).__name__}: {message}{place}"
 
 
 def _shortened(timeline: str) -> str:
-    """The beginning and the end of a long timeline: what is repeated for hours stands in its middle."""
+    """Omit the middle of a long timeline, which is mostly retries."""
     lines = timeline.splitlines()
     if len(lines) <= FIRST_LINES + LAST_LINES:
         return "\n".join(lines)

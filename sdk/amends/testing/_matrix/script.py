@@ -1,4 +1,4 @@
-"""Plays the troubles of one case, and writes down every call that it stands around."""
+"""Applies the fault injectors of one case and records every call."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from amends.testing._matrix.promises import SeenCall
+from amends.testing._matrix.promises import ObservedCall
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from amends.testing._matrix.faults import Scene, Send, Trouble
+    from amends.testing._matrix.faults import Controls, Send, Injector
     from amends.testing._runtime.seam import CallSite, WriteSite
     from amends_coordinator.bootstrap import Answer
 
@@ -19,37 +19,37 @@ T = TypeVar("T")
 
 
 class Script:
-    """The fault of one case, as a rehearsal takes it.
+    """Combines the injectors of one case into a `Fault`.
 
     Args:
-        troubles: at a call that concerns several of them the first one stands outermost.
-        scene: what they can do beside answering.
+        injectors: The injectors, outermost first.
+        controls: The actions available to them.
 
     Attributes:
-        calls: every attempt that was made, in the order in which they began.
-        incarnation: counts the coordinators, from 1.
+        calls: Every attempt, in start order.
+        incarnation: The number of the current coordinator, from 1.
     """
 
-    def __init__(self, troubles: Sequence[Trouble], scene: Scene) -> None:
-        self.troubles = tuple(troubles)
-        self._scene = scene
-        self.calls: list[SeenCall] = []
+    def __init__(self, injectors: Sequence[Injector], controls: Controls) -> None:
+        self.injectors = tuple(injectors)
+        self._controls = controls
+        self.calls: list[ObservedCall] = []
         self.incarnation = 1
         self._order = 0
 
     @property
-    def struck(self) -> bool:
-        """Whether every trouble has struck."""
-        return all(trouble.strike_count for trouble in self.troubles)
+    def triggered(self) -> bool:
+        """Whether every injector has fired."""
+        return all(injector.fire_count for injector in self.injectors)
 
     def lift(self) -> None:
-        """From now on nothing goes wrong any more."""
-        for trouble in self.troubles:
-            trouble.lifted = True
+        """Disable all injectors."""
+        for injector in self.injectors:
+            injector.lifted = True
 
     async def call(self, site: CallSite, send: Send) -> Answer:
-        """Around every call."""
-        seen = SeenCall(
+        """Wrap and record a call."""
+        seen = ObservedCall(
             step=site.step,
             direction=site.direction,
             key=site.key,
@@ -69,27 +69,26 @@ class Script:
         return answer
 
     async def write(self, site: WriteSite, commit: Callable[[], Awaitable[T]]) -> T:
-        """Around every write of the ledger."""
-        for trouble in self.troubles:
-            await trouble.before_write(self._scene, site)
+        """Wrap a ledger write."""
+        for injector in self.injectors:
+            await injector.before_write(self._controls, site)
         result = await commit()
-        for trouble in self.troubles:
-            await trouble.after_write(self._scene, site)
+        for injector in self.injectors:
+            await injector.after_write(self._controls, site)
         return result
 
     def commit(self, site: CallSite) -> None:
         """In a participant, just before a guard commits."""
-        for trouble in self.troubles:
-            trouble.before_commit(site)
+        for injector in self.injectors:
+            injector.before_commit(site)
 
     async def _answer(self, site: CallSite, send: Send) -> Answer:
-        """What is heard of a call: each trouble stands around those that come after it."""
-        for trouble in reversed(self.troubles):
-            send = partial(self._around, trouble, site, send)
+        for injector in reversed(self.injectors):
+            send = partial(self._inject, injector, site, send)
         return await send()
 
-    async def _around(self, trouble: Trouble, site: CallSite, send: Send) -> Answer:
-        answer = await trouble.call(self._scene, site, send)
+    async def _inject(self, injector: Injector, site: CallSite, send: Send) -> Answer:
+        answer = await injector.call(self._controls, site, send)
         return await send() if answer is None else answer
 
     def _next(self) -> int:

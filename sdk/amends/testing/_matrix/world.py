@@ -1,45 +1,60 @@
-"""What an author gives a fault matrix: the world in which a saga runs, and what must be true of it in the end."""
+"""The inputs of a fault matrix: a saga, its participants and the user's consistency checks."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from amends.results import Committed, Compensated, CompensationFailed
 
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+    from amends._definition.saga import Saga
+
 End: TypeAlias = Committed[Any] | Compensated | CompensationFailed
-"""How a saga ended. `Any`: the output is of the saga's own type, which a world's author knows."""
+"""The result of a saga with any output type."""
 
 
 class World(Protocol):
-    """The participants of a saga, and what must be true of them in the end."""
+    """The participants of a saga and the checks on their final state."""
 
     def participants(self) -> Mapping[str, Sequence[object]]:
-        """The servicers of each participant, by its name, as its process makes them when it starts.
+        """Create the servicers of each participant, keyed by participant name.
 
-        Called again when a process is played to die and starts anew: what a servicer had in memory must be gone then,
-        and what is in a database must be there.
+        Called again after a simulated crash. In-memory state must be reset; database state must survive.
         """
         ...
 
     async def check(self, end: End) -> None:
-        """Raise (an assertion, for example) if the world is not as it must be after a saga that ended so.
+        """Raise, for example with `assert`, if the participants' state is wrong for this result.
 
-        Called once, when nothing happens any more. It may look, but not touch.
+        Called once, after all activity has stopped. It must not modify state.
         """
         ...
 
 
 WorldMaker: TypeAlias = Callable[[], AbstractAsyncContextManager[World]]
-"""Makes the world of one case. It is entered on the event loop on which the case is played."""
+"""Creates the world of one case. The context manager is entered on the case's event loop."""
 
 
 class Trait(StrEnum):
-    """What an author may forbid of an end, beside what is never allowed."""
+    """A property of a result that a matrix can forbid."""
 
     UNPROVEN = "unproven"
-    """It rests on an assumption that no participant has proven."""
+    """The result rests on an assumption that no participant has proven."""
     PARKED = "parked"
-    """A person had to retry or settle something."""
+    """An operator had to retry or resolve a dead letter."""
+
+
+@dataclass(frozen=True, slots=True)
+class MatrixSpec:
+    """The arguments of a `FaultMatrix`, as needed to run a case."""
+
+    saga: Saga[Any, Any]
+    input: Message
+    world: WorldMaker
+    forbid: frozenset[Trait]

@@ -9,29 +9,25 @@ from amends_coordinator.bootstrap import Answer, Outcome
 _GARBAGE = "the response's bytes don't parse as the method's response type"
 
 
-def lost(message: str, *, code: str = "UNAVAILABLE") -> Answer:
-    """No answer came, which proves nothing."""
+def _lost(message: str, *, code: str = "UNAVAILABLE") -> Answer:
     return Answer(outcome=Outcome.UNKNOWN, status_code=code, message=message)
 
 
-def not_sent(message: str) -> Answer:
-    """The request was never handed to a channel."""
+def _not_sent(message: str) -> Answer:
     return Answer(outcome=Outcome.NOT_SENT, message=message)
 
 
-def refused(message: str, *, sealed: bool) -> Answer:
-    """A clear no."""
+def _refused(message: str, *, sealed: bool) -> Answer:
     outcome = Outcome.REJECTED_SEALED if sealed else Outcome.REJECTED
     return Answer(
         outcome=outcome, status_code="FAILED_PRECONDITION", message=message, reason="FAULT_MATRIX", sealed=sealed
     )
 
 
-def garbage() -> Answer:
-    """OK, with bytes that are no response."""
+def _garbage() -> Answer:
     return Answer(outcome=Outcome.UNKNOWN, status_code="OK", message=_GARBAGE)
 
 
-def with_abort(answer: Answer, reason: str) -> Answer:
-    """The same answer, asking for the saga to be rolled back; one that is no success can't ask for that."""
+def _with_abort(answer: Answer, reason: str) -> Answer:
+    """Add a soft abort to an answer. Only a success can carry one."""
     return replace(answer, abort_reason=reason) if answer.outcome is Outcome.SUCCEEDED else answer

@@ -1,4 +1,4 @@
-"""Puts a fault around the calls and writes of one incarnation of a coordinator, and keeps the journal."""
+"""Applies a `Fault` to one coordinator's calls and writes, and records them in the journal."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Around(Surrounding):
-    """What stands around one incarnation.
+class JournalingHooks(Surrounding):
+    """The hooks of one coordinator incarnation.
 
     Args:
-        fault: what goes wrong.
-        note: writes something into the journal.
-        later: does something in a task that outlives the incarnation.
-        written: is called after every write.
-        died: is called with the name of a participant whose process dies, in whatever thread that happens.
+        fault: The fault to inject.
+        note: Appends to the journal.
+        later: Starts a task that outlives the incarnation.
+        written: Called after every write.
+        died: Called, from any thread, with the name of a participant that crashed.
 
     Attributes:
-        is_dead: whether the incarnation was killed: it hears nothing any more.
-        leaves_calls_behind: whether calls that are given up run on at the participant, because nobody tells it.
+        is_dead: Whether the incarnation was killed. If so, it receives no more answers.
+        leaves_calls_behind: Whether abandoned calls keep running at the participant.
     """
 
     def __init__(
@@ -51,14 +51,14 @@ class Around(Surrounding):
         self.leaves_calls_behind = False
 
     async def call(self, request: CallRequest, send: Callable[[], Awaitable[Answer]]) -> Answer:
-        """See `Surrounding`."""
+        """Wrap a call to a participant."""
         site = _call_site(request)
         self._note(Called(site))
         heard: Answer | None = None
         try:
             answer = await self._fault.call(site, lambda: self._deliver(site, send))
             if self.is_dead:
-                await asyncio.Event().wait()  # until this task is cancelled, as everything of a killed process is
+                await asyncio.Event().wait()  # until cancelled with the killed coordinator's other tasks
             heard = answer
             return answer
         except Exception as error:
@@ -68,7 +68,7 @@ class Around(Surrounding):
             self._note(Heard(site, heard))
 
     async def write(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
-        """See `Surrounding`."""
+        """Wrap a ledger write."""
         site = _write_site(write)
 
         async def committing() -> T:
@@ -80,12 +80,12 @@ class Around(Surrounding):
         return await self._fault.write(site, committing)
 
     def failed(self, saga_id: str, error: BaseException) -> None:
-        """See `Surrounding`."""
+        """Record an internal error of the coordinator."""
         self._note(CoordinatorFailed(saga_id, repr(error)))
         self._written()
 
     async def _deliver(self, site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
-        """Make a call in a task of its own, which a coordinator that is killed may leave behind."""
+        """Make the call in a separate task, so that it can outlive a killed coordinator."""
         task = self._later(self._delivered(site, send))
         try:
             return await asyncio.shield(task)

@@ -1,7 +1,7 @@
-"""gRPC without a network: a channel whose calls go straight to the handlers of a server in the same process.
+"""An in-process gRPC channel and server.
 
-Whoever calls and whoever answers can't tell: bytes go in and come out, with metadata, trailers, codes and deadlines as
-gRPC has them. A call whose deadline is over, or whose caller is cancelled, is cancelled at its handler, too.
+Messages are serialized, and metadata, trailers, status codes and deadlines behave as in gRPC. An expired or cancelled
+call also cancels its handler.
 """
 
 from __future__ import annotations
@@ -28,28 +28,25 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-STREAMED = (
-    "a rehearsal carries no calls that stream their requests: no public method of the coordinator does, and none can "
-    "be a step; call such a method of your service over gRPC"
-)
+STREAMED = "a Rehearsal does not support client-streaming calls, which cannot be steps: use a real gRPC channel"
 
 
 @dataclass(frozen=True, slots=True)
 class CallDetails(grpc.HandlerCallDetails):
-    """What a server is told of a call before it chooses a handler."""
+    """The call details from which a server selects a handler."""
 
     method: str
     invocation_metadata: Pairs
 
 
 class InProcessServer:
-    """Runs the handlers of the calls of all its channels.
+    """Runs handlers for in-process channels.
 
     Args:
-        name: for the names of tasks.
-        serve: chooses the handler of a call, as `grpc.GenericRpcHandler.service` does.
-        begin: is waited for before a handler runs.
-        interceptors: stand before the handlers, the outermost first.
+        name: Prefix of task names.
+        serve: Selects a handler, like `grpc.GenericRpcHandler.service`.
+        begin: Awaited before a handler runs.
+        interceptors: Server interceptors, outermost first.
     """
 
     def __init__(
@@ -64,30 +61,30 @@ class InProcessServer:
         self._running: dict[asyncio.Task[Any], None] = {}
 
     def channel(self) -> InProcessChannel:
-        """A channel to it."""
+        """Create a channel to this server."""
         return InProcessChannel(self)
 
-    async def carry_out(self, method: str, request: bytes, context: InProcessContext) -> bytes:
-        """Run the handler of one unary call; what it raises is raised."""
+    async def unary(self, method: str, request: bytes, context: InProcessContext) -> bytes:
+        """Run a unary handler, propagating its exceptions."""
         await self._begin()
         handler = await self._handler(method, context)
         if handler.unary_unary is None:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this is no unary method")
-        asked = request if handler.request_deserializer is None else handler.request_deserializer(request)
-        answer = await cast("Awaitable[Any]", cast("Any", handler.unary_unary)(asked, context))
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not a unary method")
+        message = request if handler.request_deserializer is None else handler.request_deserializer(request)
+        answer = await cast("Awaitable[Any]", cast("Any", handler.unary_unary)(message, context))
         if context.set_code_name is not None:
             raise grpc.aio.AbortError
         return cast("bytes", answer if handler.response_serializer is None else handler.response_serializer(answer))
 
     async def stream(self, method: str, request: bytes, context: InProcessContext) -> None:
-        """Run the handler of one call that is answered by a stream, which it writes to its context."""
+        """Run a server-streaming handler, which writes to `context`."""
         handler = await self._handler(method, context)
         if handler.unary_stream is None:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this is no method that streams its answers")
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not a server-streaming method")
         await cast("Awaitable[None]", cast("Any", handler.unary_stream)(request, context))
 
     def spawn(self, work: Coroutine[Any, Any, T], method: str) -> asyncio.Task[T]:
-        """Run a call in a task of its own, which is kept until it ends."""
+        """Run a call in a tracked task."""
         task = asyncio.create_task(work, name=f"{self._name}{method}")
         self._running[task] = None
         task.add_done_callback(self._ended)
@@ -99,7 +96,7 @@ class InProcessServer:
             task.cancel()
 
     async def end_all(self) -> None:
-        """Cancel every call, and wait until each has let go of what it held, such as a transaction."""
+        """Cancel every call and wait until each has released its resources, such as a transaction."""
         while self._running:
             self.cancel_all()
             await asyncio.wait(tuple(self._running))
@@ -107,22 +104,21 @@ class InProcessServer:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._running.pop(task, None)
         if not task.cancelled():
-            task.exception()  # whoever still waits has it; when nobody does it must not be reported as never looked at
+            task.exception()  # avoids "exception was never retrieved" if the caller is gone
 
     async def _handler(self, method: str, context: InProcessContext) -> Handler:
-        handler = await self._chosen(self._interceptors, CallDetails(method, context.metadata))
+        handler = await self._intercept(self._interceptors, CallDetails(method, context.metadata))
         if handler is None:
             raise _error(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         return handler
 
-    async def _chosen(
+    async def _intercept(
         self, interceptors: Sequence[grpc.aio.ServerInterceptor], details: grpc.HandlerCallDetails
     ) -> Handler | None:
-        """The handler that the interceptors agree on."""
         if not interceptors:
             return self._serve(details)
         first, *others = interceptors
-        return await first.intercept_service(partial(self._chosen, others), details)
+        return await first.intercept_service(partial(self._intercept, others), details)
 
 
 class InProcessChannel(grpc.aio.Channel):
@@ -138,18 +134,18 @@ class InProcessChannel(grpc.aio.Channel):
         await self.close()
 
     async def close(self, grace: float | None = None) -> None:
-        """Nothing is open."""
+        """Do nothing: the channel holds no resources."""
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
         """Always ready."""
         return grpc.ChannelConnectivity.READY
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
-        """Nothing ever changes."""
+        """Wait forever: the state never changes."""
         await asyncio.Event().wait()
 
     async def channel_ready(self) -> None:
-        """It always is."""
+        """Return immediately."""
 
     def unary_unary(
         self, method: str, request_serializer: Any = None, response_deserializer: Any = None, *_: Any, **__: Any
@@ -164,11 +160,11 @@ class InProcessChannel(grpc.aio.Channel):
         return _Streaming(self._server, method, request_serializer, response_deserializer)
 
     def stream_unary(self, *_: Any, **__: Any) -> Any:
-        """Requests are never streamed."""
+        """Not supported."""
         raise NotImplementedError(STREAMED)
 
     def stream_stream(self, *_: Any, **__: Any) -> Any:
-        """Requests are never streamed."""
+        """Not supported."""
         raise NotImplementedError(STREAMED)
 
 
@@ -184,16 +180,14 @@ class _Method:
 
 
 class _Unary(_Method):
-    """Calls one unary method."""
 
     def __call__(self, request: Any, *, timeout: float | None = None, metadata: Any = None, **_: Any) -> UnaryCall:
         context = _context(timeout, metadata)
-        work = self.server.carry_out(self.method, self._request(request), context)
+        work = self.server.unary(self.method, self._request(request), context)
         return UnaryCall(self.server.spawn(work, self.method), context, timeout, self.deserialize)
 
 
 class _Streaming(_Method):
-    """Calls one method that streams its answers."""
 
     def __call__(self, request: Any, *, timeout: float | None = None, metadata: Any = None, **_: Any) -> StreamCall:
         context = _context(timeout, metadata)
@@ -202,7 +196,7 @@ class _Streaming(_Method):
 
 
 class UnaryCall:
-    """One unary call: to be awaited for its response."""
+    """A unary call. Await it for the response."""
 
     def __init__(
         self,
@@ -217,7 +211,7 @@ class UnaryCall:
         return self._response().__await__()
 
     async def trailing_metadata(self) -> Pairs:
-        """What the handler sent after its response."""
+        """Return the handler's trailers."""
         return self._context.trailers
 
     def cancel(self) -> bool:
@@ -238,7 +232,7 @@ class UnaryCall:
 
 
 class StreamCall:
-    """One call that is answered by a stream: to be read until its end."""
+    """A server-streaming call."""
 
     def __init__(
         self, task: asyncio.Task[None], context: InProcessContext, deserialize: Callable[[bytes], Any] | None
@@ -269,7 +263,7 @@ def _context(timeout_s: float | None, metadata: Any) -> InProcessContext:
 
 
 def _result(task: asyncio.Task[T], context: InProcessContext) -> T:
-    """What a handler made, or the error that a caller gets of it over a network."""
+    """Return the handler's result, or raise the error that a remote caller would get."""
     try:
         return task.result()
     except grpc.aio.AioRpcError:

@@ -17,17 +17,11 @@ PEER = "in-process"
 
 
 class ProcessDied(BaseException):
-    """The process of a handler is gone in the middle of a call. No `Exception`: nothing in it goes on."""
+    """A simulated participant crash. Not an `Exception`, so that handlers do not catch it."""
 
 
 class InProcessContext(grpc.aio.ServicerContext[Any, Any]):
-    """What a handler is given beside its request.
-
-    Attributes:
-        metadata: the call's.
-        trailers: what the handler sets.
-        messages: what it writes, where it streams.
-    """
+    """The servicer context of an in-process call."""
 
     def __init__(self, metadata: Pairs, *, deadline_s: float | None) -> None:
         self.metadata = metadata
@@ -35,7 +29,7 @@ class InProcessContext(grpc.aio.ServicerContext[Any, Any]):
         self.messages: asyncio.Queue[bytes | None] = asyncio.Queue(maxsize=1)
         self.set_code_name: grpc.StatusCode | None = None
         self.set_details_text = ""
-        self._loop = asyncio.get_running_loop()  # a plain handler asks from a thread without one
+        self._loop = asyncio.get_running_loop()  # sync handlers call time_remaining() from another thread
         self._deadline_s = deadline_s
 
     async def read(self) -> Any:
@@ -43,14 +37,14 @@ class InProcessContext(grpc.aio.ServicerContext[Any, Any]):
         return grpc.aio.EOF
 
     async def write(self, message: Any) -> None:
-        """Wait until whoever calls has taken what was written before."""
+        """Queue a message once the caller has read the previous one."""
         await self.messages.put(message)
 
     async def send_initial_metadata(self, initial_metadata: Any) -> None:
-        """Nobody looks at it."""
+        """Discard the metadata."""
 
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> Any:
-        """End the call with another status than OK."""
+        """End the call with an error status."""
         self.set_code_name, self.set_details_text = code, details
         if trailing_metadata:
             self.trailers = pairs_of(trailing_metadata)
@@ -77,7 +71,7 @@ class InProcessContext(grpc.aio.ServicerContext[Any, Any]):
         self.set_code_name = None if code is grpc.StatusCode.OK else code
 
     def code(self) -> Any:
-        """A number, as gRPC's own context has it; None until one is set."""
+        """Return the numeric code, as gRPC's context does, or None if unset."""
         return None if self.set_code_name is None else self.set_code_name.value[0]
 
     def set_details(self, details: str) -> None:
@@ -111,7 +105,7 @@ class InProcessContext(grpc.aio.ServicerContext[Any, Any]):
         return {}
 
     def time_remaining(self) -> Any:
-        """Seconds until the deadline; None where there is none."""
+        """Return the seconds until the deadline, or None without one."""
         if self._deadline_s is None:
             return None
         return max(0.0, self._deadline_s - self._loop.time())
@@ -132,6 +126,6 @@ class InProcessContext(grpc.aio.ServicerContext[Any, Any]):
 
 
 def pairs_of(metadata: Any) -> Pairs:
-    """Pairs, of whatever a caller or a handler takes for metadata."""
+    """Normalize gRPC metadata to a tuple of pairs."""
     given: Iterable[tuple[str, str | bytes]] = metadata or ()
     return tuple((key, value) for key, value in given)

@@ -1,4 +1,4 @@
-"""What happened in a rehearsal, in its order, as values and as a timeline for people."""
+"""The events of a rehearsal and their text timeline."""
 
 from __future__ import annotations
 
@@ -34,29 +34,29 @@ class Delivered:
 
 @dataclass(frozen=True, slots=True)
 class Replied:
-    """The participant's answer, as a coordinator reads it. None: the call was cancelled there."""
+    """The participant replied. `answer` is None if its handler was cancelled."""
 
     site: CallSite
     answer: Answer | None
 
     def __str__(self) -> str:
-        return f"reply   {self.site} {_said(self.answer, 'cancelled')}"
+        return f"reply   {self.site} {_format_answer(self.answer, 'cancelled')}"
 
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """What the coordinator hears. None: it gave the call up, or was killed."""
+    """The coordinator received an answer. `answer` is None if it abandoned the call or was killed."""
 
     site: CallSite
     answer: Answer | None
 
     def __str__(self) -> str:
-        return f"heard   {self.site} {_said(self.answer, 'nothing')}"
+        return f"heard   {self.site} {_format_answer(self.answer, 'default')}"
 
 
 @dataclass(frozen=True, slots=True)
 class Died:
-    """The participant's process died just before it would have made true what it did for this call."""
+    """The participant crashed just before committing this call."""
 
     site: CallSite
 
@@ -76,7 +76,7 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class CoordinatorStarted:
-    """An incarnation took the ledger."""
+    """A coordinator started and acquired the ledger."""
 
     node: str
 
@@ -86,7 +86,7 @@ class CoordinatorStarted:
 
 @dataclass(frozen=True, slots=True)
 class CoordinatorKilled:
-    """An incarnation was killed."""
+    """A coordinator was killed."""
 
     node: str
 
@@ -96,17 +96,17 @@ class CoordinatorKilled:
 
 @dataclass(frozen=True, slots=True)
 class ParticipantRestarted:
-    """A process of a participant is gone, and another one is there."""
+    """A participant restarted."""
 
     participant: str
 
     def __str__(self) -> str:
-        return f"start   {self.participant}, anew"
+        return f"restart {self.participant}"
 
 
 @dataclass(frozen=True, slots=True)
 class CoordinatorFailed:
-    """A fault of the coordinator itself, which is never to happen. No `saga_id`: it is gone, and no other one comes."""
+    """An internal coordinator error. An empty `saga_id` means that it stopped and will not be replaced."""
 
     saga_id: str
     error: str
@@ -117,7 +117,7 @@ class CoordinatorFailed:
 
 @dataclass(frozen=True, slots=True)
 class Noted:
-    """What a fault or a test has to say."""
+    """A note added by a fault or a test."""
 
     text: str
 
@@ -140,13 +140,12 @@ Happening: TypeAlias = (
 )
 
 
-OfSaga = Called | Delivered | Replied | Heard | Died | Written
-"""What happens to one saga."""
+SagaEvent = Called | Delivered | Replied | Heard | Died | Written
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """Something that happened, so many virtual seconds after the run began."""
+    """An event and its time, in virtual seconds since the run began."""
 
     time_s: float
     what: Happening
@@ -154,17 +153,17 @@ class Entry:
 
 @dataclass(slots=True)
 class Journal:
-    """Everything that happened so far."""
+    """The events so far, in order."""
 
     entries: list[Entry] = field(default_factory=list[Entry])
 
     def timeline(self) -> str:
-        """One line for each, without those that follow from the line before; with the saga's id where it matters."""
-        sagas = {entry.what.site.saga_id for entry in self.entries if isinstance(entry.what, OfSaga)}
-        return "\n".join(_line(entry, several=len(sagas) > 1) for entry in self._worth_telling())
+        """Format one line per event, with saga IDs if there are several sagas."""
+        sagas = {entry.what.site.saga_id for entry in self.entries if isinstance(entry.what, SagaEvent)}
+        return "\n".join(_line(entry, several=len(sagas) > 1) for entry in self._significant())
 
-    def _worth_telling(self) -> Iterator[Entry]:
-        """A call that is delivered at once, and an answer that is heard as it was given, take one line each."""
+    def _significant(self) -> Iterator[Entry]:
+        """Skip immediate deliveries and unchanged answers, which repeat the previous line."""
         before: Entry | None = None
         for entry in self.entries:
             if before is None or before.time_s != entry.time_s or not _follows(before.what, entry.what):
@@ -174,7 +173,7 @@ class Journal:
 
 def _line(entry: Entry, *, several: bool) -> str:
     what = entry.what
-    saga = f"{what.site.saga_id}  " if several and isinstance(what, OfSaga) else ""
+    saga = f"{what.site.saga_id}  " if several and isinstance(what, SagaEvent) else ""
     return f"{entry.time_s:12.6f}  {saga}{what}"
 
 
@@ -184,9 +183,9 @@ def _follows(before: Happening, what: Happening) -> bool:
     return isinstance(before, Replied) and isinstance(what, Heard) and before == Replied(what.site, what.answer)
 
 
-def _said(answer: Answer | None, nothing: str) -> str:
+def _format_answer(answer: Answer | None, default: str) -> str:
     if answer is None:
-        return nothing
+        return default
     words = [answer.outcome.value, answer.status_code]
     if answer.reason:
         words.append(answer.reason)

@@ -1,4 +1,4 @@
-"""The participants of a rehearsal: the author's own servicers, behind the SDK's own wrapper, without a server."""
+"""Serves the user's servicers through the SDK's dispatch code, without a network."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ if TYPE_CHECKING:
 
 
 THREADS = 8
-"""How many plain handlers of one participant run at once."""
+"""Maximum concurrent sync handlers per participant."""
 
 
 class Participant:
-    """One of them.
+    """An in-process participant.
 
     Args:
-        name: its name.
-        servicers: instances of the author's classes.
-        begin: is waited for before a handler runs.
-        interceptors: the author's own, as of a `ParticipantServer`.
+        name: The participant's name.
+        servicers: The user's servicer instances.
+        begin: Awaited before a handler runs.
+        interceptors: The user's interceptors, as for `ParticipantServer`.
 
     Raises:
-        InvalidParticipantError: a servicer can't be served.
+        InvalidParticipantError: A servicer cannot be served.
     """
 
     def __init__(
@@ -49,11 +49,11 @@ class Participant:
         self._services = _services_of(servicers)
         self._threads = HandlerThreads(THREADS)
         self._process = self._begin_process()
-        stand_before = (ErrorMaskingInterceptor(name), *interceptors) if interceptors else ()
-        self._server = InProcessServer(name, self._serve, begin=begin, interceptors=stand_before)
+        chain = (ErrorMaskingInterceptor(name), *interceptors) if interceptors else ()
+        self._server = InProcessServer(name, self._serve, begin=begin, interceptors=chain)
 
     def described(self) -> RehearsedParticipant:
-        """As a coordinator knows it."""
+        """Describe the participant to a coordinator."""
         return RehearsedParticipant(
             name=self.name,
             services=tuple(service.name for service in self._services),
@@ -62,21 +62,17 @@ class Participant:
         )
 
     async def die(self) -> None:
-        """All that its process was doing ends, and what it held is free, as the operating system sees to it."""
+        """Simulate a crash: cancel all calls and wait until their resources are released."""
         await self._server.end_all()
 
-    def begin_anew(self, servicers: Sequence[object] | None = None) -> None:
-        """Another process is there, which takes the calls from now on.
-
-        Args:
-            servicers: what it made when it started; what the old ones had in memory is gone. None: the same ones.
-        """
+    def restart(self, servicers: Sequence[object] | None = None) -> None:
+        """Simulate a new process with these servicers, or with the previous ones if None."""
         if servicers is not None:
             self._services = _services_of(servicers)
         self._process = self._begin_process()
 
     def close(self) -> None:
-        """End it for good."""
+        """Stop the participant permanently."""
         self._server.cancel_all()
         self._threads.close()
 

@@ -1,15 +1,6 @@
-"""Rehearses sagas: a real coordinator on virtual time calls the author's own servicers, without a network.
+"""Runs a real coordinator, on a memory ledger and virtual time, against the user's servicers.
 
-    async def rehearse() -> None:
-        async with Rehearsal({"shop": [Shop(sessions)]}) as rehearsal:
-            end = await rehearsal.run(order, PlaceOrder(sku="x"), saga_id="order-1")
-            assert isinstance(end, Committed), rehearsal.timeline()
-
-    run(rehearse)
-
-Engine, definitions and public API are the coordinator's own, on a ledger in memory; handlers run behind the SDK's own
-wrapper, with the metadata that a coordinator sends, and what they answer is read as an answer that came over a network.
-What goes wrong is a `Fault`'s to say. The same seed makes the same run.
+Handlers run behind the SDK's dispatch code and receive the same metadata as in production.
 """
 
 from __future__ import annotations
@@ -25,7 +16,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from amends.testing._runtime.fault_hooks import Around
+from amends.testing._runtime.fault_hooks import JournalingHooks
 from amends.testing._runtime.in_process import InProcessServer
 from amends.testing._runtime.journal import (
     CoordinatorFailed,
@@ -40,7 +31,7 @@ from amends.testing._runtime.journal import (
 from amends.testing._runtime.participants import Participant
 from amends.testing._runtime.rehearsed_client import RehearsedClient
 from amends.testing._runtime.seam import NoFault
-from amends.testing._runtime.standing import CoordinatorFailedError, StandsStillError, stands_still
+from amends.testing._runtime.standing import CoordinatorFailedError, StandsStillError, is_settled
 from amends.testing._runtime.stuck import WrongLoopError
 from amends.testing._runtime.virtual_time import VirtualLoop
 from amends.v1 import operator_service_pb2, saga_pb2
@@ -62,10 +53,10 @@ Out = TypeVar("Out", bound=Message | None)
 T = TypeVar("T")
 
 BEGIN = datetime(2100, 1, 1, tzinfo=UTC)
-"""The virtual time at which every run begins: one that no machine's clock has reached."""
+"""The virtual start time of every run, later than any real clock."""
 
 LEASE = timedelta(seconds=15)
-"""After so long another incarnation takes up the sagas of one that was killed."""
+"""The delay before a replacement takes over a killed coordinator's sagas."""
 
 LEDGER_NAME = "rehearsal"
 
@@ -74,44 +65,48 @@ SETTINGS: Mapping[str, float] = {
     "heartbeat_interval_s": 5.0,
     "sweep_interval_s": 5.0,
 }
-"""What is set otherwise than a coordinator's defaults, so that time in which nothing happens costs little. A saga that
-waits for longer than a few seconds goes on by up to a sweep later.
-"""
+"""Overrides that make idle virtual time cheap. A wait of more than a few seconds may end up to one sweep late."""
 
 _MICROSECOND = timedelta(microseconds=1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Orphans(StrEnum):
-    """What becomes of the handlers that a killed coordinator has called."""
+    """What happens to running handlers when the coordinator is killed."""
 
     CANCELLED = "cancelled"
     """Their connection breaks, and gRPC cancels them."""
     RUN_ON = "run on"
-    """They don't hear of it, and run to their end."""
+    """They do not notice and run to completion."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Incarnation:
     node: str
     coordinator: RehearsedCoordinator
-    around: Around
+    hooks: JournalingHooks
 
 
 class Rehearsal:
-    """One coordinator after the other on one ledger, with its participants. To be entered inside `run`.
+    """An in-process coordinator and its participants. Enter it inside `run`.
+
+    ```python
+    async def rehearse() -> None:
+        async with Rehearsal({"shop": [Shop(sessions)]}) as rehearsal:
+            end = await rehearsal.run(order, PlaceOrder(sku="x"))
+            assert isinstance(end, Committed), rehearsal.timeline()
+    ```
 
     Args:
-        participants: the author's servicers, by the name of the participant that serves them.
-        restarted: makes them anew when a participant's process died, as its start does; what the old ones had in memory
-            is gone then. None: the same ones go on.
-        fault: what goes wrong; None: nothing.
-        interceptors: the author's own gRPC interceptors, by the name of the participant before which they stand.
-        settings: of the coordinator's engine, over its defaults, for example `{"abort_grace_s": 1}`.
+        participants: Servicers by participant name.
+        restarted: Creates new servicers after a simulated crash. If None, the same instances are reused.
+        fault: The fault to inject, if any.
+        interceptors: gRPC server interceptors by participant name.
+        settings: Overrides of engine settings, for example `{"abort_grace_s": 1}`.
 
     Raises:
-        InvalidParticipantError: a servicer can't be served.
-        CoordinatorFailedError: (when it is left) something went wrong that is no part of the rehearsal.
+        InvalidParticipantError: A servicer cannot be served.
+        CoordinatorFailedError: On exit, if the coordinator had an internal error.
     """
 
     def __init__(
@@ -125,7 +120,7 @@ class Rehearsal:
     ) -> None:
         loop = asyncio.get_running_loop()
         if not isinstance(loop, VirtualLoop):
-            raise WrongLoopError("a Rehearsal needs virtual time: enter it in what amends.testing.run() runs")
+            raise WrongLoopError("a Rehearsal needs virtual time: create it inside amends.testing.run()")
         self._loop = loop
         self._fault: Fault = NoFault() if fault is None else fault
         self._settings = {**SETTINGS, **(settings or {})}
@@ -140,16 +135,16 @@ class Rehearsal:
         begin = Instant((BEGIN - _EPOCH) // _MICROSECOND)
         self._clock = RehearsedClock(loop.time, begin=begin, seed=f"{loop.seed} chance")
         self._ids = RehearsedIds(f"{loop.seed} ids")
-        self._made = 0
+        self._start_count = 0
         self._incarnation: _Incarnation | None = None
         self._replacing: asyncio.Task[None] | None = None
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._changed = asyncio.Event()
-        self._front = InProcessServer("coordinator", self._serve, begin=_at_once)
-        self.channel: grpc.aio.Channel = self._front.channel()
+        self._api_server = InProcessServer("coordinator", self._serve, begin=_no_wait)
+        self.channel: grpc.aio.Channel = self._api_server.channel()
         """A channel to the coordinator, for stubs of its public services."""
         self.client: SagaClient = RehearsedClient(self.channel, new_saga_id=self._ids.saga_id)
-        """A client of the coordinator. While there is none, because it was killed, it asks until there is."""
+        """A client of the coordinator. It retries while a killed coordinator is being replaced."""
 
     async def __aenter__(self) -> Self:
         await self.client.__aenter__()
@@ -171,7 +166,7 @@ class Rehearsal:
             await asyncio.gather(self._replacing, return_exceptions=True)
         if self._incarnation is not None:
             await self._incarnation.coordinator.stop()
-        self._front.cancel_all()
+        self._api_server.cancel_all()
         for participant in self._participants.values():
             participant.close()
         tasks = tuple(self._tasks)
@@ -179,7 +174,6 @@ class Rehearsal:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # ---- sagas ---------------------------------------------------------------------------------------------------
 
     async def run(
         self,
@@ -189,34 +183,33 @@ class Rehearsal:
         saga_id: str | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> Committed[Out] | Compensated | CompensationFailed:
-        """Start a saga, and answer its end once nothing of it is left to do without a person.
+        """Start a saga and return its result once it has settled. Errors of `SagaClient.start` propagate.
 
         Raises:
-            StandsStillError: it hasn't ended, and waits for a person.
-            What `SagaClient.start` raises.
+            StandsStillError: The saga has not ended and needs an operator.
         """
         handle = await self.client.start(saga, input, saga_id=saga_id, labels=labels)
         return handle.end(await self.settled(handle.saga_id))
 
     async def settled(self, saga_id: str) -> saga_pb2.Saga:
-        """The saga with its rows, once nothing of it is left to do without a person.
+        """Wait until the saga cannot change without an operator, and return it with its intents.
 
         Raises:
-            StandsStillError: it is still `RUNNING`, and waits for a person.
-            SagaNotFoundError: no saga has this id.
-            CoordinatorFailedError: there is no coordinator any more.
+            StandsStillError: The saga is still `RUNNING` and needs an operator.
+            SagaNotFoundError: No saga has this ID.
+            CoordinatorFailedError: The coordinator stopped and was not replaced.
         """
-        while not stands_still(self._store, saga_id):
+        while not is_settled(self._store, saga_id):
             self._check_coordinator()
             self._changed.clear()
             await self._changed.wait()
-        stands = await self.client.get(saga_id)
-        if stands.state == saga_pb2.Saga.STATE_RUNNING:
-            raise StandsStillError(stands, self.timeline())
-        return stands
+        saga = await self.client.get(saga_id)
+        if saga.state == saga_pb2.Saga.STATE_RUNNING:
+            raise StandsStillError(saga, self.timeline())
+        return saga
 
     async def retry(self, dead_letter_id: str, *, reason: str = "rehearsed", forced: bool = False) -> saga_pb2.Saga:
-        """Have an operator retry a dead letter; the saga as it stands then. Raises `grpc.aio.AioRpcError`."""
+        """Retry a dead letter and return the updated saga. Raises `grpc.aio.AioRpcError` if refused."""
         request = operator_service_pb2.RetryDeadLetterRequest(
             dead_letter_id=dead_letter_id, reason=reason, forced=forced, claimed_actor="operator"
         )
@@ -230,7 +223,7 @@ class Rehearsal:
         response: Message | None = None,
         reason: str = "rehearsed",
     ) -> saga_pb2.Saga:
-        """Have an operator resolve a dead letter; the saga as it stands then. Raises `grpc.aio.AioRpcError`."""
+        """Resolve a dead letter and return the updated saga. Raises `grpc.aio.AioRpcError` if refused."""
         request = operator_service_pb2.ResolveDeadLetterRequest(
             dead_letter_id=dead_letter_id, resolution=resolution, reason=reason, claimed_actor="operator"
         )
@@ -238,60 +231,54 @@ class Rehearsal:
             request.response.Pack(response, deterministic=True)
         return (await OperatorServiceStub(self.channel).ResolveDeadLetter(request)).saga
 
-    # ---- what faults do ------------------------------------------------------------------------------------------
 
     def kill(self, *, restart_after: timedelta = LEASE, orphans: Orphans = Orphans.CANCELLED) -> None:
-        """Kill the coordinator as SIGKILL does: from this moment on it writes and hears nothing. Another incarnation
-        comes when its lease is over, and takes its sagas up. Nothing happens while there is none.
+        """Kill the coordinator as SIGKILL would. Does nothing if none is running.
 
         Args:
-            restart_after: when the other one comes.
-            orphans: what becomes of the handlers that it has called.
+            restart_after: The delay before a replacement resumes the sagas. Defaults to the lease duration.
+            orphans: What happens to handlers that are still running.
         """
         killed, self._incarnation = self._incarnation, None
         if killed is None:
             return
         killed.coordinator.kill()
-        killed.around.is_dead = True
-        killed.around.leaves_calls_behind = orphans is Orphans.RUN_ON
+        killed.hooks.is_dead = True
+        killed.hooks.leaves_calls_behind = orphans is Orphans.RUN_ON
         self.note(CoordinatorKilled(killed.node))
-        self._front.cancel_all()
+        self._api_server.cancel_all()
         self._replacing = asyncio.create_task(self._replace(killed, restart_after), name="replace coordinator")
         self._replacing.add_done_callback(self._replaced)
 
     async def restart(self, *participants: str) -> None:
-        """End the processes of participants with all that they are doing; once they have ended others are there, see
-        `restarted`.
-        """
+        """Crash and restart the named participants, cancelling their calls. See the `restarted` argument."""
         for name in participants:
             await self._participants[name].die()
         begun = None if self._restarted is None else self._restarted()
         for name in participants:
-            self._participants[name].begin_anew(None if begun is None else begun[name])
+            self._participants[name].restart(None if begun is None else begun[name])
             self.note(ParticipantRestarted(name))
 
     @property
     def participants(self) -> Sequence[str]:
-        """Their names."""
+        """The participants' names."""
         return tuple(self._participants)
 
     def later(self, work: Awaitable[T]) -> asyncio.Task[T]:
-        """Do something beside everything else, also when the coordinator is killed meanwhile; ends with the
-        rehearsal.
-        """
+        """Run `work` in a background task that survives `kill` and ends with the rehearsal."""
         task = asyncio.create_task(_awaited(work), name="later")
         self._tasks[task] = None
         task.add_done_callback(self._forget)
         return task
 
     def note(self, what: Happening | str) -> None:
-        """Write something into the journal."""
-        happening = Noted(what) if isinstance(what, str) else what
-        self._journal.entries.append(Entry(self._loop.time(), happening))
+        """Append an event or a note to the journal."""
+        event = Noted(what) if isinstance(what, str) else what
+        self._journal.entries.append(Entry(self._loop.time(), event))
 
     @property
     def journal(self) -> Sequence[Entry]:
-        """Everything that has happened so far."""
+        """The events so far."""
         return self._journal.entries
 
     @property
@@ -300,15 +287,14 @@ class Rehearsal:
         return BEGIN + timedelta(seconds=self._loop.time())
 
     def timeline(self) -> str:
-        """What has happened so far, for people: a line for each, with the virtual seconds since the run began."""
+        """Format the events so far, one per line, with their virtual time in seconds."""
         return self._journal.timeline()
 
-    # ---- around the coordinator ----------------------------------------------------------------------------------
 
     async def _start(self) -> None:
-        self._made += 1
-        node = f"node-{self._made}"
-        around = Around(
+        self._start_count += 1
+        node = f"node-{self._start_count}"
+        hooks = JournalingHooks(
             self._fault, note=self.note, later=self.later, written=self._changed.set, died=self._participant_died
         )
         coordinator = RehearsedCoordinator(
@@ -317,13 +303,13 @@ class Rehearsal:
             clock=self._clock,
             ids=self._ids,
             participants=[participant.described() for participant in self._participants.values()],
-            surrounding=around,
+            surrounding=hooks,
             ledger_name=LEDGER_NAME,
             settings=self._settings,
         )
         await coordinator.start()
         self.note(CoordinatorStarted(node))
-        self._incarnation = _Incarnation(node, coordinator, around)
+        self._incarnation = _Incarnation(node, coordinator, hooks)
 
     async def _replace(self, killed: _Incarnation, restart_after: timedelta) -> None:
         await killed.coordinator.bury()
@@ -337,13 +323,12 @@ class Rehearsal:
             self._changed.set()
 
     def _check_coordinator(self) -> None:
-        """Raises if the coordinator failed as a whole: nothing will ever happen any more."""
+        """Raise if the coordinator stopped and will not be replaced."""
         gone = next((each.what for each in self.journal if isinstance(each.what, CoordinatorFailed)), None)
         if gone is not None and not gone.saga_id:
             raise CoordinatorFailedError(f"{gone}\n{self.timeline()}")
 
     def _serve(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """The handler of one call of the coordinator's public API."""
         if self._incarnation is None:
             raise grpc.aio.AioRpcError(
                 grpc.StatusCode.UNAVAILABLE,
@@ -355,18 +340,17 @@ class Rehearsal:
         return next((handler for handler in found if handler is not None), None)
 
     def _participant_died(self, name: str) -> None:
-        """Its process ends with everything that it was doing, and then another one is there."""
         self._loop.call_soon_threadsafe(lambda: self.later(self.restart(name)))
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self.note(f"what was done later raised {error!r}")
+            self.note(f"a task passed to later() raised {error!r}")
 
 
 async def _awaited(work: Awaitable[T]) -> T:
     return await work
 
 
-async def _at_once() -> None:
-    """The coordinator's own services don't wait for a turn."""
+async def _no_wait() -> None:
+    """The coordinator's handlers do not wait for a turn."""

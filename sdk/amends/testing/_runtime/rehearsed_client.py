@@ -15,22 +15,17 @@ if TYPE_CHECKING:
 
 
 TARGET = "rehearsal:7070"
-PATIENCE = timedelta(hours=1)
-"""How long it goes on asking while there is no coordinator, because one was killed."""
+UNAVAILABLE_TIMEOUT = timedelta(hours=1)
+"""How long the client retries while a killed coordinator is being replaced."""
 
 
 class RehearsedClient(SagaClient):
-    """A `SagaClient` whose coordinator is a rehearsal's.
-
-    Args:
-        channel: to the coordinator.
-        new_saga_id: makes the ids of sagas that are started without one.
-    """
+    """A `SagaClient` with an in-process channel and seeded saga IDs."""
 
     def __init__(self, channel: grpc.aio.Channel, *, new_saga_id: Callable[[], str]) -> None:
-        super().__init__(TARGET, unavailable_timeout=PATIENCE)
-        self._handed, self._new_saga_id = channel, new_saga_id
+        super().__init__(TARGET, unavailable_timeout=UNAVAILABLE_TIMEOUT)
+        self._in_process_channel, self._new_saga_id = channel, new_saga_id
 
     async def __aenter__(self) -> SagaClient:
-        self._transport = Transport(TARGET, self._timeouts, channel=self._handed)
+        self._transport = Transport(TARGET, self._timeouts, channel=self._in_process_channel)
         return self

@@ -1,6 +1,4 @@
-"""Where a fault can be put into a rehearsal: around every call, around every write of the ledger, and inside the
-participant, just before what a handler did becomes true.
-"""
+"""The fault injection points: participant calls, ledger writes and participant commits."""
 
 from __future__ import annotations
 
@@ -22,14 +20,14 @@ class CallSite:
     """One attempt of one call.
 
     Attributes:
-        saga_id: the saga.
-        step: the step's name.
-        direction: of the call.
-        kind: of the step.
-        attempt: counts from 1.
-        method: "package.Service/Method".
-        participant: who is called.
-        key: the idempotency key.
+        saga_id: The saga's ID.
+        step: The step's name.
+        direction: The call's direction.
+        kind: The step's kind.
+        attempt: The attempt number, from 1.
+        method: The method, as "package.Service/Method".
+        participant: The participant's name.
+        key: The idempotency key.
     """
 
     saga_id: str
@@ -47,14 +45,14 @@ class CallSite:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Change:
-    """One intent as a write leaves it.
+    """The state of one intent after a write.
 
     Attributes:
-        step: the step's name.
-        direction: of the intent.
-        state: as in `amends.v1.Intent.State`, without its prefix: "PENDING", "SUCCEEDED", ….
-        attempt: the newest announced attempt.
-        begins: whether that attempt begins now, with this very write; else a pending one waits for its time.
+        step: The step's name.
+        direction: The intent's direction.
+        state: An `amends.v1.Intent.State` name without its prefix, such as "PENDING".
+        attempt: The latest recorded attempt number.
+        begins: Whether this write starts that attempt. Otherwise a pending attempt is scheduled for later.
     """
 
     step: str
@@ -70,13 +68,13 @@ class Change:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WriteSite:
-    """One write of a saga.
+    """One ledger write of a saga.
 
     Attributes:
-        saga_id: the saga.
-        state: of the saga after it, as in `amends.v1.Saga.State`, without its prefix.
-        changes: the intents that it adds or changes.
-        verb: what a person did ("abort", "retry", …); "" where the coordinator decided it.
+        saga_id: The saga's ID.
+        state: The saga's new state: an `amends.v1.Saga.State` name without its prefix.
+        changes: The intents that the write adds or changes.
+        verb: The command behind the write, such as "abort" or "retry". Empty for the coordinator's own decisions.
     """
 
     saga_id: str
@@ -89,37 +87,33 @@ class WriteSite:
 
 
 class Fault(Protocol):
-    """What is done to a rehearsal. Derive it from `NoFault`, and override what the fault is about."""
+    """Hooks that inject faults into a rehearsal. Subclass `NoFault` and override the hooks you need."""
 
     async def call(self, site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
-        """Stands around every call of a participant.
+        """Wrap a call to a participant and return the answer that the coordinator receives.
 
-        `send()` makes the call: the handler runs, and its answer is read as one that came over a network. It may be
-        awaited never (the call is lost on its way), once, twice (it is delivered twice), or in a task of
-        `Rehearsal.later` (it arrives when nobody waits any more). What is returned is what the coordinator hears.
-        Virtual time passes here by `asyncio.sleep`. The task is cancelled where the coordinator gives the call up, and
-        where it is killed.
+        `send()` runs the handler. Skip it to lose the request, await it twice to duplicate the request, or pass it to
+        `Rehearsal.later` to deliver it late. Use `asyncio.sleep` to let virtual time pass. The task is cancelled if the
+        coordinator abandons the call or is killed.
         """
         ...
 
     async def write(self, site: WriteSite, commit: Callable[[], Awaitable[T]]) -> T:
-        """Stands around every write of the ledger.
+        """Wrap a ledger write and return the result of `commit()`, which makes it durable.
 
-        `commit()` makes it durable, and its answer is to be returned. `Rehearsal.kill()` before it: the coordinator is
-        killed before it is written; after it: before anything comes of it.
+        Call `Rehearsal.kill()` before `commit()` to lose the write, or after it to crash before the write is acted on.
         """
         ...
 
     def commit(self, site: CallSite) -> None:
-        """Is called inside the participant, just before a guard (`amends.barrier`) makes true what a handler did.
+        """Run in the participant just before a guard (`amends.barrier`) commits a handler's work.
 
-        Whatever it raises stands for the death of the participant's process there: nothing of it becomes true, and the
-        coordinator gets no answer.
+        Raise any exception to simulate a crash: nothing is committed and the coordinator gets no reply.
         """
 
 
 class NoFault:
-    """Nothing goes wrong."""
+    """A `Fault` that injects nothing."""
 
     async def call(self, site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
         """See `Fault`."""

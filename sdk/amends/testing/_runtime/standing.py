@@ -12,15 +12,14 @@ if TYPE_CHECKING:
 
 
 class CoordinatorFailedError(AmendsError):
-    """The coordinator failed, or a fault raised what it was not meant to; the text has the timeline, which says which.
-    Mend the fault; if it is the coordinator's own failure, tell its makers.
+    """The coordinator failed, or a `Fault` raised unexpectedly.
+
+    The timeline in the message shows which. Fix the fault, or report the coordinator failure as a bug.
     """
 
 
 class StandsStillError(AmendsError):
-    """The saga hasn't ended, and nothing goes on without a person. `saga` is how it stands, with its dead letters:
-    retry or resolve them.
-    """
+    """The saga cannot continue without an operator. Retry or resolve the dead letters in `saga`."""
 
     def __init__(self, saga: saga_pb2.Saga, timeline: str) -> None:
         open_ones = ", ".join(
@@ -28,13 +27,13 @@ class StandsStillError(AmendsError):
             for letter in saga.dead_letters
             if not letter.HasField("close_time")
         )
-        super().__init__(f"saga {saga.saga_id!r} waits for a person: {open_ones}\n{timeline}")
+        super().__init__(f"saga {saga.saga_id!r} needs an operator: {open_ones}\n{timeline}")
         self.saga = saga
 
 
-def stands_still(store: MemoryStore, saga_id: str) -> bool:
-    """Whether nothing about a saga will change without a person; also of one that isn't there."""
-    record = store.records.get(cast("Any", saga_id))  # its own type of id is the coordinator's business
+def is_settled(store: MemoryStore, saga_id: str) -> bool:
+    """Whether a saga is missing or cannot change without an operator."""
+    record = store.records.get(cast("Any", saga_id))  # the ID type is private to the coordinator
     if record is None:
         return True
     saga = record.stored.saga
@@ -42,7 +41,7 @@ def stands_still(store: MemoryStore, saga_id: str) -> bool:
         return True
     if saga.state.ended or not saga.attention_required:
         return saga.state.ended and saga.due_time is None
-    # What is parked behind the point of no return has a timeout ahead of it, which only tells a person once more.
-    goes_on = any(intent.in_flight or intent.waiting for intent in saga.intents)
-    told_only = saga.point_of_no_return_passed and saga.due_time == saga.deadline_time
-    return not goes_on and (saga.due_time is None or told_only)
+    # Past the point of no return, a parked saga's timeout only opens another dead letter.
+    active = any(intent.in_flight or intent.waiting for intent in saga.intents)
+    only_timeout_due = saga.point_of_no_return_passed and saga.due_time == saga.deadline_time
+    return not active and (saga.due_time is None or only_timeout_due)

@@ -12,35 +12,34 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from types import FrameType
 
-PLACES_TOLD = 4
-"""Of each task that waits, so many places are told."""
+FRAMES_PER_TASK = 4
 
 
 class StuckError(AmendsError):
-    """A run on virtual time can't go on. The text says what everybody waits for: hold what a fault keeps waiting
-    (`held`), or mend what never ends.
+    """A run on virtual time cannot make progress.
+
+    The message shows where each task waits. Wrap deliberate waits in `held`, or fix the wait that never ends.
     """
 
 
 class WrongLoopError(AmendsError):
-    """A rehearsal on an ordinary event loop, or a run inside of one. The text says what to do."""
+    """A `Rehearsal` was created outside `run`, or `run` was called inside a running event loop."""
 
 
-def who_waits(loop: asyncio.AbstractEventLoop) -> str:
-    """A line for each task of a loop, by their names."""
+def format_tasks(loop: asyncio.AbstractEventLoop) -> str:
+    """Describe where each task waits, one per line, innermost frame last."""
     tasks = sorted(asyncio.all_tasks(loop), key=lambda task: task.get_name())
-    return "\n".join(map(_told, tasks))
+    return "\n".join(map(_format_task, tasks))
 
 
-def _told(task: asyncio.Task[Any]) -> str:
-    """A task, and where it waits: the innermost places last."""
-    frames = [traceback.extract_stack(frame, limit=1)[0] for frame in _frames(task.get_coro())][-PLACES_TOLD:]
+def _format_task(task: asyncio.Task[Any]) -> str:
+    frames = [traceback.extract_stack(frame, limit=1)[0] for frame in _frames(task.get_coro())][-FRAMES_PER_TASK:]
     places = [f"{frame.filename}:{frame.lineno} in {frame.name}" for frame in frames]
     return f"  {task.get_name()}: {'; '.join(places) or 'nowhere'}"
 
 
 def _frames(waiting: object) -> Iterator[FrameType]:
-    """The frames of a coroutine and of what it waits for, as far as Python shows them."""
+    """Yield the frames of a coroutine's await chain."""
     while waiting is not None:
         frame = getattr(waiting, "cr_frame", None) or getattr(waiting, "gi_frame", None)
         if frame is not None:

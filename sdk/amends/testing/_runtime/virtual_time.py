@@ -1,16 +1,11 @@
-"""Runs an async function on an event loop whose time is virtual: it stands still while anything really goes on, and
-jumps to the next timer when nothing does.
+"""An event loop with virtual time. The clock pauses during external work and otherwise jumps to the next timer.
 
-Something really goes on while a task waits for what comes from outside the loop: a thread, a socket, a database driver.
-The loop sees that by the futures that are made: those of asyncio's own locks, queues, tasks and sleeps, and those of
-amends itself, are settled by other tasks, so they don't count; every other one is settled by something outside, and
-until it is done the loop waits for real. What a fault holds on purpose (`held`) doesn't count either.
+External work is a wait for a thread, socket or database driver. The loop detects it from the module that creates each
+future: futures of asyncio's primitives and of amends are completed by other tasks, and all others are external. Waits
+inside `held` do not pause the clock.
 
-Where nothing really goes on there are turns: whoever asked for one (`turn`) gets it before time moves, one after the
-other in the order in which they asked. Handlers begin in turns, so that threads of two of them never race, and a run is
-the same each time.
-
-A run that can't go on ends with `StuckError`, which says where everything stands.
+When no external work is pending, callers of `turn` resume one at a time, in order, before the clock advances. Handlers
+start in turns, so their threads never race and runs are deterministic.
 """
 
 from __future__ import annotations
@@ -28,7 +23,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 from weakref import ref
 
-from amends.testing._runtime.stuck import StuckError, WrongLoopError, who_waits
+from amends.testing._runtime.stuck import StuckError, WrongLoopError, format_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator
@@ -36,10 +31,10 @@ if TYPE_CHECKING:
     from _typeshed import FileDescriptorLike
 
 T = TypeVar("T")
-Given = TypeVarTuple("Given")
+Args = TypeVarTuple("Given")
 
 PATIENCE_S = 30.0
-"""For how long, in real seconds, time may stand still before a run counts as stuck."""
+"""Real seconds for which the clock may pause before a run counts as stuck."""
 
 LONGEST = timedelta(days=2)
 """How much virtual time a run may take."""
@@ -54,21 +49,21 @@ SETTLED_BY_TASKS = frozenset(
         "asyncio.timeouts",
     }
 )
-"""The modules of asyncio whose futures other tasks of the loop settle."""
+"""asyncio modules whose futures are completed by other tasks."""
 
-OURS = ("amends.", "amends_coordinator.")
+OWN_PACKAGES = ("amends.", "amends_coordinator.")
 
 MICROS = 1_000_000
 
 CLEAN_UP_S = 1.0
-"""How long what is cleaned up after a run that was stuck may take, in real seconds."""
+"""Real seconds allowed for cleanup after a stuck run."""
 
 _held: ContextVar[bool] = ContextVar("amends_held", default=False)
 
 
 @contextmanager
 def held() -> Generator[None]:
-    """What the block waits for doesn't keep time from moving, although it comes from outside the loop."""
+    """Let virtual time advance while the block waits for a thread, socket or other external work."""
     token = _held.set(True)
     try:
         yield
@@ -83,29 +78,26 @@ def run(
     patience_s: float = PATIENCE_S,
     longest: timedelta = LONGEST,
 ) -> T:
-    """Run an async function, on an event loop of its own whose time is virtual, and answer what it returns.
+    """Run an async function on a new virtual-time event loop and return its result.
 
-        def test_order() -> None:
-            run(rehearse_order, seed=7)
-
-    To be called where no event loop runs: from a plain test, not from an `async def` one. The same seed makes the same
-    run; Python's own `random` is seeded, too, and put back afterwards.
+    Call it from synchronous code. The same seed gives the same run. The `random` module is seeded too, and restored
+    afterwards.
 
     Args:
-        main: the function, without arguments.
-        seed: chooses ids and the random part of delays.
-        patience_s: for how long, in real seconds, time may stand still while something really goes on.
-        longest: how much virtual time may pass.
+        main: An async function without arguments.
+        seed: Seed for IDs and jitter.
+        patience_s: Real seconds for which external work may pause the virtual clock.
+        longest: The maximum virtual duration.
 
     Raises:
-        StuckError: it can't go on, or took longer than that.
-        WrongLoopError: an event loop runs here already.
+        StuckError: The run deadlocked or exceeded a limit.
+        WrongLoopError: An event loop is already running.
     """
-    with suppress(RuntimeError):  # there is none, as it should be
+    with suppress(RuntimeError):  # no loop is running, as required
         running = asyncio.get_running_loop()
         raise WrongLoopError(
-            f"amends.testing.run() needs an event loop of its own, and {running!r} runs here already: write the test "
-            "as a plain function that calls run(...)"
+            f"amends.testing.run() needs its own event loop, but {running!r} is already running: write the test "
+            "as a sync function that calls run(...)"
         )
     state = random.getstate()
     random.seed(seed)
@@ -113,16 +105,16 @@ def run(
     try:
         return runner.run(main())
     finally:
-        with suppress(StuckError):  # what was stuck before is told already
+        with suppress(StuckError):  # already reported
             runner.close()
         random.setstate(state)
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """The loop of one run.
+    """An event loop with virtual time, created by `run`.
 
     Attributes:
-        seed: of the run.
+        seed: The run's seed.
     """
 
     def __init__(self, *, seed: int = 0, patience_s: float = PATIENCE_S, longest: timedelta = LONGEST) -> None:
@@ -136,22 +128,22 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._watched: set[tuple[str, FileDescriptorLike]] = set()  # ("r" or "w", the socket)
         self._turns: deque[asyncio.Future[None]] = deque()
         super().__init__(_Selector(self))
-        self._clock_resolution = 1 / MICROS  # as fine as time is counted here
+        self._clock_resolution = 1 / MICROS
 
     def time(self) -> float:
-        """Seconds since the run began, virtual ones."""
+        """Return the virtual seconds since the run began."""
         return self._now_us / MICROS
 
     def create_future(self) -> asyncio.Future[Any]:
-        """A future; one that something outside the loop settles is kept in mind until it is done."""
+        """Create a future, and track it if external work will complete it."""
         future = super().create_future()
         module = _caller()
-        if module not in SETTLED_BY_TASKS and not module.startswith(OURS):
+        if module not in SETTLED_BY_TASKS and not module.startswith(OWN_PACKAGES):
             (self._held_outside if _held.get() else self._outside).append(ref(future))
         return future
 
-    def add_reader(self, fd: FileDescriptorLike, callback: Callable[[Unpack[Given]], Any], *args: *Given) -> None:
-        """Drivers that watch their socket themselves do so only while they wait for it; gRPC does all the time."""
+    def add_reader(self, fd: FileDescriptorLike, callback: Callable[[Unpack[Args]], Any], *args: *Args) -> None:
+        """Count a watched socket as external work, except gRPC's, which is watched permanently."""
         super().add_reader(fd, callback, *args)
         self._watch("r", fd, callback)
 
@@ -160,7 +152,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._watched.discard(("r", fd))
         return super().remove_reader(fd)
 
-    def add_writer(self, fd: FileDescriptorLike, callback: Callable[[Unpack[Given]], Any], *args: *Given) -> None:
+    def add_writer(self, fd: FileDescriptorLike, callback: Callable[[Unpack[Args]], Any], *args: *Args) -> None:
         """See `add_reader`."""
         super().add_writer(fd, callback, *args)
         self._watch("w", fd, callback)
@@ -175,13 +167,13 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             self._watched.add((side, fd))
 
     async def turn(self) -> None:
-        """Wait until nothing really goes on and everybody who asked before has had their turn."""
+        """Wait until no external work is pending and all earlier callers have resumed."""
         turn: asyncio.Future[None] = self.create_future()
         self._turns.append(turn)
         await turn
 
     def begin_next(self) -> bool:
-        """Give the next one their turn; whether there was one."""
+        """Resume the next caller of `turn`. Return whether there was one."""
         while self._turns:
             turn = self._turns.popleft()
             if not turn.done():
@@ -191,51 +183,49 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     @property
     def is_waiting_outside(self) -> bool:
-        """Whether something really goes on."""
+        """Whether external work is pending."""
         return _any_left(self._outside) or bool(self._watched)
 
     @property
     def is_holding(self) -> bool:
-        """Whether something really goes on that is held."""
+        """Whether external work inside `held` is pending."""
         return _any_left(self._held_outside)
 
     def real_s_left(self) -> float:
-        """For how much longer, in real seconds, time may stand still.
+        """Return the real seconds for which the clock may remain paused.
 
         Raises:
-            StuckError: for none.
+            StuckError: No time is left.
         """
         left_s = self._moved_at_s + self._patience_s - time.monotonic()
         if left_s <= 0:
             self._moved_at_s = time.monotonic()
-            self._patience_s = min(self._patience_s, CLEAN_UP_S)
+            waited_s, self._patience_s = self._patience_s, min(self._patience_s, CLEAN_UP_S)
             raise StuckError(
-                f"time has stood still at {self.time():.6f} s for {self._patience_s:g} real seconds, because something "
-                "goes on that does not end: a handler that a fault keeps waiting has to do so under `held()`, and one "
-                f"that waits for something else never gets it.\n{who_waits(self)}"
+                f"virtual time was paused at {self.time():.6f} s for {waited_s:g} real seconds by work that did not " f"finish. If the wait is deliberate, wrap it in `held()`.\n{format_tasks(self)}"
             )
         return left_s
 
     def jump(self, delay_s: float | None) -> None:
-        """Move time by a delay; None: no timer is set.
+        """Advance the clock by `delay_s`, which is None if no timer is set.
 
         Raises:
-            StuckError: nothing will ever happen, or too much time has passed.
+            StuckError: The run deadlocked or exceeded its virtual duration.
         """
         if delay_s is None:
-            raise StuckError(f"nothing will ever happen any more, since all tasks wait for others.\n{who_waits(self)}")
+            raise StuckError(f"deadlock: all tasks are waiting and no timer is set.\n{format_tasks(self)}")
         self._now_us += max(1, math.ceil(delay_s * MICROS - 1e-3))
         self._moved_at_s = time.monotonic()
         if self._now_us > self._longest_us:
             too_long, self._longest_us = timedelta(microseconds=self._longest_us), sys.maxsize
             raise StuckError(
-                f"more than {too_long} of virtual time have passed: what is waited for "
-                f"does not come; if it takes so long, call run(..., longest=...).\n{who_waits(self)}"
+                f"the run exceeded {too_long} of virtual time. "
+                f"If that is expected, call run(..., longest=...).\n{format_tasks(self)}"
             )
 
 
 class _Selector(selectors.DefaultSelector):
-    """Waits for real only while something really goes on."""
+    """Blocks in real time only while external work is pending."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         super().__init__()
@@ -245,7 +235,7 @@ class _Selector(selectors.DefaultSelector):
         """See `selectors.BaseSelector`; a timeout in virtual seconds."""
         if timeout is not None and timeout <= 0:
             self._loop.real_s_left()
-            # What comes from outside is looked for when there is something to come, and before time moves.
+            # Poll only if external work is pending, and (below) before the clock advances.
             return super().select(0) if self._loop.is_waiting_outside else []
         events = super().select(0)
         if events:
@@ -261,7 +251,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 def _any_left(futures: deque[ref[asyncio.Future[Any]]]) -> bool:
-    """Whether one of them isn't done; those that are done in front of it are forgotten."""
+    """Drop completed futures from the front, and return whether any remain."""
     while futures:
         future = futures[0]()
         if future is not None and not future.done():
@@ -271,6 +261,6 @@ def _any_left(futures: deque[ref[asyncio.Future[Any]]]) -> bool:
 
 
 def _caller() -> str:
-    """The module that called what asks."""
-    # The only way to a caller that costs next to nothing; asyncio and logging do the same.
+    """Return the module name of the caller's caller."""
+    # The only cheap way to find a caller; asyncio and logging do the same.
     return str(sys._getframe(2).f_globals.get("__name__", ""))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
