@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from amends.testing._matrix.matrix import FaultMatrix, MatrixCase
     from amends.testing._matrix.report import FaultMatrixFailure, Result
     from amends.testing._matrix.world import End, Trait, World
+    from amends.testing._runtime.fault import CallSite, Change, Fault, NoFault, WriteSite
     from amends.testing._runtime.journal import (
         Called,
         CoordinatorFailed,
@@ -29,11 +30,8 @@ if TYPE_CHECKING:
         Replied,
         Written,
     )
-    from amends.testing._runtime.rehearsal import Orphans, Rehearsal
-    from amends.testing._runtime.seam import CallSite, Change, Fault, NoFault, WriteSite
-    from amends.testing._runtime.standing import CoordinatorFailedError, StandsStillError
-    from amends.testing._runtime.stuck import StuckError, WrongLoopError
-    from amends.testing._runtime.virtual_time import VirtualLoop, held, run
+    from amends.testing._runtime.rehearsal import CoordinatorFailedError, Orphans, Rehearsal, StandsStillError
+    from amends.testing._runtime.virtual_time import StuckError, VirtualLoop, WrongLoopError, held, run
     from amends_coordinator.bootstrap import Answer, Outcome
 
 __all__ = [
@@ -77,7 +75,7 @@ __all__ = [
 
 _MODULES = (
     "amends.testing._runtime.virtual_time",
-    "amends.testing._runtime.seam",
+    "amends.testing._runtime.fault",
     "amends.testing._runtime.journal",
     "amends.testing._matrix.world",
     "amends.testing._matrix.report",
@@ -99,7 +97,8 @@ def _import(module_name: str) -> ModuleType:
         if missing in OWN_PACKAGES:
             raise
         raise ModuleNotFoundError(
-            f"amends.testing requires the coordinator extra (no module {missing}): " 'run pip install ".[coordinator]" in an amends checkout',
+            f"amends.testing requires the coordinator extra (no module {missing}): "
+            'run pip install ".[coordinator]" in an amends checkout',
             name=error.name,
         ) from error
 

@@ -56,7 +56,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parser().parse_args(arguments)
     sys.path.insert(0, os.getcwd())  # noqa: PTH109 - as `python -m pytest` does
     try:
-        jobs = [Job(import_path, name, options.seed) for import_path in options.matrix for name in _names(load(import_path), options.case)]
+        jobs = [
+            Job(import_path, name, options.seed)
+            for import_path in options.matrix
+            for name in _names(load(import_path), options.case)
+        ]
     except (ImportError, LookupError, TypeError) as error:
         sys.stderr.write(f"fault_matrix: {error}\n")
         return 2

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from amends import ParticipantServer, SagaClient
-from amends.testing._matrix.case_runner import ENDED, Timing, CaseRunner
+from amends.testing._matrix.case_runner import ENDED, CaseRunner, Timing
 from amends.testing._matrix.world import MatrixSpec
 from amends.testing._runtime.fault_hooks import JournalingHooks
 from amends.testing._runtime.journal import Entry, Journal
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Sequence
 
     from amends.testing import Result
+    from amends.testing._matrix.case_runner import Script
     from amends.testing._matrix.matrix import AnyMatrix
-    from amends.testing._matrix.script import Script
     from amends.testing._runtime.journal import Happening
     from amends.v1 import saga_pb2
     from amends_coordinator.core.model.answer import Answer
@@ -74,7 +74,9 @@ class GrpcEnvironment:
 
 
 async def run_over_grpc(matrix: AnyMatrix, name: str) -> Result:
-    runner = CaseRunner(MatrixSpec(matrix.saga, matrix.input, matrix.world, matrix.forbid), matrix.case(name), seed=0, timing=QUICK)
+    runner = CaseRunner(
+        MatrixSpec(matrix.saga, matrix.input, matrix.world, matrix.forbid), matrix.case(name), seed=0, timing=QUICK
+    )
     async with matrix.world() as world, AsyncExitStack() as running:
         environment = await running.enter_async_context(_coordinator(runner.script))
         for participant, servicers in world.participants().items():
@@ -108,7 +110,9 @@ async def _coordinator(script: Script) -> AsyncGenerator[GrpcEnvironment]:
 
 def _wrap_calls(coordinator: Coordinator, environment: GrpcEnvironment, script: Script) -> None:
     participants = coordinator._participants  # there is no public hook
-    hooks = JournalingHooks(script, note=environment.note, later=environment.later, written=lambda: None, died=lambda _: None)
+    hooks = JournalingHooks(
+        script, note=environment.note, later=environment.later, written=lambda: None, died=lambda _: None
+    )
     send = participants.call
 
     async def call(request: CallRequest) -> Answer:

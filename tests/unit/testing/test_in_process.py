@@ -1,4 +1,4 @@
-"""gRPC without a network: whoever calls hears the same as over one, and so does whoever answers."""
+"""In-process gRPC behaves like gRPC over a network."""
 
 from __future__ import annotations
 
@@ -46,15 +46,15 @@ OURS = frozenset(
 
 
 class Behaving(Steps):
-    """Ends its calls in every way that there is."""
+    """Ends calls in every possible way."""
 
     async def Do(self, request: DoRequest, context: Context) -> DoResponse:
-        """The request's name says how."""
+        """Run the behaviour named in the request."""
         behaviour = getattr(self, request.name)
         return await behaviour(context)  # type: ignore[no-any-return]  # whatever a handler may return
 
     async def good(self, context: Context) -> DoResponse:
-        """With trailers of its own, and a remark on what it was given."""
+        """Set trailers and echo the call's context."""
         context.set_trailing_metadata((("mood", "good"), ("mood-bin", b"\xff\x00")))
         metadata = dict(context.invocation_metadata() or ())
         return DoResponse(effect_id=f"{metadata['amends-step']!r} {current_step().key}", name=str(context.code()))
@@ -65,24 +65,20 @@ class Behaving(Steps):
         return DoResponse()
 
     async def rejecting(self, context: Context) -> DoResponse:
-        """A clear no."""
         raise Rejected("nö", reason="CARD_DECLINED", code=grpc.StatusCode.OUT_OF_RANGE)
 
     async def later(self, context: Context) -> DoResponse:
-        """Not now."""
         raise TryLater("full", timedelta(seconds=2))
 
     async def failing(self, context: Context) -> DoResponse:
-        """A fault, whose text stays here."""
+        """Raise an error whose message must not reach the caller."""
         raise RuntimeError("secret")
 
     async def ending_the_call(self, context: Context) -> DoResponse:
-        """In gRPC's own way, with a trailer."""
         await context.abort(grpc.StatusCode.DATA_LOSS, "gone", (("mood", "bad"),))
         raise AssertionError("it goes on after an abort")
 
     async def setting_a_code(self, context: Context) -> DoResponse:
-        """In gRPC's other way."""
         context.set_code(grpc.StatusCode.NOT_FOUND)
         context.set_details("not here")
         return DoResponse()
@@ -93,7 +89,7 @@ class Behaving(Steps):
 
 
 class Standing(grpc.aio.ServerInterceptor):
-    """Stands before the handlers: denies, raises, or notes what passes, as the metadata says."""
+    """Denies, raises or records, depending on the call's metadata."""
 
     def __init__(self) -> None:
         self.passed: list[str] = []
@@ -111,7 +107,6 @@ class Standing(grpc.aio.ServerInterceptor):
 
 
 async def deny(_: bytes, context: Context) -> None:
-    """Lets nobody in."""
     await context.abort(grpc.StatusCode.UNAUTHENTICATED, "say the word")
 
 
@@ -136,14 +131,14 @@ async def at_once() -> None:
 
 @asynccontextmanager
 async def in_process(*interceptors: grpc.aio.ServerInterceptor) -> AsyncGenerator[grpc.aio.Channel]:
-    """A channel without one."""
+    """An in-process channel to the servicer."""
     participant = Participant("steps", [Behaving()], begin=at_once, interceptors=interceptors)
     yield participant.described().channel
     participant.close()
 
 
 async def heard(channel: grpc.aio.Channel, path: str, request: bytes, *, mood: str = "") -> tuple[Any, ...]:
-    """What a caller hears: code, text, response, and our trailers."""
+    """Return the code, message, response and trailers of a call."""
     method: BytesMethod = channel.unary_unary(path)
     call = method(request, timeout=10, metadata=grpc.aio.Metadata(*STEP, ("mood", mood)))
     try:
@@ -161,8 +156,7 @@ BEHAVIOURS = [name for name in vars(Behaving) if name[0].islower()]
 
 
 @pytest.mark.parametrize("behaviour", BEHAVIOURS)
-async def test_a_caller_hears_the_same(behaviour: str) -> None:
-    """However a handler ends: the status, its text, the response's bytes and the trailers."""
+async def test_results_match_network_grpc(behaviour: str) -> None:
     request = DoRequest(name=behaviour).SerializeToString()
     async with network() as far, in_process() as near:
         assert await heard(near, DO, request) == await heard(far, DO, request)
@@ -176,15 +170,14 @@ async def test_a_caller_hears_the_same(behaviour: str) -> None:
         pytest.param("/scenario.v1.OtherService/Do", b"", id="a-service-that-is-not-there"),
     ],
 )
-async def test_a_call_that_cannot_be_carried_out(path: str, request_: bytes) -> None:
-    """The same refusal."""
+async def test_invalid_calls_match_network_grpc(path: str, request_: bytes) -> None:
     async with network() as far, in_process() as near:
         assert await heard(near, path, request_) == await heard(far, path, request_)
 
 
 @pytest.mark.parametrize("mood", ["passes", "denies", "raises"])
-async def test_interceptors_stand_before_the_handlers(mood: str) -> None:
-    """The author's own, with the same discretion as before a server's handlers."""
+async def test_interceptors_match_network_grpc(mood: str) -> None:
+    """Their errors are masked as on a real server."""
     here, there = Standing(), Standing()
     request = DoRequest(name="good").SerializeToString()
     async with network(there) as far, in_process(here) as near:
@@ -192,7 +185,7 @@ async def test_interceptors_stand_before_the_handlers(mood: str) -> None:
     assert here.passed == there.passed == ([DO] if mood == "passes" else [])
 
 
-async def test_a_caller_that_goes_away_cancels_its_call() -> None:
+async def test_cancelled_caller_cancels_its_handler() -> None:
     """As a broken connection does."""
     cancelled = asyncio.Event()
 

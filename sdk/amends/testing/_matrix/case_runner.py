@@ -14,28 +14,30 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
 import grpc
 
 from amends.participant._wire import error_reason
 from amends.results import Compensated
-from amends.testing._matrix.promises import History, violations
+from amends.testing._matrix.invariants import History, ObservedCall, violations
 from amends.testing._matrix.report import Result, check_text, letter_text, state_text
-from amends.testing._matrix.script import Script
 from amends.testing._matrix.world import Trait
 from amends.v1 import operator_service_pb2, saga_pb2, saga_service_pb2
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 
     from amends._client.client import SagaClient
     from amends.testing._matrix.cases import FaultCase
-    from amends.testing._matrix.faults import Send
-    from amends.testing._matrix.world import MatrixSpec
-    from amends.testing._matrix.world import End, World
+    from amends.testing._matrix.faults import Controls, Injector, Send
+    from amends.testing._matrix.world import End, MatrixSpec, World
+    from amends.testing._runtime.fault import CallSite, WriteSite
+    from amends_coordinator.bootstrap import Answer
+
 
 SAGA_ID = "case"
 
@@ -117,7 +119,6 @@ class CaseRunner:
         self._end = "did not end"
         self._findings: list[str] = []
 
-
     @property
     def deadline_s(self) -> float:
         """See `faults.Controls`."""
@@ -157,7 +158,6 @@ class CaseRunner:
         """See `faults.Controls`."""
         while self._delayed:
             await self._delayed.pop(0)()
-
 
     async def run(self, environment: Environment, world: World) -> None:
         """Run and check the case. The environment must have `script` installed."""
@@ -288,7 +288,6 @@ class CaseRunner:
         except BaseException as error:  # noqa: BLE001 - pytest's failures do not derive from Exception
             self.add_finding(check_text(error))
 
-
     @property
     def _environment(self) -> Environment:
         if self._active_environment is None:
@@ -315,3 +314,84 @@ class CaseRunner:
 
 def _open(saga: saga_pb2.Saga) -> Iterator[saga_pb2.DeadLetter]:
     return (letter for letter in saga.dead_letters if not letter.HasField("close_time"))
+
+
+T = TypeVar("T")
+
+
+class Script:
+    """Combines the injectors of one case into a `Fault`.
+
+    Args:
+        injectors: The injectors, outermost first.
+        controls: The actions available to them.
+
+    Attributes:
+        calls: Every attempt, in start order.
+        incarnation: The number of the current coordinator, from 1.
+    """
+
+    def __init__(self, injectors: Sequence[Injector], controls: Controls) -> None:
+        self.injectors = tuple(injectors)
+        self._controls = controls
+        self.calls: list[ObservedCall] = []
+        self.incarnation = 1
+        self._order = 0
+
+    @property
+    def triggered(self) -> bool:
+        """Whether every injector has fired."""
+        return all(injector.fire_count for injector in self.injectors)
+
+    def lift(self) -> None:
+        """Disable all injectors."""
+        for injector in self.injectors:
+            injector.lifted = True
+
+    async def call(self, site: CallSite, send: Send) -> Answer:
+        """Wrap and record a call."""
+        seen = ObservedCall(
+            step=site.step,
+            direction=site.direction,
+            key=site.key,
+            attempt=site.attempt,
+            incarnation=self.incarnation,
+            order=self._next(),
+        )
+        self.calls.append(seen)
+        try:
+            answer = await self._answer(site, send)
+            seen.outcome = str(answer.outcome)
+        except asyncio.CancelledError:
+            seen.outcome = "UNKNOWN"
+            raise
+        finally:
+            seen.end_order = self._next()
+        return answer
+
+    async def write(self, site: WriteSite, commit: Callable[[], Awaitable[T]]) -> T:
+        """Wrap a ledger write."""
+        for injector in self.injectors:
+            await injector.before_write(self._controls, site)
+        result = await commit()
+        for injector in self.injectors:
+            await injector.after_write(self._controls, site)
+        return result
+
+    def commit(self, site: CallSite) -> None:
+        """In a participant, just before a guard commits."""
+        for injector in self.injectors:
+            injector.before_commit(site)
+
+    async def _answer(self, site: CallSite, send: Send) -> Answer:
+        for injector in reversed(self.injectors):
+            send = partial(self._inject, injector, site, send)
+        return await send()
+
+    async def _inject(self, injector: Injector, site: CallSite, send: Send) -> Answer:
+        answer = await injector.call(self._controls, site, send)
+        return await send() if answer is None else answer
+
+    def _next(self) -> int:
+        self._order += 1
+        return self._order

@@ -16,12 +16,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from amends.testing._matrix.catalogue import FaultKind
-    from amends.testing._matrix.faults import Injector
 
 # Message types are irrelevant here.
 AnyStep: TypeAlias = Step[Any, Any]
 AnySaga: TypeAlias = Saga[Any, Any]
-InjectorFactory: TypeAlias = "Callable[[], tuple[Trouble, ...]]"
+InjectorFactory: TypeAlias = "Callable[[], tuple[faults.Injector, ...]]"
 
 COMMITTED, COMPENSATED = "COMMITTED", "COMPENSATED"
 FORWARD, BACK, EITHER = frozenset({COMMITTED}), frozenset({COMPENSATED}), frozenset({COMMITTED, COMPENSATED})
@@ -66,7 +65,6 @@ def cases_of(saga: AnySaga) -> tuple[FaultCase, ...]:
 
 
 class _Cases:
-
     def __init__(self, saga: AnySaga) -> None:
         self._saga = saga
         self._short_timeout = saga.timeout is not None and saga.timeout.total_seconds() < SHORT_TIMEOUT_S

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from amends.testing._matrix import faults
-from amends.testing._matrix.faults import WritePoint, Injector
+from amends.testing._matrix.faults import Injector, WritePoint
 
 InjectorFactory: TypeAlias = Callable[[str, str], tuple[Injector, ...]]
 """Creates a fault's injectors from a step name and a call direction."""
@@ -43,7 +43,9 @@ LOST = (
     FaultKind("garbage-reply", "the work is done, and the first reply can't be read", _once(faults.GarbageReply)),
 )
 DUPLICATED = (
-    FaultKind("duplicate-at-once", "two copies of the request arrive at the same moment", _once(faults.DuplicateAtOnce)),
+    FaultKind(
+        "duplicate-at-once", "two copies of the request arrive at the same moment", _once(faults.DuplicateAtOnce)
+    ),
     FaultKind("duplicate-later", "a copy of the request arrives after the saga's end", _once(faults.DuplicateLater)),
 )
 DOWN = FaultKind(
@@ -91,7 +93,9 @@ UNSETTLED = (
     FaultKind("request-always-lost", "no request ever arrives", _persistent(faults.RequestLost)),
     FaultKind("reply-always-lost", "the work is done, and every reply is lost", _persistent(faults.ReplyLost)),
     FaultKind(
-        "late-arrival", "no request arrives in time; the first does after the saga's end", _persistent(faults.RequestLate)
+        "late-arrival",
+        "no request arrives in time; the first does after the saga's end",
+        _persistent(faults.RequestLate),
     ),
     FaultKind(
         "participant-always-dies",

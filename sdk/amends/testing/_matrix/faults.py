@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from dataclasses import replace
 from enum import Enum
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
-from amends.testing._runtime.in_process_context import ProcessDied
+from amends.testing._runtime.in_process import ProcessDied
+from amends_coordinator.bootstrap import Answer, Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from typing import TypeAlias
 
-    from amends.testing._runtime.seam import CallSite, WriteSite
+    from amends.testing._runtime.fault import CallSite, WriteSite
     from amends_coordinator.bootstrap import Answer
 
     Send: TypeAlias = Callable[[], Awaitable[Answer]]
+
 
 ACTION, COMPENSATION, LOOKUP = "action", "compensation", "lookup"
 
@@ -96,7 +99,6 @@ class Injector:
 
 
 class _CallInjector(Injector, ABC):
-
     async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
         return await self.inject(controls, site, send) if self.fires(site.step, site.direction) else None
 
@@ -282,7 +284,6 @@ _BEFORE = frozenset({WritePoint.BEFORE_INTENT, WritePoint.BEFORE_RECORD})
 
 
 class _WriteInjector(Injector, ABC):
-
     def __init__(self, step: str, direction: str = ACTION, *, moment: WritePoint) -> None:
         super().__init__(step, direction)
         self._moment = moment
@@ -330,3 +331,30 @@ class DiesBeforeCommit(Injector):
     def before_commit(self, site: CallSite) -> None:
         if self.fires(site.step, site.direction):
             raise ProcessDied
+
+
+_GARBAGE = "the response's bytes don't parse as the method's response type"
+
+
+def _lost(message: str, *, code: str = "UNAVAILABLE") -> Answer:
+    return Answer(outcome=Outcome.UNKNOWN, status_code=code, message=message)
+
+
+def _not_sent(message: str) -> Answer:
+    return Answer(outcome=Outcome.NOT_SENT, message=message)
+
+
+def _refused(message: str, *, sealed: bool) -> Answer:
+    outcome = Outcome.REJECTED_SEALED if sealed else Outcome.REJECTED
+    return Answer(
+        outcome=outcome, status_code="FAILED_PRECONDITION", message=message, reason="FAULT_MATRIX", sealed=sealed
+    )
+
+
+def _garbage() -> Answer:
+    return Answer(outcome=Outcome.UNKNOWN, status_code="OK", message=_GARBAGE)
+
+
+def _with_abort(answer: Answer, reason: str) -> Answer:
+    """Add a soft abort to an answer. Only a success can carry one."""
+    return replace(answer, abort_reason=reason) if answer.outcome is Outcome.SUCCEEDED else answer

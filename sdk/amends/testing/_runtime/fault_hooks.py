@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, TypeVar
 
 from amends.participant._guards import about_to_commit
 from amends.participant.context import Direction, StepKind
-from amends.testing._runtime.in_process_context import ProcessDied
+from amends.testing._runtime.fault import CallSite, Change, WriteSite
+from amends.testing._runtime.in_process import ProcessDied
 from amends.testing._runtime.journal import Called, CoordinatorFailed, Delivered, Died, Heard, Noted, Replied, Written
-from amends.testing._runtime.seam import CallSite, Change, WriteSite
 from amends_coordinator.bootstrap import Surrounding
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from amends.testing._runtime.fault import Fault
     from amends.testing._runtime.journal import Happening
-    from amends.testing._runtime.seam import Fault
     from amends_coordinator.bootstrap import Answer, CallRequest, LedgerWrite
 
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from amends.testing._runtime.seam import CallSite, WriteSite
+    from amends.testing._runtime.fault import CallSite, WriteSite
     from amends_coordinator.bootstrap import Answer
 
 

@@ -10,12 +10,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from amends._client.client import SagaClient
+from amends._client.transport import Transport
+from amends.errors import AmendsError
+from amends.testing._runtime.fault import NoFault
 from amends.testing._runtime.fault_hooks import JournalingHooks
 from amends.testing._runtime.in_process import InProcessServer
 from amends.testing._runtime.journal import (
@@ -29,11 +33,7 @@ from amends.testing._runtime.journal import (
     ParticipantRestarted,
 )
 from amends.testing._runtime.participants import Participant
-from amends.testing._runtime.rehearsed_client import RehearsedClient
-from amends.testing._runtime.seam import NoFault
-from amends.testing._runtime.standing import CoordinatorFailedError, StandsStillError, is_settled
-from amends.testing._runtime.stuck import WrongLoopError
-from amends.testing._runtime.virtual_time import VirtualLoop
+from amends.testing._runtime.virtual_time import VirtualLoop, WrongLoopError
 from amends.v1 import operator_service_pb2, saga_pb2
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends_coordinator.bootstrap import Instant, MemoryStore, RehearsedClock, RehearsedCoordinator, RehearsedIds
@@ -43,10 +43,14 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
+    import grpc.aio
+
     from amends._client.client import SagaClient
     from amends._definition.saga import Saga
     from amends.results import Committed, Compensated, CompensationFailed
-    from amends.testing._runtime.seam import Fault
+    from amends.testing._runtime.fault import Fault
+    from amends_coordinator.bootstrap import MemoryStore
+
 
 In = TypeVar("In", bound=Message)
 Out = TypeVar("Out", bound=Message | None)
@@ -174,7 +178,6 @@ class Rehearsal:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-
     async def run(
         self,
         saga: Saga[In, Out],
@@ -230,7 +233,6 @@ class Rehearsal:
         if response is not None:
             request.response.Pack(response, deterministic=True)
         return (await OperatorServiceStub(self.channel).ResolveDeadLetter(request)).saga
-
 
     def kill(self, *, restart_after: timedelta = LEASE, orphans: Orphans = Orphans.CANCELLED) -> None:
         """Kill the coordinator as SIGKILL would. Does nothing if none is running.
@@ -289,7 +291,6 @@ class Rehearsal:
     def timeline(self) -> str:
         """Format the events so far, one per line, with their virtual time in seconds."""
         return self._journal.timeline()
-
 
     async def _start(self) -> None:
         self._start_count += 1
@@ -354,3 +355,56 @@ async def _awaited(work: Awaitable[T]) -> T:
 
 async def _no_wait() -> None:
     """The coordinator's handlers do not wait for a turn."""
+
+
+class CoordinatorFailedError(AmendsError):
+    """The coordinator failed, or a `Fault` raised unexpectedly.
+
+    The timeline in the message shows which. Fix the fault, or report the coordinator failure as a bug.
+    """
+
+
+class StandsStillError(AmendsError):
+    """The saga cannot continue without an operator. Retry or resolve the dead letters in `saga`."""
+
+    def __init__(self, saga: saga_pb2.Saga, timeline: str) -> None:
+        open_ones = ", ".join(
+            f"{letter.step} {saga_pb2.DeadLetter.Reason.Name(letter.reason).removeprefix('REASON_')}"
+            for letter in saga.dead_letters
+            if not letter.HasField("close_time")
+        )
+        super().__init__(f"saga {saga.saga_id!r} needs an operator: {open_ones}\n{timeline}")
+        self.saga = saga
+
+
+def is_settled(store: MemoryStore, saga_id: str) -> bool:
+    """Whether a saga is missing or cannot change without an operator."""
+    record = store.records.get(cast("Any", saga_id))  # the ID type is private to the coordinator
+    if record is None:
+        return True
+    saga = record.stored.saga
+    if saga.state.value == "COMPENSATION_FAILED":
+        return True
+    if saga.state.ended or not saga.attention_required:
+        return saga.state.ended and saga.due_time is None
+    # Past the point of no return, a parked saga's timeout only opens another dead letter.
+    active = any(intent.in_flight or intent.waiting for intent in saga.intents)
+    only_timeout_due = saga.point_of_no_return_passed and saga.due_time == saga.deadline_time
+    return not active and (saga.due_time is None or only_timeout_due)
+
+
+TARGET = "rehearsal:7070"
+UNAVAILABLE_TIMEOUT = timedelta(hours=1)
+"""How long the client retries while a killed coordinator is being replaced."""
+
+
+class RehearsedClient(SagaClient):
+    """A `SagaClient` with an in-process channel and seeded saga IDs."""
+
+    def __init__(self, channel: grpc.aio.Channel, *, new_saga_id: Callable[[], str]) -> None:
+        super().__init__(TARGET, unavailable_timeout=UNAVAILABLE_TIMEOUT)
+        self._in_process_channel, self._new_saga_id = channel, new_saga_id
+
+    async def __aenter__(self) -> SagaClient:
+        self._transport = Transport(TARGET, self._timeouts, channel=self._in_process_channel)
+        return self

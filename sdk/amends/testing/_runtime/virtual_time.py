@@ -16,6 +16,7 @@ import random
 import selectors
 import sys
 import time
+import traceback
 from collections import deque
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -23,15 +24,17 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 from weakref import ref
 
-from amends.testing._runtime.stuck import StuckError, WrongLoopError, format_tasks
+from amends.errors import AmendsError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Generator
+    from collections.abc import Callable, Coroutine, Generator, Iterator
+    from types import FrameType
 
     from _typeshed import FileDescriptorLike
 
+
 T = TypeVar("T")
-Args = TypeVarTuple("Given")
+Args = TypeVarTuple("Args")
 
 PATIENCE_S = 30.0
 """Real seconds for which the clock may pause before a run counts as stuck."""
@@ -202,7 +205,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             self._moved_at_s = time.monotonic()
             waited_s, self._patience_s = self._patience_s, min(self._patience_s, CLEAN_UP_S)
             raise StuckError(
-                f"virtual time was paused at {self.time():.6f} s for {waited_s:g} real seconds by work that did not " f"finish. If the wait is deliberate, wrap it in `held()`.\n{format_tasks(self)}"
+                f"virtual time was paused at {self.time():.6f} s for {waited_s:g} real seconds by work that did not "
+                f"finish. If the wait is deliberate, wrap it in `held()`.\n{format_tasks(self)}"
             )
         return left_s
 
@@ -264,3 +268,38 @@ def _caller() -> str:
     """Return the module name of the caller's caller."""
     # The only cheap way to find a caller; asyncio and logging do the same.
     return str(sys._getframe(2).f_globals.get("__name__", ""))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+FRAMES_PER_TASK = 4
+
+
+class StuckError(AmendsError):
+    """A run on virtual time cannot make progress.
+
+    The message shows where each task waits. Wrap deliberate waits in `held`, or fix the wait that never ends.
+    """
+
+
+class WrongLoopError(AmendsError):
+    """A `Rehearsal` was created outside `run`, or `run` was called inside a running event loop."""
+
+
+def format_tasks(loop: asyncio.AbstractEventLoop) -> str:
+    """Describe where each task waits, one per line, innermost frame last."""
+    tasks = sorted(asyncio.all_tasks(loop), key=lambda task: task.get_name())
+    return "\n".join(map(_format_task, tasks))
+
+
+def _format_task(task: asyncio.Task[Any]) -> str:
+    frames = [traceback.extract_stack(frame, limit=1)[0] for frame in _frames(task.get_coro())][-FRAMES_PER_TASK:]
+    places = [f"{frame.filename}:{frame.lineno} in {frame.name}" for frame in frames]
+    return f"  {task.get_name()}: {'; '.join(places) or 'nowhere'}"
+
+
+def _frames(waiting: object) -> Iterator[FrameType]:
+    """Yield the frames of a coroutine's await chain."""
+    while waiting is not None:
+        frame = getattr(waiting, "cr_frame", None) or getattr(waiting, "gi_frame", None)
+        if frame is not None:
+            yield frame
+        waiting = getattr(waiting, "cr_await", None) or getattr(waiting, "gi_yieldfrom", None)

@@ -131,10 +131,7 @@ def _newest_first(seen: History) -> Iterator[str]:
             if undos and older and older[0].order < undos[0].order:
                 yield f"{earlier} was undone before {step.name}, which depends on it"
             yield from (
-                f"{old} began while {undo} was under way"
-                for undo in undos
-                for old in older
-                if _overlaps(undo, old)
+                f"{old} began while {undo} was under way" for undo in undos for old in older if _overlaps(undo, old)
             )
 
 

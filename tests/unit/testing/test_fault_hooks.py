@@ -230,9 +230,7 @@ def records(step: str) -> Callable[[WriteSite], bool]:
         pytest.param(records("b"), False, ["a1", "b1"], id="after-the-record"),
     ],
 )
-def test_crash_around_a_write(
-    when: Callable[[WriteSite], bool], before: bool, attempts: list[str]
-) -> None:
+def test_crash_around_a_write(when: Callable[[WriteSite], bool], before: bool, attempts: list[str]) -> None:
     """S1, S2, S7: a killed coordinator stops writing, and its replacement resumes from durable state."""
     servicer = Steps()
 

@@ -55,7 +55,7 @@ def test_pytest_fail_in_check_is_reported() -> None:
 def test_error_without_message_quotes_its_source_line() -> None:
     (finding,) = FaultMatrix(transfer, input=RENT, world=SilentWorld).run("transfer/no-fault").findings
     assert finding.startswith(
-        "World.check: LookupError: raise LookupError\ntests/integration/faults/test_judging.py:"
+        "World.check: LookupError: raise LookupError\ntests/integration/faults/test_world_checks.py:"
     )
 
 
