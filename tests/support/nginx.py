@@ -5,16 +5,17 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+
+from tests.support.processes import free_port, spawn
+from tests.support.waiting import eventually_blocking
 
 START_TIMEOUT_S = 30
 
@@ -64,8 +65,7 @@ def nginx(upstream: str, *, server: str = "", location: str = "") -> Iterator[Ng
     program = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
     if program is None:
         pytest.skip("nginx is not installed (Debian package: nginx)")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     # Under root, workers would run as `nobody` and could not enter the temporary directory.
     user = "user root;" if os.geteuid() == 0 else ""
     with tempfile.TemporaryDirectory(prefix="amends-nginx-") as directory:
@@ -73,13 +73,10 @@ def nginx(upstream: str, *, server: str = "", location: str = "") -> Iterator[Ng
         Path(directory, "nginx.conf").write_text(
             CONFIGURATION.format(user=user, address=address, upstream=upstream, server=server, location=location)
         )
-        with subprocess.Popen([program, "-p", directory, "-c", "nginx.conf", "-e", log]) as process:
-            try:
-                deadline = time.monotonic() + START_TIMEOUT_S
-                while not Path(directory, "nginx.pid").exists():  # written once the port is listening
-                    if process.poll() is not None or time.monotonic() > deadline:
-                        pytest.fail(f"nginx did not start: {log.read_text()}")
-                    time.sleep(0.01)
-                yield Nginx(address, process, log)
-            finally:
-                process.terminate()
+        with spawn([program, "-p", directory, "-c", "nginx.conf", "-e", log], stop=signal.SIGTERM) as process:
+            pid_file = Path(directory, "nginx.pid")  # written once the port is listening
+            eventually_blocking(
+                lambda: pid_file.exists() or process.poll() is not None, what="nginx listens", bound_s=START_TIMEOUT_S
+            )
+            assert process.poll() is None, f"nginx did not start: {log.read_text()}"
+            yield Nginx(address, process, log)
