@@ -87,7 +87,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_PAST_POINT_OF_NO_RETURN: _ErrorReason.ValueType  # 21
     """FAILED_PRECONDITION: The saga can no longer roll back. Undo its effects with another saga."""
     ERROR_REASON_SAGA_NOT_RUNNING: _ErrorReason.ValueType  # 22
-    """FAILED_PRECONDITION: The saga has ended and has no pending work."""
+    """FAILED_PRECONDITION: The saga has ended and has no pending work, or it accepts no more steps from its client."""
     ERROR_REASON_ACTION_HAPPENED: _ErrorReason.ValueType  # 23
     """FAILED_PRECONDITION: The participant's lookup shows that the action did happen. The saga continues from the
     lookup's response.
@@ -108,6 +108,18 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """DATA_LOSS: This release cannot decode the definition in `ResourceInfo`, so its sagas are paused. Repair the row or
     run the release that wrote it.
     """
+    ERROR_REASON_DRIVER_REPLACED: _ErrorReason.ValueType  # 29
+    """FAILED_PRECONDITION: Another client resumed the saga. Stop driving it, and do not abort it."""
+    ERROR_REASON_STEP_NAME_IN_USE: _ErrorReason.ValueType  # 30
+    """ALREADY_EXISTS: The step name was used with a different method or request. Example: a loop must number its steps."""
+    ERROR_REASON_STEPS_OPEN: _ErrorReason.ValueType  # 31
+    """FAILED_PRECONDITION: A step has no outcome yet. Wait for it or report it, then commit again."""
+    ERROR_REASON_TOO_MANY_STEPS: _ErrorReason.ValueType  # 32
+    """FAILED_PRECONDITION: The saga has reached its limit of 2,000 steps. Commit or abort it, and split the work."""
+    ERROR_REASON_STEP_NOT_ANNOUNCED: _ErrorReason.ValueType  # 33
+    """FAILED_PRECONDITION: The saga has no effect with this name. Call `AnnounceStep` first."""
+    ERROR_REASON_NOT_CLIENT_DRIVEN: _ErrorReason.ValueType  # 34
+    """FAILED_PRECONDITION: The saga runs a definition. Use the id of a saga from `OpenSaga`."""
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """Why a request failed. `ErrorInfo.reason` holds the value's name without the `ERROR_REASON_` prefix."""
@@ -177,7 +189,7 @@ ERROR_REASON_RESPONSE_REQUIRED: ErrorReason.ValueType  # 20
 ERROR_REASON_PAST_POINT_OF_NO_RETURN: ErrorReason.ValueType  # 21
 """FAILED_PRECONDITION: The saga can no longer roll back. Undo its effects with another saga."""
 ERROR_REASON_SAGA_NOT_RUNNING: ErrorReason.ValueType  # 22
-"""FAILED_PRECONDITION: The saga has ended and has no pending work."""
+"""FAILED_PRECONDITION: The saga has ended and has no pending work, or it accepts no more steps from its client."""
 ERROR_REASON_ACTION_HAPPENED: ErrorReason.ValueType  # 23
 """FAILED_PRECONDITION: The participant's lookup shows that the action did happen. The saga continues from the
 lookup's response.
@@ -198,4 +210,16 @@ ERROR_REASON_DEFINITION_UNREADABLE: ErrorReason.ValueType  # 28
 """DATA_LOSS: This release cannot decode the definition in `ResourceInfo`, so its sagas are paused. Repair the row or
 run the release that wrote it.
 """
+ERROR_REASON_DRIVER_REPLACED: ErrorReason.ValueType  # 29
+"""FAILED_PRECONDITION: Another client resumed the saga. Stop driving it, and do not abort it."""
+ERROR_REASON_STEP_NAME_IN_USE: ErrorReason.ValueType  # 30
+"""ALREADY_EXISTS: The step name was used with a different method or request. Example: a loop must number its steps."""
+ERROR_REASON_STEPS_OPEN: ErrorReason.ValueType  # 31
+"""FAILED_PRECONDITION: A step has no outcome yet. Wait for it or report it, then commit again."""
+ERROR_REASON_TOO_MANY_STEPS: ErrorReason.ValueType  # 32
+"""FAILED_PRECONDITION: The saga has reached its limit of 2,000 steps. Commit or abort it, and split the work."""
+ERROR_REASON_STEP_NOT_ANNOUNCED: ErrorReason.ValueType  # 33
+"""FAILED_PRECONDITION: The saga has no effect with this name. Call `AnnounceStep` first."""
+ERROR_REASON_NOT_CLIENT_DRIVEN: ErrorReason.ValueType  # 34
+"""FAILED_PRECONDITION: The saga runs a definition. Use the id of a saga from `OpenSaga`."""
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015

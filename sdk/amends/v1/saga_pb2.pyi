@@ -6,6 +6,7 @@ A saga and its ledger records."""
 from collections import abc as _abc
 from google.protobuf import any_pb2 as _any_pb2
 from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
@@ -131,7 +132,7 @@ Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
 
 @_typing.final
 class Saga(_message.Message):
-    """One execution of a saga definition. All fields are output only."""
+    """One execution of a saga definition, or a client-driven saga. All fields are output only."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -218,6 +219,8 @@ class Saga(_message.Message):
     PROGRESS_TIME_FIELD_NUMBER: _builtins.int
     WRITE_COUNT_FIELD_NUMBER: _builtins.int
     OMITTED_DEAD_LETTER_COUNT_FIELD_NUMBER: _builtins.int
+    CLIENT_DRIVEN_FIELD_NUMBER: _builtins.int
+    IDLE_TIMEOUT_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -245,7 +248,7 @@ class Saga(_message.Message):
     traceparent: _builtins.str
     """The W3C `traceparent` of the start request, if any."""
     step_count: _builtins.int
-    """The number of steps in the definition, excluding `on_compensated` steps."""
+    """The number of steps in the definition, or added by the client so far, excluding `on_compensated` steps."""
     succeeded_step_count: _builtins.int
     """The number of steps that succeeded, were waived or were resolved, including those compensated since. 0 once
     `purged`, unless the saga committed.
@@ -256,6 +259,8 @@ class Saga(_message.Message):
     """Number of oldest dead letters left out to keep the response within the client's size limit. `ListDeadLetters` with
     `closed_too` returns all of them.
     """
+    client_driven: _builtins.bool
+    """Whether the saga was opened with `OpenSaga`. It then has no input or output."""
     @_builtins.property
     def input(self) -> _any_pb2.Any:
         """The saga's input. Unset once `purged`. In `GetSaga`, `ListSagas`, `WatchSaga` and operator responses, any payload
@@ -307,6 +312,10 @@ class Saga(_message.Message):
     def progress_time(self) -> _timestamp_pb2.Timestamp:
         """When the saga last made progress: an intent was created or settled, or the state changed. Retries do not count."""
 
+    @_builtins.property
+    def idle_timeout(self) -> _duration_pb2.Duration:
+        """The idle timeout of a client-driven saga."""
+
     def __init__(
         self,
         *,
@@ -338,10 +347,12 @@ class Saga(_message.Message):
         progress_time: _timestamp_pb2.Timestamp | None = ...,
         write_count: _builtins.int = ...,
         omitted_dead_letter_count: _builtins.int = ...,
+        client_driven: _builtins.bool = ...,
+        idle_timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "input", b"input", "output", b"output", "progress_time", b"progress_time", "update_time", b"update_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "progress_time", b"progress_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "input", b"input", "intents", b"intents", "labels", b"labels", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "output", b"output", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "output", b"output", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -523,7 +534,7 @@ class Intent(_message.Message):
     state: Global___Intent.State.ValueType
     """The current state."""
     method: _builtins.str
-    """Full name of the method, "package.Service/Method"."""
+    """Full name of the method, "package.Service/Method". Empty for an effect that the client performs."""
     attempt_count: _builtins.int
     """The number of attempts recorded."""
     last_error: _builtins.str
@@ -669,7 +680,7 @@ class DeadLetter(_message.Message):
         REASON_TERMINATED: DeadLetter._Reason.ValueType  # 7
         """An operator terminated the saga."""
         REASON_LATE_REPORT: DeadLetter._Reason.ValueType  # 8
-        """A client reported an effect after its compensation had started."""
+        """A client reported an effect after its compensation had started, or contradicted an earlier report."""
         REASON_UNREADABLE: DeadLetter._Reason.ValueType  # 9
         """The saga's rows cannot be decoded."""
         REASON_DRIVER_FAILED: DeadLetter._Reason.ValueType  # 10
@@ -695,7 +706,7 @@ class DeadLetter(_message.Message):
     REASON_TERMINATED: DeadLetter.Reason.ValueType  # 7
     """An operator terminated the saga."""
     REASON_LATE_REPORT: DeadLetter.Reason.ValueType  # 8
-    """A client reported an effect after its compensation had started."""
+    """A client reported an effect after its compensation had started, or contradicted an earlier report."""
     REASON_UNREADABLE: DeadLetter.Reason.ValueType  # 9
     """The saga's rows cannot be decoded."""
     REASON_DRIVER_FAILED: DeadLetter.Reason.ValueType  # 10
@@ -712,6 +723,7 @@ class DeadLetter(_message.Message):
     DEFINITION_NAME_FIELD_NUMBER: _builtins.int
     METHOD_FIELD_NUMBER: _builtins.int
     LAST_STATUS_CODE_FIELD_NUMBER: _builtins.int
+    COMPENSATION_REQUEST_FIELD_NUMBER: _builtins.int
     dead_letter_id: _builtins.str
     """The dead letter's id."""
     saga_id: _builtins.str
@@ -738,6 +750,10 @@ class DeadLetter(_message.Message):
     def close_time(self) -> _timestamp_pb2.Timestamp:
         """When it was closed. Unset: it is open."""
 
+    @_builtins.property
+    def compensation_request(self) -> _any_pb2.Any:
+        """The reported compensation request of a `REASON_LATE_REPORT`, if any. Set only within `Saga.dead_letters`."""
+
     def __init__(
         self,
         *,
@@ -752,10 +768,11 @@ class DeadLetter(_message.Message):
         definition_name: _builtins.str = ...,
         method: _builtins.str = ...,
         last_status_code: _builtins.str = ...,
+        compensation_request: _any_pb2.Any | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "open_time", b"open_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "open_time", b"open_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "dead_letter_id", b"dead_letter_id", "definition_name", b"definition_name", "direction", b"direction", "last_error", b"last_error", "last_status_code", b"last_status_code", "method", b"method", "open_time", b"open_time", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "dead_letter_id", b"dead_letter_id", "definition_name", b"definition_name", "direction", b"direction", "last_error", b"last_error", "last_status_code", b"last_status_code", "method", b"method", "open_time", b"open_time", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

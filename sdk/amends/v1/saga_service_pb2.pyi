@@ -8,6 +8,7 @@ from amends.v1 import saga_pb2 as _saga_pb2
 from collections import abc as _abc
 from google.protobuf import any_pb2 as _any_pb2
 from google.protobuf import descriptor as _descriptor
+from google.protobuf import descriptor_pb2 as _descriptor_pb2
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
@@ -723,17 +724,35 @@ class OpenSagaRequest(_message.Message):
     IDLE_TIMEOUT_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     RESUME_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    COMPENSATION_FAILURE_POLICY_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id, as in `StartSagaRequest`."""
     resume: _builtins.bool
-    """Takes over an open saga from its former driver."""
+    """Takes over an open saga from its former driver, or opens it if it does not exist. An existing saga keeps its
+    timeouts, labels and policy.
+    """
+    request_id: _builtins.str
+    """A random string of at most 64 bytes. A retry with the same value gets the same driver number. Optional."""
+    name: _builtins.str
+    """Groups sagas in lists, traces and metrics, `[a-z][a-z0-9_-]{0,63}`. `Saga.definition_name` is "client:" plus this
+    name. Empty: "saga", or any name if the saga exists.
+    """
+    compensation_failure_policy: _saga_definition_pb2.CompensationFailurePolicy.ValueType
+    """As in `SagaDefinition`."""
     @_builtins.property
     def idle_timeout(self) -> _duration_pb2.Duration:
-        """The saga aborts if the client is idle for longer than this. Required."""
+        """The saga aborts if the client is idle for longer than this. From 1 ms to 30 days. Required."""
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Labels, as in `StartSagaRequest`."""
+
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
+        """As `SagaDefinition.timeout`. Unset: 1 h."""
 
     def __init__(
         self,
@@ -742,10 +761,14 @@ class OpenSagaRequest(_message.Message):
         idle_timeout: _duration_pb2.Duration | None = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         resume: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+        compensation_failure_policy: _saga_definition_pb2.CompensationFailurePolicy.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["idle_timeout", b"idle_timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idle_timeout", b"idle_timeout", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["idle_timeout", b"idle_timeout", "labels", b"labels", "resume", b"resume", "saga_id", b"saga_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation_failure_policy", b"compensation_failure_policy", "idle_timeout", b"idle_timeout", "labels", b"labels", "name", b"name", "request_id", b"request_id", "resume", b"resume", "saga_id", b"saga_id", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -790,6 +813,10 @@ class ExecuteStepRequest(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     METHOD_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    DESCRIPTORS_FIELD_NUMBER: _builtins.int
+    ON_COMPENSATED_FIELD_NUMBER: _builtins.int
+    WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
@@ -798,9 +825,26 @@ class ExecuteStepRequest(_message.Message):
     """Name of the step. Required."""
     method: _builtins.str
     """Full name of the method, "package.Service/Method". Required."""
+    on_compensated: _builtins.bool
+    """Only records the step. It runs if the saga ends `COMPENSATED`, after earlier such steps. The response has no intent."""
     @_builtins.property
     def request(self) -> _any_pb2.Any:
         """The request. Required."""
+
+    @_builtins.property
+    def options(self) -> _saga_definition_pb2.Step:
+        """The step's kind (compensatable or read-only), compensation, lookup, participant and call options, with the same
+        defaults as in a definition. Bindings may read only this step, the saga id, the keys and the failure. Its name,
+        `action.method` and `action.request.literals` are taken from the fields above. Optional.
+        """
+
+    @_builtins.property
+    def descriptors(self) -> _descriptor_pb2.FileDescriptorSet:
+        """As `SagaDefinition.descriptors`. Optional."""
+
+    @_builtins.property
+    def wait_timeout(self) -> _duration_pb2.Duration:
+        """The maximum time to wait for the outcome. Default and limit: 60 s."""
 
     def __init__(
         self,
@@ -810,10 +854,14 @@ class ExecuteStepRequest(_message.Message):
         step: _builtins.str = ...,
         method: _builtins.str = ...,
         request: _any_pb2.Any | None = ...,
+        options: _saga_definition_pb2.Step | None = ...,
+        descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
+        on_compensated: _builtins.bool = ...,
+        wait_timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "options", b"options", "request", b"request", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "method", b"method", "request", b"request", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "driver", b"driver", "method", b"method", "on_compensated", b"on_compensated", "options", b"options", "request", b"request", "saga_id", b"saga_id", "step", b"step", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -826,18 +874,32 @@ class ExecuteStepResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INTENT_FIELD_NUMBER: _builtins.int
+    REJECTION_FIELD_NUMBER: _builtins.int
+    SAGA_FAILURE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def intent(self) -> _saga_pb2.Intent:
-        """The step's intent."""
+        """The action's intent. While the saga runs, `STATE_PENDING`, `STATE_UNKNOWN` (a lookup is running) and `STATE_PARKED`
+        mean that `wait_timeout` expired. Repeat the request to keep waiting.
+        """
+
+    @_builtins.property
+    def rejection(self) -> _saga_pb2.Failure:
+        """Why the step was rejected, if it was. The client may continue with other steps."""
+
+    @_builtins.property
+    def saga_failure(self) -> _saga_pb2.Failure:
+        """Set if the saga is rolling back or has rolled back, even if this step succeeded. The client must stop."""
 
     def __init__(
         self,
         *,
         intent: _saga_pb2.Intent | None = ...,
+        rejection: _saga_pb2.Failure | None = ...,
+        saga_failure: _saga_pb2.Failure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "rejection", b"rejection", "saga_failure", b"saga_failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "rejection", b"rejection", "saga_failure", b"saga_failure"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -853,15 +915,30 @@ class AnnounceStepRequest(_message.Message):
     DRIVER_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     EFFECT_TIMEOUT_FIELD_NUMBER: _builtins.int
+    COMPENSATION_FIELD_NUMBER: _builtins.int
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    DESCRIPTORS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
     """Number of the driver. Required."""
     step: _builtins.str
     """Name of the step. Required."""
+    participant: _builtins.str
+    """The participant that serves the compensation, as `Step.participant`. Optional."""
     @_builtins.property
     def effect_timeout(self) -> _duration_pb2.Duration:
         """How long the client may take for the effect. Unset: the saga's idle timeout."""
+
+    @_builtins.property
+    def compensation(self) -> _saga_definition_pb2.Call:
+        """The call that undoes the effect. Its request comes from `ReportStep`. Without a report, it is called only if it is
+        `by_key`, with the request built from its template; otherwise the step is parked. Required.
+        """
+
+    @_builtins.property
+    def descriptors(self) -> _descriptor_pb2.FileDescriptorSet:
+        """As `SagaDefinition.descriptors`. Optional."""
 
     def __init__(
         self,
@@ -870,10 +947,13 @@ class AnnounceStepRequest(_message.Message):
         driver: _builtins.int = ...,
         step: _builtins.str = ...,
         effect_timeout: _duration_pb2.Duration | None = ...,
+        compensation: _saga_definition_pb2.Call | None = ...,
+        participant: _builtins.str = ...,
+        descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["effect_timeout", b"effect_timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compensation", b"compensation", "descriptors", b"descriptors", "effect_timeout", b"effect_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "effect_timeout", b"effect_timeout", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation", b"compensation", "descriptors", b"descriptors", "driver", b"driver", "effect_timeout", b"effect_timeout", "participant", b"participant", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -886,18 +966,28 @@ class AnnounceStepResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INTENT_FIELD_NUMBER: _builtins.int
+    REMAINING_TIMEOUT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def intent(self) -> _saga_pb2.Intent:
-        """The step's intent, with the idempotency key to use."""
+        """The step's intent, with the idempotency key to use. Perform the effect only if it is `STATE_PENDING`. Otherwise it
+        was already reported, and `response` holds the reported compensation request.
+        """
+
+    @_builtins.property
+    def remaining_timeout(self) -> _duration_pb2.Duration:
+        """The rest of the effect timeout, which a repeated announcement does not extend. Count it from when the request was
+        sent, and neither begin nor continue the effect afterwards.
+        """
 
     def __init__(
         self,
         *,
         intent: _saga_pb2.Intent | None = ...,
+        remaining_timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "remaining_timeout", b"remaining_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "remaining_timeout", b"remaining_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -912,10 +1002,18 @@ class ReportStepRequest(_message.Message):
     SAGA_ID_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     COMPENSATION_REQUEST_FIELD_NUMBER: _builtins.int
+    OUTCOME_UNKNOWN_FIELD_NUMBER: _builtins.int
+    ERROR_MESSAGE_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     step: _builtins.str
     """Name of the step. Required."""
+    outcome_unknown: _builtins.bool
+    """The client has stopped the effect and cannot tell whether it happened. The saga rolls back without waiting for the
+    effect timeout. Not allowed with `compensation_request`.
+    """
+    error_message: _builtins.str
+    """Why the effect failed, at most 2 KiB. Optional."""
     @_builtins.property
     def compensation_request(self) -> _any_pb2.Any:
         """The request of the effect's compensation. Unset: the effect did not happen."""
@@ -926,10 +1024,12 @@ class ReportStepRequest(_message.Message):
         saga_id: _builtins.str = ...,
         step: _builtins.str = ...,
         compensation_request: _any_pb2.Any | None = ...,
+        outcome_unknown: _builtins.bool = ...,
+        error_message: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compensation_request", b"compensation_request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation_request", b"compensation_request", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation_request", b"compensation_request", "error_message", b"error_message", "outcome_unknown", b"outcome_unknown", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -942,18 +1042,24 @@ class ReportStepResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INTENT_FIELD_NUMBER: _builtins.int
+    SAGA_FAILURE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def intent(self) -> _saga_pb2.Intent:
         """The step's intent."""
+
+    @_builtins.property
+    def saga_failure(self) -> _saga_pb2.Failure:
+        """As in `ExecuteStepResponse`."""
 
     def __init__(
         self,
         *,
         intent: _saga_pb2.Intent | None = ...,
+        saga_failure: _saga_pb2.Failure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "saga_failure", b"saga_failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "saga_failure", b"saga_failure"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -967,19 +1073,39 @@ class CommitSagaRequest(_message.Message):
 
     SAGA_ID_FIELD_NUMBER: _builtins.int
     DRIVER_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    DESCRIPTORS_FIELD_NUMBER: _builtins.int
+    WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
     """Number of the driver. Required."""
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[_saga_definition_pb2.Step]:
+        """At most one pivot, followed by retriable steps, at most 64 in all. They are written as in a definition, with their
+        requests in `action.request`, and may read each other. A rejected pivot rolls the saga back. Optional.
+        """
+
+    @_builtins.property
+    def descriptors(self) -> _descriptor_pb2.FileDescriptorSet:
+        """As `SagaDefinition.descriptors`. Optional."""
+
+    @_builtins.property
+    def wait_timeout(self) -> _duration_pb2.Duration:
+        """As in `StartSagaRequest`. Without `steps` the saga commits at once."""
+
     def __init__(
         self,
         *,
         saga_id: _builtins.str = ...,
         driver: _builtins.int = ...,
+        steps: _abc.Iterable[_saga_definition_pb2.Step] | None = ...,
+        descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
+        wait_timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "saga_id", b"saga_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "driver", b"driver", "saga_id", b"saga_id", "steps", b"steps", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -199,42 +199,48 @@ class SagaServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def OpenSaga(self, request, context):
-        """Opens a client-driven saga. Returns UNIMPLEMENTED in this release.
+        """Opens a client-driven saga, whose client adds up to 2,000 steps and then commits or aborts. Fails with
+        `SAGA_ID_IN_USE` if the id belongs to a declared saga or has another `name`. Safe to retry with `request_id`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExecuteStep(self, request, context):
-        """Executes one step of a client-driven saga. Returns UNIMPLEMENTED in this release.
+        """Records a step, calls its participant and returns the outcome. A rejection does not roll the saga back; an unknown
+        outcome does. Safe to retry: a known step with the same method and request returns its recorded outcome in any
+        saga state. Fails with `DRIVER_REPLACED`, `STEP_NAME_IN_USE`, `TOO_MANY_STEPS` or `SAGA_NOT_RUNNING`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AnnounceStep(self, request, context):
-        """Records an effect that the client is about to perform itself. Returns UNIMPLEMENTED in this release.
+        """Records an effect that the client is about to perform itself. Safe to retry. Fails like `ExecuteStep`, and always
+        with `SAGA_NOT_RUNNING` once the saga is committing or rolling back.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportStep(self, request, context):
-        """Reports the outcome of an announced effect. Returns UNIMPLEMENTED in this release.
+        """Reports the outcome of an announced effect. Accepted from any driver and in any saga state. A report that follows
+        the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CommitSaga(self, request, context):
-        """Commits a client-driven saga. Returns UNIMPLEMENTED in this release.
+        """Passes the point of no return. The coordinator runs the given steps without the client. Fails with `STEPS_OPEN`
+        while a step has no outcome, and with `SAGA_NOT_RUNNING` after an abort or timeout. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepSagaAlive(self, request, context):
-        """Sends a heartbeat for a client-driven saga. Returns UNIMPLEMENTED in this release.
+        """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

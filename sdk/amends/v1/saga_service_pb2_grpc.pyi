@@ -49,17 +49,28 @@ class SagaServiceStub:
     `PAST_POINT_OF_NO_RETURN`. Safe to retry.
     """
     OpenSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.OpenSagaRequest, _saga_service_pb2.OpenSagaResponse]
-    """Opens a client-driven saga. Returns UNIMPLEMENTED in this release."""
+    """Opens a client-driven saga, whose client adds up to 2,000 steps and then commits or aborts. Fails with
+    `SAGA_ID_IN_USE` if the id belongs to a declared saga or has another `name`. Safe to retry with `request_id`.
+    """
     ExecuteStep: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.ExecuteStepRequest, _saga_service_pb2.ExecuteStepResponse]
-    """Executes one step of a client-driven saga. Returns UNIMPLEMENTED in this release."""
+    """Records a step, calls its participant and returns the outcome. A rejection does not roll the saga back; an unknown
+    outcome does. Safe to retry: a known step with the same method and request returns its recorded outcome in any
+    saga state. Fails with `DRIVER_REPLACED`, `STEP_NAME_IN_USE`, `TOO_MANY_STEPS` or `SAGA_NOT_RUNNING`.
+    """
     AnnounceStep: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.AnnounceStepRequest, _saga_service_pb2.AnnounceStepResponse]
-    """Records an effect that the client is about to perform itself. Returns UNIMPLEMENTED in this release."""
+    """Records an effect that the client is about to perform itself. Safe to retry. Fails like `ExecuteStep`, and always
+    with `SAGA_NOT_RUNNING` once the saga is committing or rolling back.
+    """
     ReportStep: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.ReportStepRequest, _saga_service_pb2.ReportStepResponse]
-    """Reports the outcome of an announced effect. Returns UNIMPLEMENTED in this release."""
+    """Reports the outcome of an announced effect. Accepted from any driver and in any saga state. A report that follows
+    the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter. Safe to retry.
+    """
     CommitSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.CommitSagaRequest, _saga_service_pb2.CommitSagaResponse]
-    """Commits a client-driven saga. Returns UNIMPLEMENTED in this release."""
+    """Passes the point of no return. The coordinator runs the given steps without the client. Fails with `STEPS_OPEN`
+    while a step has no outcome, and with `SAGA_NOT_RUNNING` after an abort or timeout. Safe to retry.
+    """
     KeepSagaAlive: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.KeepSagaAliveRequest, _saga_service_pb2.KeepSagaAliveResponse]
-    """Sends a heartbeat for a client-driven saga. Returns UNIMPLEMENTED in this release."""
+    """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry."""
 
 class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
     """Registers definitions, and starts, inspects and aborts sagas."""
@@ -162,7 +173,9 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _saga_service_pb2.OpenSagaRequest,
         context: _aio.ServicerContext[_saga_service_pb2.OpenSagaRequest, _abc.Awaitable[_saga_service_pb2.OpenSagaResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.OpenSagaResponse]:
-        """Opens a client-driven saga. Returns UNIMPLEMENTED in this release."""
+        """Opens a client-driven saga, whose client adds up to 2,000 steps and then commits or aborts. Fails with
+        `SAGA_ID_IN_USE` if the id belongs to a declared saga or has another `name`. Safe to retry with `request_id`.
+        """
 
     @_abc_1.abstractmethod
     def ExecuteStep(
@@ -170,7 +183,10 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _saga_service_pb2.ExecuteStepRequest,
         context: _aio.ServicerContext[_saga_service_pb2.ExecuteStepRequest, _abc.Awaitable[_saga_service_pb2.ExecuteStepResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.ExecuteStepResponse]:
-        """Executes one step of a client-driven saga. Returns UNIMPLEMENTED in this release."""
+        """Records a step, calls its participant and returns the outcome. A rejection does not roll the saga back; an unknown
+        outcome does. Safe to retry: a known step with the same method and request returns its recorded outcome in any
+        saga state. Fails with `DRIVER_REPLACED`, `STEP_NAME_IN_USE`, `TOO_MANY_STEPS` or `SAGA_NOT_RUNNING`.
+        """
 
     @_abc_1.abstractmethod
     def AnnounceStep(
@@ -178,7 +194,9 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _saga_service_pb2.AnnounceStepRequest,
         context: _aio.ServicerContext[_saga_service_pb2.AnnounceStepRequest, _abc.Awaitable[_saga_service_pb2.AnnounceStepResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.AnnounceStepResponse]:
-        """Records an effect that the client is about to perform itself. Returns UNIMPLEMENTED in this release."""
+        """Records an effect that the client is about to perform itself. Safe to retry. Fails like `ExecuteStep`, and always
+        with `SAGA_NOT_RUNNING` once the saga is committing or rolling back.
+        """
 
     @_abc_1.abstractmethod
     def ReportStep(
@@ -186,7 +204,9 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _saga_service_pb2.ReportStepRequest,
         context: _aio.ServicerContext[_saga_service_pb2.ReportStepRequest, _abc.Awaitable[_saga_service_pb2.ReportStepResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.ReportStepResponse]:
-        """Reports the outcome of an announced effect. Returns UNIMPLEMENTED in this release."""
+        """Reports the outcome of an announced effect. Accepted from any driver and in any saga state. A report that follows
+        the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter. Safe to retry.
+        """
 
     @_abc_1.abstractmethod
     def CommitSaga(
@@ -194,7 +214,9 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _saga_service_pb2.CommitSagaRequest,
         context: _aio.ServicerContext[_saga_service_pb2.CommitSagaRequest, _abc.Awaitable[_saga_service_pb2.CommitSagaResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.CommitSagaResponse]:
-        """Commits a client-driven saga. Returns UNIMPLEMENTED in this release."""
+        """Passes the point of no return. The coordinator runs the given steps without the client. Fails with `STEPS_OPEN`
+        while a step has no outcome, and with `SAGA_NOT_RUNNING` after an abort or timeout. Safe to retry.
+        """
 
     @_abc_1.abstractmethod
     def KeepSagaAlive(
@@ -202,6 +224,6 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _saga_service_pb2.KeepSagaAliveRequest,
         context: _aio.ServicerContext[_saga_service_pb2.KeepSagaAliveRequest, _abc.Awaitable[_saga_service_pb2.KeepSagaAliveResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.KeepSagaAliveResponse]:
-        """Sends a heartbeat for a client-driven saga. Returns UNIMPLEMENTED in this release."""
+        """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry."""
 
 def add_SagaServiceServicer_to_server(servicer: SagaServiceServicer, server: _aio.Server) -> None: ...
