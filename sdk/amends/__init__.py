@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from amends._client.client import SagaClient
     from amends._client.handle import SagaHandle
+    from amends._definition.functions import FunctionStep, Service
     from amends._definition.methods import Call, Method, method
     from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
     from amends._definition.saga import CompensationFailurePolicy, Saga
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
         SagaNotFoundError,
         UnknownFieldError,
         UnreadableAnswerError,
+        UnreadablePayloadError,
         WaitTimeoutError,
         WrongMessageError,
     )
@@ -79,6 +81,7 @@ __all__ = [
     "DefinitionNotFoundError",
     "DescriptorConflictError",
     "FieldFault",
+    "FunctionStep",
     "Guarantee",
     "InvalidAddressError",
     "InvalidDefinitionError",
@@ -106,6 +109,7 @@ __all__ = [
     "SagaHandle",
     "SagaIdInUseError",
     "SagaNotFoundError",
+    "Service",
     "Step",
     "StepContext",
     "StepInterceptor",
@@ -114,6 +118,7 @@ __all__ = [
     "TryLater",
     "UnknownFieldError",
     "UnreadableAnswerError",
+    "UnreadablePayloadError",
     "WaitTimeoutError",
     "WrongMessageError",
     "current_step",
@@ -127,6 +132,7 @@ HOMES = (
     "keys",
     "results",
     "_definition.methods",
+    "_definition.functions",
     "_definition.steps",
     "_definition.saga",
     "_client.handle",

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from uuid import UUID
 
 import grpc
-from google.protobuf.message import EncodeError, Message
+from google.protobuf.message import EncodeError
 from opentelemetry import baggage
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -24,15 +24,16 @@ from amends._client.arguments import build_request, invalid_argument, saga_id_te
 from amends._client.handle import OUTCOMES, SagaHandle, abort_saga, deadline_after, wait_for_outcome, watch_saga
 from amends._client.transport import Timeouts, Transport
 from amends._definition.options import check_duration, check_instant
+from amends._definition.payloads import to_message
 from amends._definition.saga import Saga
-from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError, WrongMessageError
+from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError
 from amends.keys import new_saga_id
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import ListSagasRequest, RegisterSagaDefinitionRequest, StartSagaRequest
 
-In = TypeVar("In", bound=Message)
-Out = TypeVar("Out", bound=Message | None)
+In = TypeVar("In")
+Out = TypeVar("Out")
 
 START_WAIT_S = 10
 """How long `run` waits inside `StartSaga`. It is short because the start is unconfirmed until that call returns."""
@@ -126,7 +127,7 @@ class SagaClient:
 
         Args:
             saga: The definition to run.
-            input: The input message, at most 1 MiB.
+            input: The input message or dataclass, at most 1 MiB.
             saga_id: A UUID or a string that matches `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`. Prefer an id that you can
                 derive again after a crash, such as "order-1042". None generates a UUIDv7.
             labels: Up to 16 labels to filter by. Keys match `[a-z][a-z0-9_.-]{0,62}`; values have up to 256 characters.
@@ -294,11 +295,7 @@ class SagaClient:
         self, saga: Saga[In, Out], message: object, saga_id: str | UUID | None, labels: Mapping[str, str] | None
     ) -> StartSagaRequest:
         _check_type("saga", saga, Saga)
-        # Compare names, not classes: the same type from another descriptor pool is valid.
-        expected = saga.input_type.DESCRIPTOR.full_name
-        if not isinstance(message, Message) or message.DESCRIPTOR.full_name != expected:
-            actual = message.DESCRIPTOR.full_name if isinstance(message, Message) else type(message).__name__
-            raise WrongMessageError(f"the input of saga {saga.name!r} must be a {expected} instance, got {actual}")
+        message = to_message(saga.input_class, message, f"the input of saga {saga.name!r}")
         saga_id = self._new_saga_id() if saga_id is None else saga_id_text(saga_id)
         request = build_request(StartSagaRequest, saga_id=saga_id, definition_name=saga.name, labels=labels)
         try:

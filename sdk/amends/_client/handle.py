@@ -17,6 +17,7 @@ from amends import errors
 from amends._client.arguments import build_request
 from amends._client.transport import PROBE_WAIT_S, Outage, Transport
 from amends._definition.options import check_duration
+from amends._definition.payloads import from_message, message_class
 from amends._formats import enum_word
 from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
 from amends.v1 import saga_pb2
@@ -25,7 +26,7 @@ from amends.v1.saga_service_pb2 import AbortSagaRequest, WaitSagaRequest, WatchS
 if TYPE_CHECKING:
     from amends._definition.saga import Saga
 
-Out = TypeVar("Out", bound=Message | None)
+Out = TypeVar("Out")
 
 LONG_POLL_S = 50.0
 """Below 60 s, which is the coordinator's maximum and the default idle timeout of nginx."""
@@ -106,15 +107,16 @@ class SagaHandle(Generic[Out]):
         letters = tuple(_dead_letter(each) for each in saga.dead_letters if not each.HasField("close_time"))
         return CompensationFailed(saga.saga_id, failure.reason, failure, letters)
 
-    def _output(self, saga: saga_pb2.Saga) -> Message | None:
-        if self._saga.output_type is None:
+    def _output(self, saga: saga_pb2.Saga) -> object:
+        declared: type[object] | None = self._saga.output_class
+        if declared is None:
             return None
-        output = self._saga.output_type()
+        output = message_class(declared)()
         try:
             if saga.output.Unpack(output) or _unpack_bytes(saga.output, output):
-                return output
+                return from_message(declared, output)
             problem = f"is {saga.output.TypeName() or 'missing'}; check that the id belongs to this definition"
-        except DecodeError as error:
+        except (DecodeError, errors.UnreadablePayloadError) as error:
             problem = f"cannot be parsed: {error}"
         if saga.purged:
             raise errors.OutputPurgedError(Committed(saga.saga_id, None, purged=True))

@@ -71,6 +71,7 @@ def _missing(saga: SagaSpec) -> Iterator[str]:
             yield (
                 f"step {step.name!r} can't be undone; call compensated_by(...) on it, annotate "
                 f"{step.action.call.method.full_name} with (amends.v1.step), or use read_only(), pivot() or retriable()"
+                " (a function step needs a function decorated with its compensate)"
             )
 
 
@@ -91,7 +92,7 @@ def _steps(steps: Sequence[Step[Any, Any]]) -> Iterator[saga_definition_pb2.Step
             after=[before.name for before in step.after],
             after_none=index > 0 and not step.after,
             action=_call(step.action),
-            compensation=_call(step.compensation) if step.compensation else None,
+            compensation=_compensation(step),
             lookup=_call(step.lookup) if step.lookup else None,
             participant=options.participant,
             participant_input=options.participant_input,
@@ -100,6 +101,12 @@ def _steps(steps: Sequence[Step[Any, Any]]) -> Iterator[saga_definition_pb2.Step
             settle_delay=_duration(options.settle_delay),
             at_most_once=options.at_most_once,
         )
+
+
+def _compensation(step: Step[Any, Any]) -> saga_definition_pb2.Call | None:
+    if step.compensation:
+        return _call(step.compensation)
+    return step.action.call.method.default_compensation(step.name) if step.kind is StepKind.COMPENSATABLE else None
 
 
 def _call(step_call: StepCall) -> saga_definition_pb2.Call:

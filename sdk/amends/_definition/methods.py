@@ -5,19 +5,20 @@ from __future__ import annotations
 import importlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast
 
 from google.protobuf.message import Message
 
 from amends._definition.templates import Template, make_template
 from amends.errors import DefinitionError
+from amends.v1 import saga_definition_pb2
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor, FileDescriptor, MethodDescriptor
 
 P = ParamSpec("P")
-Req = TypeVar("Req", bound=Message)
-Res = TypeVar("Res", bound=Message)
+Req = TypeVar("Req")
+Res = TypeVar("Res")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +38,23 @@ class Method(Generic[P, Req, Res]):
     descriptor: MethodDescriptor
     request: type[Req]
     response: type[Res]
+    compensation: str = ""
+    """The full name of a function step's compensation, which takes the action's whole request and response."""
+
+    @property
+    def method(self) -> Method[..., Req, Res]:
+        """This method. A `FunctionStep` has the same property, so that an argument can be either."""
+        return cast("Method[..., Req, Res]", self)
+
+    def default_compensation(self, step: str) -> saga_definition_pb2.Call | None:
+        """Return the compensation call of a function step, whose bindings an annotation cannot express."""
+        if not self.compensation:
+            return None
+        whole = saga_definition_pb2.StepField(step=step)
+        call = saga_definition_pb2.Call(method=self.compensation, by_key=True)
+        call.request.bindings.add(target="action_request", step_request=whole)
+        call.request.bindings.add(target="action_response", step_response=whole)
+        return call
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[Req, Res]:
         """Bind the fields of this method's request.
@@ -48,12 +66,17 @@ class Method(Generic[P, Req, Res]):
         Raises:
             DefinitionError: A field is unknown, or its value has the wrong type.
         """
-        template = make_template(self.request, self.full_name, args, kwargs)
-        # The arguments are checked, so the ParamSpec is no longer needed.
-        return Call(cast("Method[..., Req, Res]", self), template)
+        return Call(self.method, make_template(self.request, self.full_name, args, kwargs))
 
     def __repr__(self) -> str:
         return f"<method {self.full_name}>"
+
+
+class MethodLike(Protocol[Req, Res]):
+    """A `Method` or a `FunctionStep`."""
+
+    @property
+    def method(self) -> Method[..., Req, Res]: ...
 
 
 def method(
@@ -121,5 +144,5 @@ def check_call(given: object, where: str) -> None:
     raise DefinitionError(
         f"{where} is given {what}: call a method() with the fields of its request, for example "
         "Reserve(sku=order.input.sku) with Reserve = method(InventoryServiceServicer.Reserve, ReserveRequest, "
-        "ReserveResponse)"
+        "ReserveResponse). Call a function step with its request: book(BookHotel(city=trip.input.city))"
     )

@@ -14,6 +14,7 @@ from amends._definition.descriptors import descriptor_of
 from amends._definition.methods import check_call
 from amends._definition.options import check_duration, check_identifier, check_type
 from amends._definition.order import NewStep, check_name, check_order, followed_by
+from amends._definition.payloads import message_class
 from amends._definition.references import FailureReference, Scope, message_reference, saga_reference
 from amends._definition.steps import (
     CallOptions,
@@ -38,13 +39,13 @@ if TYPE_CHECKING:
     from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
 
 P = ParamSpec("P")
-In = TypeVar("In", bound=Message)
-Out = TypeVar("Out", bound=Message | None)
+In = TypeVar("In")
+Out = TypeVar("Out")
 # The constructor's overloads need their own type variables.
-InMessage = TypeVar("InMessage", bound=Message)
-OutMessage = TypeVar("OutMessage", bound=Message)
-Req = TypeVar("Req", bound=Message)
-Res = TypeVar("Res", bound=Message)
+InMessage = TypeVar("InMessage")
+OutMessage = TypeVar("OutMessage")
+Req = TypeVar("Req")
+Res = TypeVar("Res")
 
 
 class CompensationFailurePolicy(Enum):
@@ -102,8 +103,8 @@ class Saga(Generic[In, Out]):
         self,
         name: str,
         *,
-        input: type[Message],  # noqa: A002 - matches the name in definitions
-        output: type[Message] | None = None,
+        input: type,  # noqa: A002 - matches the name in definitions
+        output: type | None = None,
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
     ) -> None:
@@ -111,18 +112,18 @@ class Saga(Generic[In, Out]):
 
         Args:
             name: Matches `[a-z][a-z0-9_-]{0,63}`. All versions of the saga share it.
-            input: The input message class.
-            output: The output message class, if any. Bind its fields with `output()`.
+            input: The input's class: a protobuf message or a dataclass.
+            output: The output's class, if any. Bind its fields with `output()`.
             timeout: The saga rolls back if it has not reached its point of no return in this time. Default: 1 h.
             compensation_failure_policy: Default: `CONTINUE`.
         """
         check_identifier("saga", name)
         check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
         check_duration(f"saga {name!r}: timeout", timeout)
-        _check_message_class(f"saga {name!r}: input", input)
-        if output is not None:
-            _check_message_class(f"saga {name!r}: output", output)
-        self.name, self.input_type, self.output_type = name, input, output
+        # The classes as declared, then the protobuf classes that carry them.
+        self.name, self.input_class, self.output_class = name, input, output
+        self.input_type = _message_class(f"saga {name!r}: input", input)
+        self.output_type = None if output is None else _message_class(f"saga {name!r}: output", output)
         self.timeout, self.compensation_failure_policy = timeout, compensation_failure_policy
         self.output_template: Template | None = None
         # Any: each step has its own request and response types.
@@ -321,14 +322,14 @@ class Saga(Generic[In, Out]):
         Raises:
             DefinitionError: The class or a field is wrong, or the output is already bound.
         """
-        given = getattr(getattr(message, "DESCRIPTOR", None), "full_name", repr(message))
-        wanted = self.output_type
+        given = _message_class(f"saga {self.name!r}: output", message).DESCRIPTOR.full_name
+        wanted = self.output_class
         if wanted is None:
             raise DefinitionError(
                 f"saga {self.name!r} has no output: give it one with Saga(..., output={given.split('.')[-1]})"
             )
-        if given != wanted.DESCRIPTOR.full_name:
-            raise DefinitionError(f"saga {self.name!r} has the output {wanted.DESCRIPTOR.full_name}, not {given}")
+        if given != (expected := message_class(wanted).DESCRIPTOR.full_name):
+            raise DefinitionError(f"saga {self.name!r} has the output {expected}, not {given}")
 
         def take(*args: P.args, **kwargs: P.kwargs) -> None:
             self._set_output(make_template(wanted, f"output of saga {self.name!r}", args, kwargs))
@@ -370,6 +371,8 @@ class Saga(Generic[In, Out]):
         dependencies = followed_by(new, self._steps, after)
         if not new.begins_once_compensated:
             check_order(new, self._steps, dependencies)
+        else:
+            action.call.template.check_optional({step.name for step in self.steps}, where)
         action.options.check(where)
         options.check(where)
         participant, participant_input = participant_of(self._scope, options.participant, where)
@@ -405,8 +408,7 @@ class Saga(Generic[In, Out]):
         self._scope.changes += 1
 
 
-def _check_message_class(what: str, given: object) -> None:
+def _message_class(what: str, given: object) -> type[Message]:
     if isinstance(given, Message):
         raise DefinitionError(f"{what} is a message: pass its class, {given.DESCRIPTOR.name}")
-    if not (isinstance(given, type) and issubclass(given, Message)):
-        raise DefinitionError(f"{what} is {given!r}: pass a generated message class, for example PlaceOrder")
+    return message_class(given, what)

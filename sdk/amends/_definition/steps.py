@@ -6,8 +6,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from google.protobuf.message import Message
-
 from amends._definition.methods import check_call
 from amends._definition.options import (
     Codes,
@@ -32,11 +30,11 @@ if TYPE_CHECKING:
     from amends._definition.methods import Call
     from amends._definition.references import Scope, Source
 
-Req = TypeVar("Req", bound=Message)
-Res = TypeVar("Res", bound=Message)
+Req = TypeVar("Req")
+Res = TypeVar("Res")
 # Any below: callers never need the message types of other steps or of a compensation.
-AnyReq = TypeVar("AnyReq", bound=Message)
-AnyRes = TypeVar("AnyRes", bound=Message)
+AnyReq = TypeVar("AnyReq")
+AnyRes = TypeVar("AnyRes")
 
 
 class StepKind(Enum):
@@ -151,13 +149,13 @@ class Step(Generic[Req, Res]):
     @property
     def request(self) -> Req:
         """A reference to the action's request, for later steps, the compensation and the lookup."""
-        descriptor = self.action.call.method.request.DESCRIPTOR
+        descriptor = self.action.call.method.descriptor.input_type
         return cast("Req", message_reference(self._scope, "request", self.name, descriptor))
 
     @property
     def response(self) -> Res:
         """A reference to the action's response, for later steps and the compensation."""
-        descriptor = self.action.call.method.response.DESCRIPTOR
+        descriptor = self.action.call.method.descriptor.output_type
         return cast("Res", message_reference(self._scope, "response", self.name, descriptor))
 
     def compensated_by(

@@ -11,6 +11,7 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
+from amends._definition.payloads import codec_of, message_class
 from amends.barrier import claims
 from amends.barrier.claims import GuardedCall
 from amends.barrier.databases import is_async
@@ -20,7 +21,7 @@ from amends.participant._guards import Answer, Verdict
 from amends.participant.context import Direction
 from amends.participant.errors import Rejected
 
-ResponseT = TypeVar("ResponseT", bound=Message)
+ResponseT = TypeVar("ResponseT")
 
 
 @overload
@@ -38,15 +39,15 @@ def lookup(sessions: Callable[[], Any], response: type[ResponseT]) -> Awaitable[
 
     Args:
         sessions: The session factory that the action uses.
-        response: The action's response class.
+        response: The action's response class: a message or a dataclass.
 
     Raises:
         BarrierUseError: The barrier cannot be used here.
         TryLater: The database is unreachable.
     """
-    if not hasattr(response, "FromString"):
+    if not (hasattr(response, "FromString") or codec_of(response)):
         raise BarrierUseError(f"barrier.lookup needs the action's response class, got {response!r}")
-    make = partial(_GuardedLookup, response=response)
+    make = partial(_GuardedLookup, response=message_class(response))
     block = AsyncBlock(sessions) if is_async(sessions) else SyncBlock(sessions)
     return cast("ResponseT", block.open("barrier.lookup", make))  # `open` always raises: a lookup always has a verdict
 

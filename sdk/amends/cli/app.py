@@ -14,6 +14,7 @@ import typer
 from amends.cli.commands.check import check
 from amends.cli.commands.deadletter import deadletter_commands
 from amends.cli.commands.definition import definition_commands
+from amends.cli.commands.export import export
 from amends.cli.commands.generate import generate
 from amends.cli.commands.node import dev, migrate, serve
 from amends.cli.commands.participant import participant_commands
@@ -34,6 +35,7 @@ app.command()(dev)
 app.command()(serve)
 app.command()(migrate)
 app.command(short_help="Generate Python modules and stubs from your protos.")(generate)
+app.command(short_help="Write the .proto files of function steps.")(export)
 app.command(short_help="Validate saga definitions and explain each step.")(check)
 app.add_typer(saga_commands, name="saga")
 app.add_typer(definition_commands, name="definition")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from amends.participant._dispatch.aio_server import StepInterceptor
+from amends.participant._dispatch.functions import service_handler
 from amends.participant._dispatch.sync_server import SyncStepInterceptor
 from amends.participant.context import ActionTarget, Direction, StepContext, StepKind, current_step, step_context
 from amends.participant.errors import (
@@ -39,5 +40,6 @@ __all__ = [
     "SyncStepInterceptor",
     "TryLater",
     "current_step",
+    "service_handler",
     "step_context",
 ]

@@ -118,7 +118,7 @@ class ParticipantServer:
         return self._started().registration.instance_id
 
     def add(self, servicer: object) -> None:
-        """Add a servicer: an instance of a subclass of one or more generated `...Servicer` classes.
+        """Add a `Service`, or an instance of a subclass of one or more generated `...Servicer` classes.
 
         Raises:
             InvalidParticipantError: The servicer is invalid, or the server is already running.

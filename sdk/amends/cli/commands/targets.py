@@ -20,6 +20,8 @@ from typing import Any, TypeGuard
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
+from amends._definition.functions import Service
+from amends._definition.proto_files import proto_sources
 from amends._definition.saga import Saga
 from amends.cli.commands.definition_files import read_definition
 from amends.cli.errors import USAGE, CommandError
@@ -63,6 +65,20 @@ def candidates(targets: Sequence[str], described: FileDescriptorSet) -> Iterator
             if id(saga) not in seen:
                 seen.add(id(saga))
                 yield _built(f"{place}:{attribute}", saga)
+
+
+def derived_protos(place: str) -> dict[str, str]:
+    """Return the `.proto` source of a module's services and of the dataclasses that its sagas use, by path."""
+    files: dict[str, str] = {}
+    try:
+        for value in vars(_imported(place)).values():
+            if _is_saga(value):
+                files |= proto_sources(value.definition().descriptors.file)
+            elif type(value) is Service:
+                files |= value.proto_files()
+    except BUILDER_ERRORS as error:
+        raise CommandError(f"{place}{_line(error, place)}: {error}") from error
+    return files
 
 
 # Any: a saga may have any input and output type.

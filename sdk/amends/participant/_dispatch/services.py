@@ -15,6 +15,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
 
 from amends._definition.descriptors import unknown_methods
+from amends._definition.functions import FunctionStep, Service
+from amends.participant._dispatch.functions import service_handler
 from amends.participant.errors import InvalidParticipantError
 
 
@@ -37,6 +39,10 @@ def read_servicer(servicer: object) -> list[ServedService]:
     Raises:
         InvalidParticipantError: it has no generated base class, lacks a method, or has an invalid annotation.
     """
+    if isinstance(servicer, Service):
+        return [ServedService(descriptor=servicer.descriptor, handlers=service_handler(servicer))]
+    if isinstance(servicer, FunctionStep):
+        raise InvalidParticipantError(f"{servicer.name} is one step: give add() its Service, {servicer.service.name}")
     if servicer is None:
         raise InvalidParticipantError("add() was given None: give it an instance of your servicer class")
     if isinstance(servicer, type):

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeGuard, TypeVar
 
-from google.protobuf.message import Message
-
 from amends._definition.saga import Saga
 from amends.testing._matrix.case_runner import CaseRunner
 from amends.testing._matrix.cases import FaultCase, cases_of
@@ -27,8 +25,8 @@ if TYPE_CHECKING:
     from amends.v1 import saga_pb2
 
 
-In = TypeVar("In", bound=Message)
-Out = TypeVar("Out", bound=Message | None)
+In = TypeVar("In")
+Out = TypeVar("Out")
 
 
 class FaultMatrix(Generic[In, Out]):

@@ -52,8 +52,8 @@ if TYPE_CHECKING:
     from amends_coordinator.bootstrap import MemoryStore
 
 
-In = TypeVar("In", bound=Message)
-Out = TypeVar("Out", bound=Message | None)
+In = TypeVar("In")
+Out = TypeVar("Out")
 T = TypeVar("T")
 
 BEGIN = datetime(2100, 1, 1, tzinfo=UTC)

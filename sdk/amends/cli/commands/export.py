@@ -1,0 +1,32 @@
+"""`amends export`: writes the `.proto` files of function steps and dataclasses."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from amends.cli.errors import USAGE, CommandError
+
+
+def export(
+    module: Annotated[str, typer.Argument(help="A module with services or sagas: package.module or path/to/file.py.")],
+    out: Annotated[Path, typer.Option(help="The folder to write to.")] = Path("protos"),
+) -> None:
+    """Write the .proto files that amends derives from a module's function steps and dataclasses."""
+    from amends.cli.commands.targets import derived_protos
+
+    files = {out / name: source for name, source in sorted(derived_protos(module).items())}
+    if not files:
+        raise CommandError(f"{module} has no amends.Service or saga with dataclasses at module level.", exit_code=USAGE)
+    try:
+        for path, source in files.items():
+            if path.exists() and not path.read_bytes().startswith(source.partition("\n")[0].encode()):
+                raise CommandError(f"{path} exists and was not exported by amends.", "Choose another folder: --out.")
+        for path, source in files.items():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(source, "utf-8")
+            typer.echo(path)
+    except OSError as error:
+        raise CommandError(f"cannot write to {out}: {error}") from error

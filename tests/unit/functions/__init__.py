@@ -1,0 +1,1 @@
+"""Function steps and dataclass payloads."""
