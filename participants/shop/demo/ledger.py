@@ -1,8 +1,7 @@
-"""The coordinator's ledger as the demo uses it: where it is, and what plain SQL says of it, as an operator would ask.
+"""Selects the demo's ledger and queries it with SQL.
 
-It is a SQLite file of the run's own, unless `LEDGER_URL` names a PostgreSQL database. An empty database gets the ledger
-and keeps it, so that one can look at it afterwards. Where one is there already this run must not meet the sagas of
-another, so it gets a schema of its own, which goes with the run.
+The default is a temporary SQLite file; `LEDGER_URL` selects PostgreSQL. An empty database keeps the ledger for later
+inspection. Otherwise the run uses a temporary schema, so that it cannot touch other sagas.
 """
 
 from __future__ import annotations
@@ -13,10 +12,12 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from sqlalchemy import create_engine, text
-from sqlalchemy.engine import URL, make_url
-from sqlalchemy.exc import ArgumentError, DBAPIError
+from sqlalchemy.engine import URL
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 
+from amends_coordinator.ledger.sql import urls
+from amends_coordinator.ports.ledger import LedgerError
 from shop.demo.claims import COMMITTED, COMPENSATED
 from shop.demo.errors import DemoFailedError
 
@@ -36,7 +37,7 @@ ENDED = frozenset({COMMITTED, COMPENSATED, "COMPENSATION_FAILED"})
 
 
 class DemoLedger:
-    """One ledger. `url` is what the coordinator is given, `place` what is printed: it has no password."""
+    """A ledger. `url` is for the coordinator; `place` is a printable description without credentials."""
 
     def __init__(self, url: URL, *, place: str) -> None:
         self.url = url.render_as_string(hide_password=False)
@@ -44,19 +45,19 @@ class DemoLedger:
         self._engine = _engine(url)
 
     def select(self, sql: str, saga_id: str) -> tuple[tuple[str, ...], list[Row]]:
-        """The names of the columns and the rows that a query about one saga gives."""
+        """Run a query about one saga and return its column names and rows."""
         with self._engine.connect() as connection:
             result = connection.execute(text(sql), {"saga_id": saga_id})
             rows: list[Row] = [tuple(row) for row in result]
             return tuple(result.keys()), rows
 
     def saga_ended(self, saga_id: str) -> bool:
-        """Whether the saga's row says that it ended."""
+        """Return whether the saga has ended."""
         _, rows = self.select("SELECT state FROM saga WHERE id = :saga_id", saga_id)
         return bool(rows) and rows[0][0] in ENDED
 
     def intent_state(self, saga_id: str, step: str) -> str:
-        """What the ledger says of a step's action."""
+        """Return the state of a step's action."""
         _, rows = self.select(
             "SELECT step, state FROM intent WHERE saga_id = :saga_id AND direction = 'ACTION'", saga_id
         )
@@ -64,7 +65,7 @@ class DemoLedger:
 
     @property
     def is_made_by_the_coordinator(self) -> bool:
-        """Whether the coordinator makes the tables when it starts; else `amends migrate` has to."""
+        """Whether the coordinator creates the tables at startup. Otherwise `amends migrate` must."""
         return self._engine.dialect.name == "sqlite"
 
 
@@ -75,17 +76,17 @@ def file_ledger(file: Path) -> DemoLedger:
 
 @contextmanager
 def chosen_ledger(data: Path, *, keep: bool) -> Generator[DemoLedger]:
-    """The ledger that `LEDGER_URL` names; without it a file in the folder `data`.
+    """Yield the ledger that `LEDGER_URL` names, or a file in `data`.
 
     Raises:
-        DemoFailedError: the setting names none that the demo can use.
+        DemoFailedError: The URL is invalid or the database is unusable.
     """
-    named = os.environ.get(SETTING, "")
-    if not named:
+    value = os.environ.get(SETTING, "")
+    if not value:
         yield file_ledger(data / "ledger.db")
         return
-    url = _postgresql(named)
-    place = f"the database {url.database} on {url.host or 'this machine'}"
+    url = _postgresql(value)
+    place = f"the database {urls.without_credentials(url)}"
     schema = f"amends_demo_{data.name.lower()}"
     engine = _engine(url)
     with _explained(place):
@@ -96,25 +97,25 @@ def chosen_ledger(data: Path, *, keep: bool) -> Generator[DemoLedger]:
         yield DemoLedger(url, place=place)
         return
     try:
-        own = url.update_query_dict({"options": f"-csearch_path={schema}"})
+        own = url.update_query_dict({"options": f"{url.query.get('options', '')} -csearch_path={schema}".strip()})
         yield DemoLedger(own, place=f"the schema {schema} in {place}")
     finally:
         if not keep:
             _execute(engine, f'DROP SCHEMA "{schema}" CASCADE')
 
 
-def _postgresql(named: str) -> URL:
+def _postgresql(value: str) -> URL:
     try:
-        url = make_url(named)
-    except (ArgumentError, ValueError):
-        url = None
-    if url is None or url.get_backend_name() not in {"postgresql", "postgres"}:
+        url = urls.parse(value)
+    except LedgerError as error:
+        raise DemoFailedError(f"{SETTING}: {error}") from None
+    if url.get_backend_name() != "postgresql":
         raise DemoFailedError(f"{SETTING} must be postgresql://user:password@host:port/database, or not be set at all")
     return url.set(drivername="postgresql")
 
 
 def _engine(url: URL) -> Engine:
-    """Connections of which each statement is a transaction of its own, made anew each time."""
+    """Create an autocommit engine without a pool."""
     driver = "postgresql+psycopg" if url.get_backend_name() == "postgresql" else url.drivername
     return create_engine(url.set(drivername=driver), poolclass=NullPool, isolation_level="AUTOCOMMIT")
 
@@ -139,5 +140,5 @@ def _explained(place: str) -> Generator[None]:
     try:
         yield
     except DBAPIError as error:
-        said = " ".join(str(error.orig).split())
-        raise DemoFailedError(f"{place} can't be used ({said}): correct that, or unset {SETTING}") from error
+        reason = " ".join(str(error.orig).split())
+        raise DemoFailedError(f"{place} can't be used ({reason}): correct that, or unset {SETTING}") from error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from urllib.parse import quote
 
 import psycopg
 import pytest
@@ -10,6 +11,7 @@ from sqlalchemy import create_engine
 
 from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql.schema import metadata
+from amends_coordinator.ledger.sql.urls import parse
 from shop.demo.errors import DemoFailedError
 from shop.demo.ledger import QUERIES, DemoLedger, chosen_ledger, file_ledger
 
@@ -73,3 +75,23 @@ def upgraded(url: str) -> list[str]:
     with psycopg.connect(url) as connection:
         found = connection.execute("SELECT schemaname::text FROM pg_tables WHERE tablename = 'saga' ORDER BY 1")
         return [str(row[0]) for row in found]
+
+
+@pytest.mark.parametrize("password", ["a@s3cret", "a%40s3cret", "a/s3cret", "a?s3cret", "a#s3cret"])
+def test_connection_error_hides_passwords_with_url_delimiters(tmp_path, monkeypatch, password):
+    monkeypatch.setenv("LEDGER_URL", f"postgresql://ada:{password}@{quote(str(tmp_path), safe='')}/x")
+    with pytest.raises(DemoFailedError, match="can't be used") as caught, chosen_ledger(tmp_path, keep=False):
+        pass
+    assert "s3cret" not in str(caught.value)
+
+
+def test_multi_host_url_keeps_its_password_and_options(tmp_path, postgres_ledger, monkeypatch):
+    url = parse(postgres_ledger)
+    hosts = f"{quote(str(tmp_path), safe='')}:5432,{url.host}:{url.port}"
+    monkeypatch.setenv("LEDGER_URL", f"postgresql://postgres:a@s3cret@{hosts}/{url.database}?options=-cwork_mem%3D7MB")
+    with chosen_ledger(tmp_path, keep=False) as ledger:
+        upgrade(ledger.url)
+        assert "s3cret" not in ledger.place
+        assert parse(ledger.url).password == "a@s3cret"
+        assert ledger.select("SHOW work_mem", "")[1] == [("7MB",)]
+        assert len(upgraded(postgres_ledger)) == 2
