@@ -1,7 +1,7 @@
-"""`make bench`: the coordinator with unary participants that do nothing, against the same three calls made directly.
+"""`make bench`: compares sagas over no-op unary participants with the same three calls made directly.
 
-Rounds of the two alternate on one machine in one run, over several starts of all processes, and the ratio is the median
-of the pairs, because machines are shared and noisy. SQLite with synchronous=FULL, every intent written before its call.
+To reduce noise, the two alternate over several process starts, and the ratio is the median over pairs. The ledger is
+SQLite with synchronous=FULL, and every intent is written before its call.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NAMES = ("first", "second", "third")
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """One pair: the same load directly and through sagas, with what each process used per saga."""
+    """One direct and one saga measurement, with each process's CPU time per saga."""
 
     bare: Measured
     sagas: Measured
@@ -41,12 +41,12 @@ class Round:
 
     @property
     def cpu_ratio(self) -> float:
-        """Processor time of all processes per bare order against that per saga: says what a busy machine hides."""
+        """Total CPU time per direct order divided by that per saga. Less sensitive to machine load than `ratio`."""
         bare = sum(used.loop_s + used.other_threads_s for used in self.used_bare.values()) / self.bare.count
         return bare / (sum(used.loop_s + used.other_threads_s for used in self.used.values()) / self.sagas.count)
 
 
-class Stage:
+class Deployment:
     """The coordinator and three participants as processes, and this process as the client."""
 
     def __init__(self, data: Path) -> None:
@@ -55,7 +55,7 @@ class Stage:
         self.participants: list[Process] = []
 
     async def start(self) -> None:
-        """Start all."""
+        """Start the processes."""
         await self.coordinator.start()
         for name in NAMES:
             arguments = ["benchmarks.participant", name, "--coordinator", self.coordinator.address]
@@ -64,25 +64,27 @@ class Stage:
             await process.start()
 
     async def stop(self) -> None:
-        """Stop whatever runs."""
+        """Stop the processes."""
         for process in (*self.participants, self.coordinator):
             if process.running:
                 await process.stop()
 
     def usages(self) -> dict[str, Usage]:
-        """What everybody has used so far."""
+        """Return each process's CPU time so far."""
         shares = [usage(process.pid) for process in self.participants]
         together = Usage(sum(s.loop_s for s in shares), sum(s.other_threads_s for s in shares))
         return {"coordinator": usage(self.coordinator.pid), "participants": together, "client": usage(os.getpid())}
 
 
-async def one_round(stage: Stage, bare: OneOrder, sagas: OneOrder, *, in_flight: int, seconds: float) -> Round:
+async def one_round(
+    deployment: Deployment, bare: OneOrder, sagas: OneOrder, *, in_flight: int, seconds: float
+) -> Round:
     """One pair of measurements."""
-    begin = stage.usages()
+    begin = deployment.usages()
     directly = await closed_loop(bare, in_flight=in_flight, seconds=seconds)
-    between = stage.usages()
+    between = deployment.usages()
     coordinated = await closed_loop(sagas, in_flight=in_flight, seconds=seconds)
-    end = stage.usages()
+    end = deployment.usages()
     return Round(
         directly,
         coordinated,
@@ -92,29 +94,29 @@ async def one_round(stage: Stage, bare: OneOrder, sagas: OneOrder, *, in_flight:
 
 
 async def measure(*, in_flight: int, seconds: float, rounds: int, starts: int = 1) -> list[Round]:
-    """All rounds, a number of them with each start of the processes: how memory happens to be laid out makes one start
-    a few percent faster than the next.
-    """
+    """Run `rounds` per process start. Memory layout changes speed by a few percent between starts."""
     found: list[Round] = []
     for start in range(starts):
         with tempfile.TemporaryDirectory(prefix="bench-", dir=scratch()) as folder:
-            found += await _one_start(Stage(Path(folder)), in_flight=in_flight, seconds=seconds, rounds=rounds)
+            found += await _one_start(Deployment(Path(folder)), in_flight=in_flight, seconds=seconds, rounds=rounds)
         _progress(f"start {start + 1} of {starts}: ratios {', '.join(f'{r.ratio:.2f}' for r in found[-rounds:])}")
     return found
 
 
-async def _one_start(stage: Stage, *, in_flight: int, seconds: float, rounds: int) -> list[Round]:
-    """The rounds of one start, after a short one that warms everything up."""
+async def _one_start(deployment: Deployment, *, in_flight: int, seconds: float, rounds: int) -> list[Round]:
+    """Run a warm-up round, then the measured rounds."""
     try:
-        await stage.start()
+        await deployment.start()
         async with AsyncExitStack() as stack:
-            client = await stack.enter_async_context(SagaClient(stage.coordinator.address))
+            client = await stack.enter_async_context(SagaClient(deployment.coordinator.address))
             sagas = through_sagas(client, order_saga(NAMES))
-            bare = await called_directly(stack, [p.address for p in stage.participants], NAMES)
-            await one_round(stage, bare, sagas, in_flight=in_flight, seconds=1.0)
-            return [await one_round(stage, bare, sagas, in_flight=in_flight, seconds=seconds) for _ in range(rounds)]
+            bare = await called_directly(stack, [p.address for p in deployment.participants], NAMES)
+            await one_round(deployment, bare, sagas, in_flight=in_flight, seconds=1.0)
+            return [
+                await one_round(deployment, bare, sagas, in_flight=in_flight, seconds=seconds) for _ in range(rounds)
+            ]
     finally:
-        await stage.stop()
+        await deployment.stop()
 
 
 def report(rounds: list[Round], in_flight: int) -> list[str]:
@@ -141,7 +143,7 @@ def main() -> None:
     parser.add_argument("--in-flight", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=3.0, help="length of each half of a round")
     parser.add_argument("--rounds", type=int, default=2, help="rounds with each start of the processes")
-    parser.add_argument("--starts", type=int, default=4, help="how often the processes are started anew")
+    parser.add_argument("--starts", type=int, default=4, help="number of process starts")
     given = parser.parse_args()
     measured = measure(in_flight=given.in_flight, seconds=given.seconds, rounds=given.rounds, starts=given.starts)
     for line in report(asyncio.run(measured), given.in_flight):

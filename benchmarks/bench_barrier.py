@@ -1,8 +1,7 @@
-"""`make bench-barrier`: one call of a handler that writes one row, below the barrier and without it.
+"""`make bench-barrier`: the latency of a handler that writes one row, with and without the barrier.
 
-Both handlers are served by the same server in this process and called over gRPC, one call at a time, by turns, so that
-a machine that gets slower meanwhile is slower for both. SQLite writes each commit to the disk (`synchronous=FULL`); the
-PostgreSQL is one of our own on loopback that doesn't (`fsync = off`), so there the barrier's statements show most.
+Calls alternate, one at a time over gRPC, so that machine load affects both equally. SQLite uses `synchronous=FULL`.
+PostgreSQL runs on loopback with `fsync = off`, which makes the barrier's statements most visible.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ CALLS = 500
 WARM_UP = 20
 
 
-class Unbarred(AsyncBarred):
+class WithoutBarrier(AsyncBarred):
     """The same work in an ordinary transaction."""
 
     async def Do(self, request: pb.DoRequest, context: AsyncContext) -> pb.DoResponse:
@@ -59,27 +58,27 @@ async def measure(url: str, *, calls: int) -> tuple[list[float], list[float]]:
         rig = await stack.enter_async_context(rig_at(url, plain=False))
         assert not isinstance(rig.sessions, sessionmaker)
         channels: list[grpc.aio.Channel] = []
-        for servicer in (Unbarred(Handlers(), rig.sessions), AsyncBarred(Handlers(), rig.sessions)):
+        for servicer in (WithoutBarrier(Handlers(), rig.sessions), AsyncBarred(Handlers(), rig.sessions)):
             server = ParticipantServer("barred", coordinator=NO_COORDINATOR, stop_grace_s=0)
             server.add(servicer)
             await stack.enter_async_context(server)
             channel = grpc.aio.insecure_channel(f"127.0.0.1:{server.port}")
             channels.append(await stack.enter_async_context(channel))
         took = [(await _call(channels[0], number), await _call(channels[1], number)) for number in range(calls)]
-    return [without for without, _ in took[WARM_UP:]], [below for _, below in took[WARM_UP:]]
+    return [without for without, _ in took[WARM_UP:]], [guarded for _, guarded in took[WARM_UP:]]
 
 
-def report(database: str, without: list[float], below: list[float]) -> Iterator[str]:
-    """The lines for one database; the barrier's cost is the median of the differences between neighbours."""
-    costs = [below_s - without_s for without_s, below_s in zip(without, below, strict=True)]
+def report(database: str, without: list[float], guarded: list[float]) -> Iterator[str]:
+    """Format one database's results. The overhead is the median difference between paired calls."""
+    costs = [below_s - without_s for without_s, below_s in zip(without, guarded, strict=True)]
     yield f"{database}_without_barrier_us={statistics.median(without) * 1e6:.0f}"
-    yield f"{database}_with_barrier_us={statistics.median(below) * 1e6:.0f}"
+    yield f"{database}_with_barrier_us={statistics.median(guarded) * 1e6:.0f}"
     yield f"{database}_barrier_cost_us={statistics.median(costs) * 1e6:.0f}"
 
 
 @contextmanager
 def databases() -> Generator[dict[str, str]]:
-    """The URL of each database that can be had here."""
+    """Yield the URLs of the available databases."""
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(dir=scratch()))
         urls = {"sqlite": f"sqlite:///{Path(folder) / 'bench.sqlite3'}"}
@@ -107,7 +106,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--calls", type=int, default=CALLS, help="calls of each kind on each database")
     given = parser.parse_args()
-    logging.disable(logging.WARNING)  # there is no coordinator, which the participants would say
+    logging.disable(logging.WARNING)  # participants would warn that there is no coordinator
     with databases() as urls:
         for database, url in urls.items():
             for line in report(database, *asyncio.run(measure(url, calls=given.calls))):

@@ -1,8 +1,6 @@
-"""`make bench-list`: how long a list of sagas takes on a ledger with a million of them, on both databases.
+"""`make bench-list`: median `ListSagas` latency over gRPC with a million sagas, on both databases.
 
-Every filter of `ListSagas` is asked through gRPC, alone and with state and time, of a coordinator that runs as a
-process; each figure is the median of some answers. The SQLite file stays in `.bench` for the next run; PostgreSQL is
-started for this one and its data removed.
+Each filter runs alone and combined with state and time. The SQLite file is cached in `.bench`; PostgreSQL is temporary.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from tests.support.scenarios.processes import coordinator
 
 BOUND_MS = 50.0
 SLACK = 5
-"""Machines are shared and noisy: a run fails only far above the bound."""
+"""Timing is noisy, so a run fails only far above the bound."""
 
 FOLDER = Path(__file__).resolve().parents[1] / ".bench"
 
@@ -61,7 +59,7 @@ async def register(address: str) -> None:
 
 @asynccontextmanager
 async def served(folder: Path, url: str) -> AsyncGenerator[str]:
-    """A coordinator on the ledger, as a process; its address."""
+    """Run a coordinator process on the ledger and yield its address."""
     process = coordinator(folder, AMENDS_LEDGER_URL=url, AMENDS_LOG_LEVEL="warning", AMENDS_SWEEP_INTERVAL_S="1")
     await process.start()
     try:
@@ -70,20 +68,20 @@ async def served(folder: Path, url: str) -> AsyncGenerator[str]:
         await process.stop()
 
 
-async def made(folder: Path, url: str, count: int) -> None:
-    """A ledger with so many sagas."""
+async def create_ledger(folder: Path, url: str, count: int) -> None:
+    """Create a ledger with `count` sagas."""
     upgrade(url)
     async with served(folder, url) as address:
         await register(address)
-    fill(url, count, say)
+    fill(url, count, progress)
 
 
-async def measured(address: str, questions: dict[str, ListSagasRequest], repeats: int) -> dict[str, float]:
-    """The median time of each answer, in milliseconds."""
+async def time_queries(address: str, queries: dict[str, ListSagasRequest], repeats: int) -> dict[str, float]:
+    """Return the median latency of each query in milliseconds."""
     found: dict[str, float] = {}
     async with grpc.aio.insecure_channel(address, options=[("grpc.max_receive_message_length", -1)]) as channel:
         sagas = SagaServiceStub(channel)
-        for name, question in questions.items():
+        for name, question in queries.items():
             times: list[float] = []
             for _ in range(repeats):
                 began_s = time.perf_counter()
@@ -93,28 +91,28 @@ async def measured(address: str, questions: dict[str, ListSagasRequest], repeats
     return found
 
 
-async def questions(address: str) -> dict[str, ListSagasRequest]:
-    """Everything that is asked."""
+async def queries(address: str) -> dict[str, ListSagasRequest]:
+    """Build the queries to measure."""
     moment = list_questions.now()
     async with grpc.aio.insecure_channel(address) as channel:
         order = await SagaServiceStub(channel).GetSagaDefinition(GetSagaDefinitionRequest(name="order"))
-    asked: dict[str, ListSagasRequest] = {}
+    requests: dict[str, ListSagasRequest] = {}
     for name, alone in list_questions.singles(moment, order.definition.version).items():
-        asked |= dict(list_questions.combined(name, alone, moment))
-    return asked | list_questions.hard(moment)
+        requests |= dict(list_questions.combined(name, alone, moment))
+    return requests | list_questions.hard(moment)
 
 
-def say(words: str) -> None:
-    """Tell how far it is, beside the figures."""
-    print(words, file=sys.stderr, flush=True)
+def progress(message: str) -> None:
+    """Print a progress message."""
+    print(message, file=sys.stderr, flush=True)
 
 
 @contextmanager
 def server() -> Generator[str | None]:
-    """A PostgreSQL with an empty database; None where there is none for this platform."""
+    """Start an empty PostgreSQL, or yield None if the platform has none."""
     package = find_package()
     if package is None:
-        say(NOT_TESTED)
+        progress(NOT_TESTED)
         yield None
         return
     running = PostgresServer(package)
@@ -124,44 +122,44 @@ def server() -> Generator[str | None]:
         running.stop()
 
 
-async def ask(folder: Path, url: str, repeats: int) -> dict[str, float]:
-    """The figures of one ledger."""
+async def measure(folder: Path, url: str, repeats: int) -> dict[str, float]:
+    """Measure one ledger."""
     async with served(folder, url) as address:
-        asked = await questions(address)
-        await measured(address, asked, 1)  # so that the files are in the system's cache, as a running ledger's are
-        return await measured(address, asked, repeats)
+        requests = await queries(address)
+        await time_queries(address, requests, 1)  # warm the page cache, as on a running ledger
+        return await time_queries(address, requests, repeats)
 
 
-async def on_file(count: int, repeats: int) -> dict[str, float]:
-    """The figures of SQLite, on a file that stays."""
+async def measure_sqlite(count: int, repeats: int) -> dict[str, float]:
+    """Measure the cached SQLite ledger."""
     FOLDER.mkdir(exist_ok=True)
     file = FOLDER / f"list-{count}.sqlite3"
     if not file.exists():
         unfinished = file.with_suffix(".unfinished")
         unfinished.unlink(missing_ok=True)
-        await made(FOLDER, f"sqlite:///{unfinished}", count)
+        await create_ledger(FOLDER, f"sqlite:///{unfinished}", count)
         unfinished.rename(file)
-    upgrade(f"sqlite:///{file}")  # it may have stayed from an earlier release
-    return await ask(FOLDER, f"sqlite:///{file}", repeats)
+    upgrade(f"sqlite:///{file}")  # the cached file may have an older schema
+    return await measure(FOLDER, f"sqlite:///{file}", repeats)
 
 
-async def on_server(count: int, repeats: int) -> dict[str, float]:
-    """The figures of PostgreSQL; none where there is none."""
+async def measure_postgresql(count: int, repeats: int) -> dict[str, float]:
+    """Measure PostgreSQL, if available."""
     with server() as url:
         if url is None:
             return {}
-        await made(FOLDER, url, count)
-        return await ask(FOLDER, url, repeats)
+        await create_ledger(FOLDER, url, count)
+        return await measure(FOLDER, url, repeats)
 
 
-ON = {"sqlite": on_file, "postgresql": on_server}
+ON = {"sqlite": measure_sqlite, "postgresql": measure_postgresql}
 
 
 def main() -> int:
-    """Measure and print; 1 where an answer took far too long."""
+    """Measure and print. Return 1 if a query is far too slow."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sagas", type=int, default=1_001_000, help="how many the ledger has (default 1,001,000)")
-    parser.add_argument("--repeats", type=int, default=7, help="answers per figure (default 7)")
+    parser.add_argument("--repeats", type=int, default=7, help="requests per query (default 7)")
     parser.add_argument("--databases", nargs="+", choices=ON, default=list(ON), help="which (default both)")
     options = parser.parse_args()
     worst, filters = 0.0, 0

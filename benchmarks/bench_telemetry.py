@@ -1,9 +1,8 @@
-"""`make bench-telemetry`: what telemetry costs, and what a backend costs that takes nothing.
+"""`make bench-telemetry`: the overhead of telemetry with healthy and failing backends.
 
-Five coordinators stand side by side, each with a SQLite ledger of its own and the same three participants: one without
-telemetry, one that exports to a real receiver in this process, and three whose backend hangs, refuses or is absent.
-In every round each has its turn, in an order that rotates, and ratios are medians over rounds, because machines are
-shared and noisy. 1 % of the traces are sampled; metrics are sent as often as by default.
+Five coordinators, each with its own SQLite ledger, share three participants. One has no telemetry, one exports to a
+real receiver, and three have a backend that hangs, refuses or is absent. To reduce noise, their order rotates and
+ratios are medians over rounds. 1% of traces are sampled; metrics use the default interval.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ async def nowhere() -> AsyncGenerator[str]:
 
 @asynccontextmanager
 async def good() -> AsyncGenerator[str]:
-    """A receiver that takes everything."""
+    """A healthy receiver."""
     async with receiver() as taking:
         yield f"http://{taking.address}"
 
@@ -59,7 +58,7 @@ BACKENDS: Mapping[str, Callable[[], AbstractAsyncContextManager[str]]] = {
 
 @dataclass(slots=True)
 class Figures:
-    """What was measured with one backend: sagas per second in each turn, and how long each start took to stop."""
+    """One backend's throughput per round and shutdown time per start."""
 
     per_second: list[float] = field(default_factory=list[float])
     cpu_us: list[float] = field(default_factory=list[float])
@@ -70,7 +69,7 @@ Measured = Mapping[str, Figures]
 
 
 async def measure(*, kinds: Sequence[str], in_flight: int, seconds: float, rounds: int, starts: int) -> Measured:
-    """All rounds, a number of them with each start of the processes."""
+    """Run `rounds` per process start."""
     measured = {kind: Figures() for kind in kinds}
     for number in range(starts):
         with tempfile.TemporaryDirectory(prefix="bench-", dir=scratch()) as folder:
@@ -132,7 +131,7 @@ async def _participant(stack: AsyncExitStack, data: Path, name: str, coordinator
 
 
 async def _orders(stack: AsyncExitStack, process: Process, addresses: Mapping[str, str]) -> OneOrder:
-    """One order at a coordinator, which is told of the participants first."""
+    """Register the participants and return a function that runs one order."""
     channel = await stack.enter_async_context(grpc.aio.insecure_channel(process.address))
     for name, address in addresses.items():
         await RegistryServiceStub(channel).RegisterParticipant(announcement(name, address, instance_id="bench"))
@@ -166,7 +165,7 @@ def main() -> None:
     parser.add_argument("--in-flight", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=3.0, help="length of each turn")
     parser.add_argument("--rounds", type=int, default=5, help="rounds with each start of the processes")
-    parser.add_argument("--starts", type=int, default=3, help="how often the processes are started anew")
+    parser.add_argument("--starts", type=int, default=3, help="number of process starts")
     given = parser.parse_args()
     measuring = measure(
         kinds=tuple(BACKENDS),

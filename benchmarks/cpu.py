@@ -1,4 +1,4 @@
-"""How much processor time processes and their threads have used, read from the operating system (Linux)."""
+"""Reads the CPU time of processes and threads on Linux."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Usage:
 
 
 def usage(pid: int) -> Usage:
-    """What a process has used so far. Threads that have ended count with the others."""
+    """Return a process's CPU time. Exited threads count as non-main threads."""
     whole_s = _seconds(Path(f"/proc/{pid}/stat"))
     loop_s = _seconds(Path(f"/proc/{pid}/task/{pid}/stat"))
     return Usage(loop_s, whole_s - loop_s)

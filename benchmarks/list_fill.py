@@ -1,4 +1,4 @@
-"""Fills a ledger with the sagas of `list_rows`, past the coordinator: as the databases take a million rows fastest."""
+"""Bulk-loads the sagas of `list_rows` into a ledger, bypassing the coordinator."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from benchmarks.list_rows import Row, Rows
 
 SLICE = 20_000
 TABLES = (schema.saga, schema.saga_label, schema.saga_participant, schema.dead_letter)
-Say = Callable[[str], None]
+Progress = Callable[[str], None]
 
 
 class _Target(Protocol):
@@ -29,32 +29,32 @@ class _Target(Protocol):
         ...
 
 
-def fill(url: str, count: int, say: Say) -> None:
-    """Fill a ledger that has definitions and nothing else; indexes are made when the rows are there."""
+def fill(url: str, count: int, progress: Progress) -> None:
+    """Fill a ledger that holds only definitions. Indexes are built after the load."""
     engine = create_engine(make_url(url).set(drivername="postgresql+psycopg") if _is_server(url) else url)
     began_s, end = time.monotonic(), Instant(time.time_ns() // 1_000)
     versions = _versions(engine)
     with _without_indexes(engine), _server(url) if _is_server(url) else _file(url) as target:
         sagas = list_rows.sagas(count, versions, end)
-        for done, piece in enumerate(iter(lambda: list(islice(sagas, SLICE)), [])):
-            _write(target, piece)
+        for done, batch in enumerate(iter(lambda: list(islice(sagas, SLICE)), [])):
+            _write(target, batch)
             if done % 10 == 0:
-                say(f"{done * SLICE:,} of {count:,} sagas after {time.monotonic() - began_s:.0f} s")
+                progress(f"{done * SLICE:,} of {count:,} sagas after {time.monotonic() - began_s:.0f} s")
     if _is_server(url):
         with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-            connection.execute(text("VACUUM ANALYZE"))  # as a server does by itself in time
+            connection.execute(text("VACUUM ANALYZE"))  # as autovacuum eventually would
     engine.dispose()
-    say(f"{count:,} sagas after {time.monotonic() - began_s:.0f} s")
+    progress(f"{count:,} sagas after {time.monotonic() - began_s:.0f} s")
 
 
-def _write(target: _Target, piece: Sequence[Rows]) -> None:
+def _write(target: _Target, batch: Sequence[Rows]) -> None:
     def all_of(rows: Iterable[Sequence[Row]]) -> Iterable[Row]:
         return chain.from_iterable(rows)
 
-    target.write("saga", list_rows.SAGA_COLUMNS, [each.saga for each in piece])
-    target.write("saga_label", list_rows.LABEL_COLUMNS, all_of(each.labels for each in piece))
-    target.write("saga_participant", list_rows.PARTICIPANT_COLUMNS, all_of(each.participants for each in piece))
-    target.write("dead_letter", list_rows.LETTER_COLUMNS, all_of(each.letters for each in piece))
+    target.write("saga", list_rows.SAGA_COLUMNS, [each.saga for each in batch])
+    target.write("saga_label", list_rows.LABEL_COLUMNS, all_of(each.labels for each in batch))
+    target.write("saga_participant", list_rows.PARTICIPANT_COLUMNS, all_of(each.participants for each in batch))
+    target.write("dead_letter", list_rows.LETTER_COLUMNS, all_of(each.letters for each in batch))
 
 
 def _is_server(url: str) -> bool:
@@ -83,31 +83,29 @@ def _without_indexes(engine: Engine) -> Generator[None]:
             index.create(connection)
 
 
-class _File:
+class _SqliteTarget:
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
 
     def write(self, table: str, columns: Sequence[str], rows: Iterable[Row]) -> None:
-        """See the protocol."""
         marks = ", ".join("?" * len(columns))
         self._connection.executemany(f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({marks})", rows)
         self._connection.commit()
 
 
 @contextmanager
-def _file(url: str) -> Generator[_File]:
+def _file(url: str) -> Generator[_SqliteTarget]:
     with closing(sqlite3.connect(make_url(url).database or "")) as connection:
         connection.execute("PRAGMA synchronous = OFF")
         connection.execute("PRAGMA cache_size = -262144")
-        yield _File(connection)
+        yield _SqliteTarget(connection)
 
 
-class _Server:
+class _PostgresqlTarget:
     def __init__(self, connection: psycopg.Connection[tuple[object, ...]]) -> None:
         self._connection = connection
 
     def write(self, table: str, columns: Sequence[str], rows: Iterable[Row]) -> None:
-        """See the protocol."""
         statement = f"COPY {table} ({', '.join(columns)}) FROM STDIN"
         with self._connection.cursor() as cursor, cursor.copy(statement.encode()) as copy:
             for row in rows:
@@ -116,7 +114,7 @@ class _Server:
 
 
 @contextmanager
-def _server(url: str) -> Generator[_Server]:
+def _server(url: str) -> Generator[_PostgresqlTarget]:
     with psycopg.connect(url) as connection:
         connection.execute("SET TimeZone = 'UTC'")
-        yield _Server(connection)
+        yield _PostgresqlTarget(connection)

@@ -1,6 +1,6 @@
-"""What the ledger of `make bench-list` holds, row by row: a million sagas over 30 days, unevenly, as life is.
+"""Generates the data of `make bench-list`: a million sagas over 30 days, with skewed distributions.
 
-Everything follows from a saga's number, so every ledger of one size is the same.
+Each row depends only on the saga's number, so ledgers of equal size are identical.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ DAY_US = 86_400_000_000
 TENANTS = 200
 
 NAMES = ("order", "payment", "transfer", "legacy", "rare", *(f"small-{number}" for number in range(8)))
-"""The definitions: most sagas are orders; legacy ones ran for a day, twenty days ago; next to none is rare."""
+"""Definition names. Most sagas are orders; "legacy" ran for one day, 20 days ago; very few are "rare"."""
 
 VERSIONS = 4
-"""Each definition has as many, one after the other."""
+"""Consecutive versions per definition."""
 
 BANKS = ("bank-a", "bank-b")
 
@@ -48,12 +48,9 @@ class Rows(NamedTuple):
 
 
 def sagas(count: int, versions: dict[str, Sequence[str]], end: Instant) -> Iterator[Rows]:
-    """The sagas of a ledger, oldest first; a thousandth of them hasn't ended.
+    """Yield `count` sagas, oldest first, the last starting at `end`. One in 1,000 is unfinished.
 
-    Args:
-        count: how many.
-        versions: the versions of each definition, oldest first.
-        end: when the newest one was started.
+    `versions` lists each definition's versions, oldest first.
     """
     for number in range(count):
         yield _saga(number, count, versions, end)
@@ -73,7 +70,7 @@ def _saga(number: int, count: int, versions: dict[str, Sequence[str]], end: Inst
     saga_id = f"{created // 1_000:012x}-7{mixed:08x}-{number:08x}"
     at, until = instant_to_text(created), instant_to_text(updated)
     rolled_back = state not in (SagaState.COMMITTED, SagaState.RUNNING)
-    # What hasn't ended is due long after the benchmark, so that its coordinator leaves it alone.
+    # Unfinished sagas are due long after the benchmark, so the coordinator does not resume them.
     due = None if state.ended else instant_to_text(Instant(end + 3_650 * DAY_US))
     saga = (
         saga_id, name, version, state.value, 5, "node:1", due, False, False, mixed % 2_500 == 11, attention, owed,

@@ -35,7 +35,7 @@ def order_saga(participants: Sequence[str]) -> Saga[ScenarioInput, ScenarioOutpu
 
 
 def through_sagas(client: SagaClient, saga: Saga[ScenarioInput, ScenarioOutput]) -> OneOrder:
-    """One order as a saga, through the SDK as a user would: run it and look at its end. Its id is the SDK's, too."""
+    """Return a function that runs one order through the SDK, with an SDK-generated ID."""
 
     async def one() -> None:
         outcome = await client.run(saga, ScenarioInput(amount=1))
@@ -59,7 +59,7 @@ async def called_directly(stack: AsyncExitStack, addresses: Sequence[str], names
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """What a round gave: orders done, the seconds it took, and how long each order took."""
+    """A round's order count, duration and latencies."""
 
     count: int
     seconds: float

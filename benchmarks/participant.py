@@ -1,6 +1,4 @@
-"""A participant that does nothing, as a process: `python -m benchmarks.participant NAME --coordinator
-ADDRESS`.
-"""
+"""A no-op participant: `python -m benchmarks.participant NAME --coordinator ADDRESS`."""
 
 from __future__ import annotations
 
@@ -14,11 +12,11 @@ from amends import ParticipantServer
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, UndoRequest, UndoResponse
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]  # their messages are not read through it
+Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 
-class Nothing(StepServiceServicer):
-    """Answers at once."""
+class NoOpService(StepServiceServicer):
+    """Replies immediately."""
 
     async def Do(self, request: DoRequest, context: Context) -> DoResponse:
         """Do nothing."""
@@ -40,7 +38,7 @@ class Nothing(StepServiceServicer):
 async def serve(name: str, coordinator: str) -> None:
     """Serve until SIGTERM."""
     server = ParticipantServer(name, coordinator=coordinator)
-    server.add(Nothing())
+    server.add(NoOpService())
     await server.start()
     print(f"listening on 127.0.0.1:{server.port}", flush=True)
     await server.serve()

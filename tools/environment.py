@@ -1,7 +1,6 @@
-"""Makes a virtual environment inside the checkout from a lock file with hashes.
+"""Creates a virtual environment in the checkout from a hashed lock file.
 
-Runs on the system's Python before anything is installed, so it uses the standard library only. A file lock lets
-two `make` of one checkout start at once: the second waits and then finds the work done.
+It runs before anything is installed, so it uses only the standard library. A file lock serializes concurrent runs.
 """
 
 import argparse
@@ -17,7 +16,7 @@ CHECKOUT = Path(__file__).resolve().parent.parent
 
 
 def main() -> int:
-    """Read the command line and make the environment; 0 if it stands."""
+    """Create the environment and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", help="where the environment goes, for example .venv")
     parser.add_argument("--lock", required=True, help="requirements file with hashes")
@@ -31,7 +30,7 @@ def main() -> int:
 
 
 def make(folder: Path, lock: Path, *, project: bool) -> int:
-    """Create the environment if needed, install what changed, and leave the stamp that make looks at."""
+    """Create or update the environment, and write make's stamp file."""
     stamp = folder / ".ready"
     wanted = fingerprint(lock, project=project)
     if stamp.exists() and stamp.read_text() == wanted:
@@ -41,7 +40,7 @@ def make(folder: Path, lock: Path, *, project: bool) -> int:
     print(f"{folder.name}: installing from {lock.relative_to(CHECKOUT)}{first}", flush=True)
     python = folder / "bin" / "python"
     if importlib.util.find_spec("ensurepip") is None:
-        sys.stderr.write(f"{sys.executable} can't make environments (no ensurepip): install its venv package\n")
+        sys.stderr.write(f"{sys.executable} cannot create environments (no ensurepip): install its venv package\n")
         return 1
     if not (folder / "bin" / "pip").exists():
         venv.EnvBuilder(with_pip=True, symlinks=True).create(folder)
@@ -59,7 +58,7 @@ def make(folder: Path, lock: Path, *, project: bool) -> int:
 
 
 def fingerprint(lock: Path, *, project: bool) -> str:
-    """What the environment was made from: a changed time stamp alone must not install anything again."""
+    """Fingerprint the inputs, so that a changed timestamp alone causes no reinstall."""
     parts = [lock.read_bytes()]
     if project:
         parts.append((CHECKOUT / "pyproject.toml").read_bytes())

@@ -1,11 +1,8 @@
-"""Generates the Python code and typed stubs of every proto, or checks that what is committed is what they give.
+"""Generates Python code and typed stubs from the protos, or checks that the committed code is current.
 
-Runs in an environment of its own (see locks/proto.in), because the old protoc and the project need different protobufs.
-The stub plugins, which need the newer one, are processes of their own and come from `.venv`.
-
-Proto path = Python path, so no import is ever rewritten: each root below has its protos under `source` and the modules
-made of them under `output`, at the same relative place.
-The check generates into a temporary folder and compares file by file; it needs no version control.
+It has its own environment (locks/proto.in) because the old protoc needs an older protobuf. The stub plugins run from
+`.venv`. Proto paths equal Python paths, so imports need no rewriting. The check compares against a temporary folder and
+needs no version control.
 """
 
 from __future__ import annotations
@@ -47,7 +44,7 @@ ROOTS = (
 
 
 def main() -> int:
-    """Generate, or with --check compare; 0 if all is well."""
+    """Generate or check the code and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="change nothing; fail if the committed code is stale")
     check = bool(parser.parse_args().check)
@@ -66,7 +63,7 @@ def main() -> int:
 
 
 def generate(root: Root, into: Path) -> bool:
-    """Run protoc for one root; its own message says what is wrong with a proto."""
+    """Run protoc for one root and return whether it succeeded."""
     protos = root.protos()
     if not protos:
         return True
@@ -106,7 +103,7 @@ def modules(folder: Path) -> dict[Path, bytes]:
 
 
 def differences(root: Root, fresh: Path) -> list[str]:
-    """What is missing, changed, or left over from a proto that is gone."""
+    """List missing, changed and obsolete files."""
     output = CHECKOUT / root.output
     wanted, found = modules(fresh), modules(output)
     lines = [f"{root.output / path}: missing" for path in wanted if path not in found]
@@ -117,7 +114,7 @@ def differences(root: Root, fresh: Path) -> list[str]:
 
 
 def install(root: Root, fresh: Path) -> list[str]:
-    """Write what changed, remove what is left over, and make the packages importable; says what was done."""
+    """Update the generated files, add missing `__init__.py` files, and list the changes."""
     output = CHECKOUT / root.output
     wanted, found = modules(fresh), modules(output)
     lines: list[str] = []

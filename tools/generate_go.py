@@ -1,8 +1,7 @@
-"""Generates the Go code of the participant in Go: of its own proto, and of the two of ours that it uses.
+"""Generates the Go participant's code from its proto and the two amends protos that it uses.
 
-Runs like tools/generate.py in the environment that has protoc; the plugins are the `tool`s of its go.mod, so Go builds
-them. Whether what is committed is fresh is told by a test, without Go's plugins: the descriptors that the running
-participant announces are those of the protos.
+It runs in the protoc environment, with plugins built from the `tool` entries in go.mod. A test detects stale code by
+comparing the running participant's descriptors with the protos.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ PACKAGES = {
     "amends/v1/registry_service.proto": f"{MODULE}/gen/amends/v1;amendsv1",
     "points/v1/points.proto": f"{MODULE}/gen/points/v1;pointsv1",
 }
-"""The Go package of each proto. Said here and not in the protos, where it would be every other team's, too."""
+"""The Go package of each proto. A `go_package` option would impose it on every user of the protos."""
 
 
 def main() -> int:
-    """Generate; 0 if all is well."""
+    """Generate the code and return the exit code."""
     arguments = [sys.executable, "-m", "grpc_tools.protoc", f"-I{CHECKOUT / 'proto'}", f"-I{CHECKOUT / 'participants'}"]
     for plugin in ("go", "go-grpc"):
         arguments += [f"--plugin=protoc-gen-{plugin}={built(f'protoc-gen-{plugin}')}", f"--{plugin}_out={PARTICIPANT}"]
@@ -32,8 +31,8 @@ def main() -> int:
     return subprocess.run([*arguments, *PACKAGES], check=False, stdin=subprocess.DEVNULL).returncode
 
 
-def built(plugin: str) -> str:
-    """Where Go has put a plugin that it has built."""
+def plugin_path(plugin: str) -> str:
+    """Build a plugin and return its path."""
     command = ["go", "tool", "-n", plugin]
     return subprocess.run(command, cwd=PARTICIPANT, check=True, capture_output=True, text=True).stdout.strip()
 

@@ -1,7 +1,7 @@
-"""Resolves the dependencies anew and writes the lock files; `make lock` runs it in an environment that holds uv.
+"""Resolves dependencies with uv and writes the lock files (`make lock`).
 
-One resolution serves every supported Python on every platform (markers in the file). No index is named in it, so it
-installs from whatever index the machine is set up for; the hashes say that it was the right file.
+Markers let one resolution cover every supported Python and platform. The files name no index, so any mirror works;
+hashes verify the downloads.
 """
 
 from __future__ import annotations

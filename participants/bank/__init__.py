@@ -1,1 +1,1 @@
-"""A bank that takes part in transfers: one program, run once for each bank, each with accounts of its own."""
+"""An example bank. Each instance is a separate participant with its own accounts."""

@@ -1,6 +1,6 @@
-"""Starts a bank as a process: `python -m bank.process bank-a --coordinator HOST:PORT --data DIR --account alice:10000`.
+"""Runs a bank: `python -m bank.process bank-a --coordinator HOST:PORT --data DIR --account alice:10000`.
 
-The name is the participant's: run it twice under two names, and there are two banks, each with a database of its own.
+The first argument is the participant name. Each name gets its own database.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         metavar="NUMBER:MINOR_UNITS[:STATE]",
         help="open this account if it isn't there yet; may be repeated",
     )
-    chosen = parser.parse_args(arguments)
-    prepare = partial(open_accounts, accounts=chosen.account)
+    options = parser.parse_args(arguments)
+    prepare = partial(open_accounts, accounts=options.account)
     service = Service(TABLES, lambda database: Accounts(database.sessions), prepare)
-    asyncio.run(run(chosen.name, service, place_of(chosen)))
+    asyncio.run(run(options.name, service, place_of(options)))
 
 
 def _account(text: str) -> NewAccount:

@@ -1,14 +1,9 @@
-"""The transfer saga: money from an account of one bank to an account of another, or of the same.
+"""The transfer saga. Each step runs at the bank that the input names.
 
-* **debit** can be undone: the money leaves the account, but stays with its bank, on its way, until it has arrived.
-  Whatever is refused later, it goes back to where it came from.
-* **credit** is the point of no return. It may be refused, so it can't be a step that is repeated until it succeeds. Nor
-  can it be one that is undone: once the money is on the account its owner may have spent it, and taking it back could
-  be refused for ever. So nobody ever guesses: as long as it isn't known whether the money arrived, it is asked for and
-  repeated with the same key, and neither returned nor sent a second time.
-* **complete** is repeated until it succeeds: the money has arrived, so its debit can't be returned any more.
-
-Each step goes to the bank that the input names. Both serve the same service, and only one of them has the account.
+* **debit** is compensatable: the source bank keeps the money in transit and can return it.
+* **credit** is the pivot. It can be rejected, so it is not retriable. The recipient can spend the money at once, so it
+  is not compensatable. An unknown outcome is looked up or retried with the same key, never guessed.
+* **complete** is retriable: it makes the debit final.
 """
 
 from __future__ import annotations

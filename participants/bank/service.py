@@ -1,4 +1,4 @@
-"""The accounts of one bank: takes money from them and puts money on them, each idempotency key once."""
+"""The accounts service: debits and credits, applied once per idempotency key."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class Accounts(AccountsServiceServicer):
-    """Answers the calls of `bank.v1.AccountsService`."""
+    """Implements `bank.v1.AccountsService`."""
 
     def __init__(self, sessions: async_sessionmaker[AsyncSession]) -> None:
         self._sessions = sessions
@@ -44,7 +44,7 @@ class Accounts(AccountsServiceServicer):
         async with barrier.transaction(self._sessions) as session:
             balance = await _balance(session, request.account_id, request.amount)
             if balance < request.amount.minor_units:
-                raise Rejected(f"account {request.account_id!r} has less than that", reason="OVERDRAWN")
+                raise Rejected(f"account {request.account_id!r} has insufficient funds", reason="OVERDRAWN")
             await _add(session, request.account_id, -request.amount.minor_units)
             debit_id = new_id("debit")
             await session.execute(
@@ -64,12 +64,12 @@ class Accounts(AccountsServiceServicer):
         context: grpc.aio.ServicerContext[ReturnDebitRequest, Awaitable[ReturnDebitResponse]],
     ) -> ReturnDebitResponse:
         async with barrier.transaction(self._sessions) as session:
-            # The barrier knows what the action answered, even where that answer reached nobody.
+            # The barrier stores the action's response, even if the reply was lost.
             made = current_step().action_response
             debit_id = made.debit_id if isinstance(made, DebitResponse) else request.debit_id
-            found = await _found(session, debit_id)
+            found = await _find_debit(session, debit_id)
             if found is not None and found.state == COMPLETE:
-                raise Rejected(f"the money of {debit_id} has arrived: ask for it there", reason="ALREADY_COMPLETE")
+                raise Rejected(f"debit {debit_id} is already complete", reason="ALREADY_COMPLETE")
             if found is not None and found.state == ON_ITS_WAY:
                 await session.execute(update(debit).where(debit.c.debit_id == debit_id).values(state=RETURNED))
                 await _add(session, found.account_id, found.minor_units)
@@ -110,7 +110,7 @@ class Accounts(AccountsServiceServicer):
         context: grpc.aio.ServicerContext[CompleteDebitRequest, Awaitable[CompleteDebitResponse]],
     ) -> CompleteDebitResponse:
         async with barrier.transaction(self._sessions) as session:
-            found = await _found(session, request.debit_id)
+            found = await _find_debit(session, request.debit_id)
             if found is None or found.state != ON_ITS_WAY:
                 raise Rejected(f"no debit {request.debit_id!r} is on its way", reason="NOT_ON_ITS_WAY")
             await session.execute(update(debit).where(debit.c.debit_id == found.debit_id).values(state=COMPLETE))
@@ -118,14 +118,14 @@ class Accounts(AccountsServiceServicer):
 
 
 async def _balance(session: AsyncSession, account_id: str, amount: Money) -> int:
-    """What is on the account, which nobody else changes until this call has ended.
+    """Lock an account until the call ends and return its balance.
 
     Raises:
-        Rejected: no account of this bank takes part in that.
+        Rejected: The amount, currency or account is invalid.
     """
     if amount.minor_units < 1:
         raise Rejected(
-            f"{amount.minor_units} is no money to move: ask for more than nothing",
+            f"the amount must be positive, got {amount.minor_units}",
             reason="NO_MONEY",
             code=grpc.StatusCode.INVALID_ARGUMENT,
         )
@@ -144,7 +144,7 @@ async def _balance(session: AsyncSession, account_id: str, amount: Money) -> int
     return balance
 
 
-async def _found(session: AsyncSession, debit_id: str) -> Row[Any] | None:  # Any: its columns, whatever they are
+async def _find_debit(session: AsyncSession, debit_id: str) -> Row[Any] | None:
     asked = select(debit).where(debit.c.debit_id == debit_id).with_for_update()
     return (await session.execute(asked)).one_or_none()
 

@@ -1,4 +1,4 @@
-"""The tables of a bank, and the accounts that it begins with."""
+"""A bank's tables and initial accounts."""
 
 from __future__ import annotations
 
@@ -26,9 +26,7 @@ account = Table(
     TABLES,
     Column("account_id", String, primary_key=True, comment="Its number."),
     Column("currency_code", String, nullable=False, comment="ISO 4217 code of its currency."),
-    Column(
-        "minor_units", BigInteger, CheckConstraint("minor_units >= 0"), nullable=False, comment="How much is on it."
-    ),
+    Column("minor_units", BigInteger, CheckConstraint("minor_units >= 0"), nullable=False, comment="The balance."),
     Column("state", String, nullable=False, comment="open, frozen or closed."),
 )
 
@@ -60,7 +58,7 @@ credit = Table(
 
 @dataclass(frozen=True, slots=True)
 class NewAccount:
-    """An account to open: its number, what is on it in the smallest unit of the currency, and its state."""
+    """An account to open. The balance is in the currency's minor unit."""
 
     account_id: str
     minor_units: int
@@ -72,17 +70,17 @@ class NewAccount:
         """Reads `NUMBER:MINOR_UNITS[:STATE]`, for example `alice:10000` or `bob:0:frozen`.
 
         Raises:
-            ValueError: the text has another shape.
+            ValueError: The text is malformed.
         """
         number, _, rest = text.partition(":")
         amount, _, state = rest.partition(":")
         if not number or not amount.isdecimal() or (state or OPEN) not in (OPEN, FROZEN, CLOSED):
-            raise ValueError(f"{text!r} is no account: write NUMBER:MINOR_UNITS or NUMBER:MINOR_UNITS:frozen")
+            raise ValueError(f"invalid account {text!r}: expected NUMBER:MINOR_UNITS or NUMBER:MINOR_UNITS:frozen")
         return cls(number, int(amount), state=state or OPEN)
 
 
 def open_accounts(engine: Engine, accounts: Sequence[NewAccount]) -> None:
-    """Opens accounts that were never there; what is there already stays as it is."""
+    """Create missing accounts and leave existing ones unchanged."""
     rows = [
         {
             "account_id": each.account_id,

@@ -1,4 +1,4 @@
-// Command points is a participant in Go: a gRPC service with a database of its own that takes part in sagas.
+// Command points is an example saga participant: a gRPC service with its own database.
 package main
 
 import (
@@ -57,7 +57,7 @@ func run(ctx context.Context, coordinator, database, listen, advertise string, r
 		advertise = listener.Addr().String()
 	}
 	barrier := amends.NewBarrier(pool, participant)
-	go keepForgetting(ctx, barrier, remember)
+	go purgeHourly(ctx, barrier, remember)
 	server, healthy := grpc.NewServer(), health.NewServer()
 	pointsv1.RegisterPointsServiceServer(server, &points.Service{Barrier: barrier})
 	grpc_health_v1.RegisterHealthServer(server, healthy)
@@ -75,14 +75,14 @@ func run(ctx context.Context, coordinator, database, listen, advertise string, r
 	}()
 	select {
 	case err = <-served:
-	case err = <-announced: // the signal came, and nobody is sent here any more; or it never can be announced
+	case err = <-announced: // deregistered after a signal, or registration failed permanently
 	}
-	healthy.Shutdown() // NOT_SERVING, to whoever asks
+	healthy.Shutdown() // health checks now return NOT_SERVING
 	finish(server)
 	return err
 }
 
-// open makes the tables that aren't there yet, in one transaction.
+// open creates missing tables in one transaction.
 func open(ctx context.Context, database string) (*pgxpool.Pool, error) {
 	pool, err := pgxpool.New(ctx, database)
 	if err != nil {
@@ -90,13 +90,13 @@ func open(ctx context.Context, database string) (*pgxpool.Pool, error) {
 	}
 	if _, err := pool.Exec(ctx, amends.Tables+points.Tables); err != nil {
 		pool.Close()
-		return nil, errors.Join(errors.New("the tables could not be made"), err)
+		return nil, errors.Join(errors.New("the tables could not be created"), err)
 	}
 	return pool, nil
 }
 
-// keepForgetting purges old keys at once and then every hour. Several processes may do it beside each other.
-func keepForgetting(ctx context.Context, barrier *amends.Barrier, remember time.Duration) {
+// purgeHourly purges old keys now and then every hour. It is safe to run in several processes.
+func purgeHourly(ctx context.Context, barrier *amends.Barrier, remember time.Duration) {
 	for {
 		if _, err := barrier.Purge(ctx, remember); err != nil && ctx.Err() == nil {
 			slog.Error("old keys were not purged", "error", err)
@@ -109,7 +109,7 @@ func keepForgetting(ctx context.Context, barrier *amends.Barrier, remember time.
 	}
 }
 
-// finish waits for the calls in hand, but not for ever.
+// finish waits a bounded time for in-flight calls.
 func finish(server *grpc.Server) {
 	forced := time.AfterFunc(finishBound, server.Stop)
 	defer forced.Stop()

@@ -1,1 +1,1 @@
-"""What the reference participants are run with: a database, a server, a journal of their calls, and planted faults."""
+"""Shared hosting for the example participants: database, server, call journal and fault injection."""

@@ -24,7 +24,7 @@ BUSY_TIMEOUT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Database:
-    """An open database. Services are given sessions; the engine is for what is done beside their calls."""
+    """An open database. Handlers use sessions; setup and the journal use the engine."""
 
     engine: Engine
     async_engine: AsyncEngine
@@ -46,7 +46,7 @@ class Database:
 
 
 def open_database(path: Path, tables: MetaData) -> Database:
-    """The database in the file at `path`, with the tables made if they are not there yet."""
+    """Open the SQLite file at `path` and create missing tables."""
     path.parent.mkdir(parents=True, exist_ok=True)
     waiting = {"timeout": BUSY_TIMEOUT_S}
     database = Database(
@@ -69,8 +69,8 @@ def _prepare_connection(connection: DBAPIConnection, _: ConnectionPoolEntry) -> 
 
 
 def new_id(prefix: str) -> str:
-    """A fresh id such as `auth-9f3a12cd`.
+    """Return a random ID such as `auth-9f3a12cd`.
 
-    It is never derived from the idempotency key: work that is done twice must leave two rows, so that it can be seen.
+    It is not derived from the idempotency key, so duplicate work shows up as two rows.
     """
     return f"{prefix}-{uuid.uuid4().hex[:12]}"

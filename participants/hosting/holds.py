@@ -1,4 +1,4 @@
-"""A planted fault: the effect is made, but the first attempt's reply is held back for a while."""
+"""Fault injection: applies a call's effect but delays the first attempt's reply."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _HOLD = re.compile(r"(?P<method>\w+):(?P<field>\w+)=(?P<value>[^:]*):(?P<seconds
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplyHold:
-    """Which replies are held back: those of a method whose request has this value in this field."""
+    """Selects the replies to delay, by method and request field value."""
 
     method: str
     field: str
@@ -33,7 +33,7 @@ class ReplyHold:
         """Reads `METHOD:FIELD=VALUE:SECONDS`, for example `Authorize:customer_id=carol:3`.
 
         Raises:
-            ValueError: the text has another shape.
+            ValueError: The text is malformed.
         """
         found = _HOLD.fullmatch(text)
         if found is None:
@@ -48,13 +48,13 @@ class ReplyHold:
 
 
 class HeldReplies(grpc.aio.ServerInterceptor):
-    """Holds the replies to first attempts back; later attempts are answered at once."""
+    """Delays replies to first attempts only."""
 
     def __init__(self, holds: Sequence[ReplyHold]) -> None:
         self._holds = tuple(holds)
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:  # Any: as in gRPC's stubs
-        """Stands around the handler of one call."""
+        """Wrap the call's handler."""
         handler = await continuation(handler_call_details)
         method = handler_call_details.method.rpartition("/")[2]
         if not any(hold.method == method for hold in self._holds) or _attempt(handler_call_details) > 1:

@@ -1,8 +1,7 @@
-"""A service's journal of the calls that reached it: what the service saw, whatever the coordinator believes.
+"""An interceptor that records the calls a service receives, independently of the coordinator's ledger.
 
-It stands around the service and knows nothing of it. A call gets its row before anything is done for it, and the
-status code that it is answered with after everything is done and before the answer leaves, each in a transaction of its
-own. Whether it changed the service's tables is written within the very transaction that changes them.
+One transaction inserts the row before the handler runs. Another stores the status before the reply is sent.
+`effect_made` is set in the same transaction that changes the service's tables.
 """
 
 from __future__ import annotations
@@ -61,13 +60,13 @@ _current_entry: ContextVar[EntryId] = ContextVar("call_journal_entry")
 
 
 class Journal(grpc.aio.ServerInterceptor):
-    """Writes down every step's call that passes."""
+    """Records every step call."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:  # Any: as in gRPC's stubs
-        """Stands around the handler of one call."""
+        """Wrap the call's handler."""
         handler = await continuation(handler_call_details)
         try:
             step = StepContext.from_metadata(handler_call_details.invocation_metadata)
@@ -79,7 +78,7 @@ class Journal(grpc.aio.ServerInterceptor):
             entry = await asyncio.to_thread(self._begin, method, step)
             token = _current_entry.set(entry)
             try:
-                response: Message = await handler.unary_unary(request, _TellingContext(context, self, entry))
+                response: Message = await handler.unary_unary(request, _JournalingContext(context, self, entry))
             except asyncio.CancelledError:
                 await self.end(entry, grpc.StatusCode.CANCELLED)
                 raise
@@ -95,7 +94,7 @@ class Journal(grpc.aio.ServerInterceptor):
         )
 
     async def end(self, entry: EntryId, code: grpc.StatusCode) -> None:
-        """Writes down what a call is answered with."""
+        """Record a call's status code."""
         await asyncio.to_thread(self._end, entry, code)
 
     def _begin(self, method: str, step: StepContext) -> EntryId:
@@ -122,7 +121,7 @@ class Journal(grpc.aio.ServerInterceptor):
 
 
 def watch_changes(engine: Engine, tables: MetaData) -> None:
-    """Has each call of a `Journal` marked that changes one of these tables through the engine."""
+    """Set `effect_made` on each journalled call that changes one of these tables."""
 
     def mark(
         connection: Connection,
@@ -130,7 +129,7 @@ def watch_changes(engine: Engine, tables: MetaData) -> None:
         multiple: object,
         parameters: object,
         options: object,
-        result: CursorResult[Any],  # Any: rows of whatever shape
+        result: CursorResult[Any],
     ) -> None:
         if not isinstance(statement, UpdateBase) or statement.table not in tables.tables.values():
             return
@@ -145,21 +144,20 @@ def _change(entry: EntryId, **values: object) -> Update:
     return update(call_journal).where(call_journal.c.entry_id == entry).values(values)
 
 
-class _TellingContext:
-    """A call's context that has a refusal written down before it is sent."""
+class _JournalingContext:
+    """A servicer context that records an error status before sending it."""
 
     def __init__(self, context: grpc.aio.ServicerContext[Any, Any], journal: Journal, entry: EntryId) -> None:
         self._context, self._journal, self._entry = context, journal, entry
 
-    def __getattr__(self, name: str) -> Any:  # Any: whatever the context has
+    def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
 
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: tuple[Any, ...] = ()) -> None:
-        """Write it down, and send it."""
         await self._journal.end(self._entry, code)
         await self._context.abort(code, details, trailing_metadata)
 
 
 def _now() -> str:
-    """This instant as ISO 8601 text in UTC; it sorts as text the way it sorts in time."""
+    """Return the UTC time in ISO 8601, which sorts chronologically."""
     return datetime.now(UTC).isoformat(timespec="microseconds")

@@ -22,17 +22,17 @@ if TYPE_CHECKING:
     from hosting.database import Database
 
 
-def _leave_as_it_is(_: Engine) -> None:
-    """A database that begins empty."""
+def _no_initial_data(_: Engine) -> None:
+    """Leave a new database empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """What it takes to run a service: its tables, what answers its calls, and what a new database begins with."""
+    """A service's tables, servicer factory and initial data."""
 
     tables: MetaData
     servicer: Callable[[Database], object]
-    prepare: Callable[[Engine], None] = _leave_as_it_is
+    prepare: Callable[[Engine], None] = _no_initial_data
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,10 +40,10 @@ class Place:
     """Where a participant runs.
 
     Attributes:
-        coordinator: where it announces itself, as HOST:PORT.
-        port: where it listens on the loopback interface; 0 takes a free one.
-        data: the folder of its database.
-        holds: planted faults, see `hosting.holds`.
+        coordinator: The coordinator's HOST:PORT.
+        port: The loopback port to listen on; 0 picks a free one.
+        data: The database folder.
+        holds: Injected reply delays; see `hosting.holds`.
     """
 
     coordinator: str
@@ -58,7 +58,7 @@ def database_path(data: Path, name: str) -> Path:
 
 
 async def run(name: str, service: Service, place: Place) -> None:
-    """Serves as the participant of this name until the process is told to stop."""
+    """Serve as the participant `name` until the process is stopped."""
     with exported_spans(name):
         async with hosted(name, service, place) as server:
             await server.serve()
@@ -79,7 +79,7 @@ async def hosted(name: str, service: Service, place: Place) -> AsyncGenerator[Pa
 
 
 def add_place(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that say where the participant runs; `place_of` reads them."""
+    """Add the hosting options to a command line parser."""
     parser.add_argument("--coordinator", required=True, metavar="HOST:PORT", help="where to announce the service")
     parser.add_argument("--data", required=True, type=Path, metavar="DIR", help="folder of the service's database")
     parser.add_argument("--port", type=int, default=0, help="port on the loopback interface (default: a free one)")
@@ -93,9 +93,9 @@ def add_place(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def place_of(chosen: argparse.Namespace) -> Place:
-    """Where the command line says that the participant runs."""
-    return Place(coordinator=chosen.coordinator, port=chosen.port, data=chosen.data, holds=chosen.hold_reply)
+def place_of(options: argparse.Namespace) -> Place:
+    """Read the hosting options from parsed arguments."""
+    return Place(coordinator=options.coordinator, port=options.port, data=options.data, holds=options.hold_reply)
 
 
 def _hold(text: str) -> ReplyHold:

@@ -1,4 +1,4 @@
-"""Exports a participant's spans where the environment says so, as any team sets up OpenTelemetry in its own process."""
+"""Standard OpenTelemetry span export for a participant, configured from the environment."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ SERVICES: Mapping[str, Service] = {
     "shipping": Service(SHIPPING_TABLES, lambda database: Shipping(database.sessions)),
     "notifications": Service(NOTIFICATIONS_TABLES, lambda database: Notifications(database.plain_sessions)),
 }
-"""The services by name, which is also the participant's. Beside them there is payments, which needs a provider."""
+"""Services by participant name. Payments is built separately because it needs a provider."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -42,11 +42,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("service", choices=sorted([*SERVICES, PAYMENTS]))
     parser.add_argument("--cards", metavar="HOST:PORT", help="where payments finds the card provider (shop.cards)")
     add_place(parser)
-    chosen = parser.parse_args(arguments)
-    if chosen.service == PAYMENTS and not chosen.cards:
+    options = parser.parse_args(arguments)
+    if options.service == PAYMENTS and not options.cards:
         parser.error("payments needs --cards HOST:PORT, where `python -m shop.cards` says that it listens")
-    services = SERVICES if chosen.service != PAYMENTS else {PAYMENTS: payments_at(Http(chosen.cards))}
-    asyncio.run(run(chosen.service, services[chosen.service], place_of(chosen)))
+    services = SERVICES if options.service != PAYMENTS else {PAYMENTS: payments_at(Http(options.cards))}
+    asyncio.run(run(options.service, services[options.service], place_of(options)))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The order saga: what the shop does when somebody orders, and how each step of it is undone."""
+"""The order saga and its compensations."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ Send = method(NotificationsServiceServicer.Send, SendRequest, SendResponse)
 order = Saga("order", input=PlaceOrder, output=OrderPlaced, timeout=timedelta(minutes=5))
 wanted = order.input
 
-# Every compensation finds its work without the action's response: the barrier knows it, so a lost one costs nothing.
+# Compensations read the action's response from the barrier, so they work even if the reply was lost.
 create_order = order.step(
     "create_order",
     CreateOrder(customer_id=wanted.customer_id, sku=wanted.sku, quantity=wanted.quantity, total=wanted.total),

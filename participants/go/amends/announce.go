@@ -29,26 +29,26 @@ const (
 	reconnectRenewal  = 500 * time.Millisecond
 )
 
-// With it a connection is given up that nobody acknowledges for ten seconds: a machine that vanished, or a NAT that
-// forgot it, says nothing, and the system would go on sending for a quarter of an hour.
+// Drop a connection after ten seconds without an acknowledgement. Otherwise TCP retransmits for about 15 minutes to
+// a vanished host or through an expired NAT mapping.
 var alive = keepalive.ClientParameters{Time: 20 * time.Second, Timeout: 10 * time.Second}
 
-// Announcement is what the coordinator is told: who is here, where, and what it serves.
+// Announcement describes this process to the coordinator.
 type Announcement struct {
 	Participant string
-	// InstanceID is this process's, new at every start.
+	// InstanceID identifies this process and changes at every start.
 	InstanceID string
 	// Address is where the coordinator reaches this process: "10.0.0.7:7101".
 	Address string
-	// Capacity is how many calls it takes at once; 0: as many as come.
+	// Capacity is the maximum number of concurrent calls; 0 means unlimited.
 	Capacity int32
 	// Files describe the services that it serves, one file each or several.
 	Files []protoreflect.FileDescriptor
 }
 
-// Announce keeps the process announced until the context ends, then takes it out. It is a lease: repeated after a
-// third of it, at once when the connection was lost, and with growing pauses while the coordinator can't be reached.
-// The error is one that trying again doesn't mend.
+// Announce keeps the process registered until ctx ends, then deregisters it. It renews after a third of the lease,
+// immediately after a lost connection, and with backoff while the coordinator is unreachable. It returns only errors
+// that a retry cannot fix.
 func Announce(ctx context.Context, coordinator string, what Announcement) error {
 	reconnecting := backoff.Config{BaseDelay: firstPause, Multiplier: 2, Jitter: 0.2, MaxDelay: longestPause}
 	connection, err := grpc.NewClient(
@@ -56,7 +56,7 @@ func Announce(ctx context.Context, coordinator string, what Announcement) error 
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnecting, MinConnectTimeout: connectTimeout}),
 		grpc.WithKeepaliveParams(alive),
-		grpc.WithDisableServiceConfig(), // the pauses below are the only repetition
+		grpc.WithDisableServiceConfig(), // only the loop below retries
 		grpc.WithDisableRetry(),
 	)
 	if err != nil {
@@ -77,7 +77,7 @@ func keepAnnounced(
 ) error {
 	pause := firstPause
 	for {
-		wait := pause/2 + rand.N(pause/2) // those who lost their coordinator together don't return together
+		wait := pause/2 + rand.N(pause/2) // jitter avoids a thundering herd
 		response, err := register(ctx, registry, request)
 		switch {
 		case ctx.Err() != nil:
@@ -87,14 +87,14 @@ func keepAnnounced(
 		case reasonOf(err) == "DESCRIPTOR_CONFLICT":
 			return fmt.Errorf("another participant announces types of the same names with other content: %w", err)
 		default:
-			slog.Warn("not announced; trying until it is", "participant", request.GetName(), "error", err)
+			slog.Warn("registration failed; retrying", "participant", request.GetName(), "error", err)
 			pause = min(pause*2, longestPause)
 		}
 		waitConnected(ctx, connection, wait)
 	}
 }
 
-// waitConnected waits, but no longer than the connection holds: a coordinator that starts again hears of us at once.
+// waitConnected returns early if the connection drops, so that a restarted coordinator is updated immediately.
 func waitConnected(ctx context.Context, connection *grpc.ClientConn, wait time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
@@ -117,13 +117,13 @@ func register(
 	return registry.RegisterParticipant(ctx, request)
 }
 
-// withdraw takes the process out, so that nobody calls it while it finishes. If it can't, the end of its lease does.
+// withdraw deregisters the process so that it gets no calls while draining. If that fails, the lease expires.
 func withdraw(registry amendsv1.RegistryServiceClient, what Announcement) {
 	ctx, cancel := context.WithTimeout(context.Background(), deregisterTimeout)
 	defer cancel()
 	request := &amendsv1.DeregisterParticipantRequest{Name: what.Participant, InstanceId: what.InstanceID}
 	if _, err := registry.DeregisterParticipant(ctx, request); err != nil {
-		slog.Info("not taken out; its lease ends it", "participant", what.Participant, "error", err)
+		slog.Info("deregistration failed; the lease will expire", "participant", what.Participant, "error", err)
 	}
 }
 

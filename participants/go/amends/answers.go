@@ -15,27 +15,27 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Trailers that say what an answer proves.
+// Trailers that qualify a call's outcome.
 const (
 	sealedTrailer   = "amends-sealed"
 	executedTrailer = "amends-executed"
-	abortTrailer    = "amends-abort-bin" // gRPC encodes what ends in "-bin": UTF-8 may be in it
+	abortTrailer    = "amends-abort-bin" // gRPC base64-encodes "-bin" values, so UTF-8 is allowed
 )
 
-// Rejected is a clear, final no: nothing was done for this call, and repeating it would not help. Return it from
-// work; what the work did is rolled back. Code is one of those that gRPC itself never makes: FailedPrecondition,
-// InvalidArgument, NotFound, OutOfRange, AlreadyExists. Any other proves nothing.
+// Rejected is a final rejection. Return it from a handler to roll back the handler's work. Code must be one that
+// gRPC never generates: FailedPrecondition, InvalidArgument, NotFound, OutOfRange or AlreadyExists. Any other code
+// leaves the outcome unknown.
 type Rejected struct {
 	Code    codes.Code
-	Reason  string // for programs, such as "TOO_FEW_POINTS"
-	Message string // for people
+	Reason  string // machine-readable, such as "TOO_FEW_POINTS"
+	Message string // human-readable
 
-	sealed bool // the barrier has written down that this key never runs
+	sealed bool // the barrier has recorded that this key will never run
 }
 
 func (no *Rejected) Error() string { return no.Message }
 
-// codeNames are what the codes of a Rejected are called in the table.
+// codeNames are the stored names of rejection codes.
 var codeNames = map[codes.Code]string{
 	codes.FailedPrecondition: "FAILED_PRECONDITION",
 	codes.InvalidArgument:    "INVALID_ARGUMENT",
@@ -53,12 +53,12 @@ func codeOf(name string) codes.Code {
 	return codes.FailedPrecondition
 }
 
-// TryLater is "not now": nothing was done. It spends none of the step's budget.
+// TryLater reports that nothing was done and asks for a retry. It does not use the step's retry budget.
 type TryLater struct{ Message string }
 
 func (later *TryLater) Error() string { return later.Message }
 
-// unknown is an answer that proves nothing, so that the call comes again.
+// unknown reports an unknown outcome, which the coordinator retries.
 type unknown struct{ message string }
 
 func (answer *unknown) Error() string { return answer.message }
@@ -67,9 +67,9 @@ func unknownf(format string, values ...any) error {
 	return &unknown{message: fmt.Sprintf(format, values...)}
 }
 
-// answered makes of an error what is sent: a status, and the trailers that say what it proves. The text of an
-// unexpected error stays here, in the log: it may hold what is nobody else's business.
-func answered(ctx context.Context, participant string, err error) error {
+// toStatus converts an error to a status and trailers. Unexpected errors may contain secrets, so their text is only
+// logged.
+func toStatus(ctx context.Context, participant string, err error) error {
 	var no *Rejected
 	var later *TryLater
 	var nothingKnown *unknown

@@ -17,30 +17,28 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Barrier keeps a participant's calls apart, with one row for each key in the participant's own database. The row is
-// written in the transaction that does the work, so both are there or neither is. Its rules are those of
-// docs/reference/barrier-protocol.md.
+// Barrier deduplicates and orders calls with one row per key in the participant's database. The row commits in the
+// same transaction as the work. See docs/reference/barrier-protocol.md.
 type Barrier struct {
 	pool        *pgxpool.Pool
 	participant string
 }
 
-// NewBarrier makes a barrier on a database that has its tables (see Tables). Participant is the name that refusals
-// carry.
+// NewBarrier creates a barrier on a database that has its tables (see Tables). Rejections carry the participant
+// name.
 func NewBarrier(pool *pgxpool.Pool, participant string) *Barrier {
 	return &Barrier{pool: pool, participant: participant}
 }
 
-// Action answers a step's action: it does the work once per key, in the transaction that it hands to it, and keeps the
-// response. Where the work returns a Rejected nothing of it stays, and the refusal is written down if the step's kind
-// allows that. After any other error the coordinator asks again.
+// Action runs work once per key, in a transaction, and stores the response. If work returns a Rejected, it is rolled
+// back and the rejection is stored when the step's kind allows that. The coordinator retries any other error.
 func Action[Response proto.Message](
 	ctx context.Context,
 	barrier *Barrier,
 	request proto.Message,
 	work func(ctx context.Context, tx pgx.Tx, step *Step) (Response, error),
 ) (Response, error) {
-	return carryOut[Response](ctx, barrier, DirectionAction, func(step *Step) (*row, error) {
+	return handle[Response](ctx, barrier, DirectionAction, func(step *Step) (*row, error) {
 		call, err := newCall(ctx, step, request)
 		if err != nil {
 			return nil, err
@@ -54,16 +52,15 @@ func Action[Response proto.Message](
 	})
 }
 
-// Compensation answers a step's compensation. The work runs once per key, and only if there is something to undo;
-// done is the action's response (nil if another participant was called with the action). Where the action never ran,
-// a mark keeps it from running later.
+// Compensation runs work once per key, and only if there is something to undo. done is the action's response, or nil
+// if another participant received the action. If the action never ran, a marker row blocks it from running later.
 func Compensation[Response, Done proto.Message](
 	ctx context.Context,
 	barrier *Barrier,
 	request proto.Message,
 	work func(ctx context.Context, tx pgx.Tx, step *Step, done Done) (Response, error),
 ) (Response, error) {
-	return carryOut[Response](ctx, barrier, DirectionCompensation, func(step *Step) (*row, error) {
+	return handle[Response](ctx, barrier, DirectionCompensation, func(step *Step) (*row, error) {
 		call, err := newCall(ctx, step, request)
 		if err != nil {
 			return nil, err
@@ -80,15 +77,15 @@ func Compensation[Response, Done proto.Message](
 	})
 }
 
-// Lookup answers a step's lookup: the action's response if it happened, else NotFound; sealed, since a mark keeps the
-// action from running later. The action of a retriable step may still come, so nothing is written for it.
+// Lookup returns the action's response, or a sealed NotFound after writing a marker row that blocks the action. It
+// writes no marker for a retriable step, whose action may still arrive.
 func Lookup[Response proto.Message](ctx context.Context, barrier *Barrier) (Response, error) {
-	return carryOut[Response](ctx, barrier, DirectionLookup, func(step *Step) (*row, error) {
+	return handle[Response](ctx, barrier, DirectionLookup, func(step *Step) (*row, error) {
 		return barrier.lookup(ctx, step)
 	})
 }
 
-// row is what stands in the table for a key.
+// row is the stored state of a key.
 type row struct {
 	state       string
 	requestHash []byte
@@ -99,7 +96,7 @@ type row struct {
 	reason      *string
 }
 
-// The states of a row. Nobody ever sees a "running" one: it is committed as "done" or not at all.
+// Row states. "running" is never visible: the row commits as "done" or not at all.
 const (
 	running  = "running"
 	done     = "done"
@@ -107,7 +104,7 @@ const (
 	null     = "null"
 )
 
-// call is one call with what its row remembers of it.
+// call holds the details of a call that its row stores.
 type call struct {
 	step   *Step
 	method string
@@ -117,8 +114,7 @@ type call struct {
 func newCall(ctx context.Context, step *Step, request proto.Message) (*call, error) {
 	path, _ := grpc.Method(ctx)
 	method := strings.TrimPrefix(path, "/")
-	// The coordinator sends the same bytes with every attempt; written again they are the same from one attempt to
-	// the next.
+	// The coordinator sends identical bytes on every attempt, so the re-serialised request is stable too.
 	content, err := proto.MarshalOptions{Deterministic: true}.Marshal(request)
 	if err != nil {
 		return nil, err
@@ -145,7 +141,7 @@ func (barrier *Barrier) action(
 	})
 }
 
-// refuse writes a refusal down after the work was rolled back. Only then is it a promise.
+// refuse stores a rejection after the work was rolled back. Only a stored rejection is sealed.
 func (barrier *Barrier) refuse(ctx context.Context, call *call, no *Rejected) (*row, error) {
 	standing, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
 		step := call.step
@@ -162,8 +158,8 @@ func (barrier *Barrier) refuse(ctx context.Context, call *call, no *Rejected) (*
 	return nil, &Rejected{Code: no.Code, Reason: no.Reason, Message: no.Message, sealed: true}
 }
 
-// storable is a text without what PostgreSQL's TEXT does not take: what stands in a request may stand in a refusal, and a
-// clear no must stay one.
+// storable removes what PostgreSQL's TEXT cannot store. A rejection may quote the request, and storing it must not
+// fail.
 func storable(text string) string {
 	return strings.ToValidUTF8(strings.ReplaceAll(text, "\x00", "?"), "?")
 }
@@ -179,7 +175,7 @@ func (barrier *Barrier) compensation(
 		}
 		var action *row
 		if step.ActionTarget == TargetSame {
-			// Waits for an action that is running. If there is none the mark is written, and a later one is refused.
+			// Wait for a running action. If there is none, write the marker that blocks a later one.
 			if action, err = claim(ctx, tx, step, step.ActionKey, null, nil); err != nil {
 				return nil, err
 			}
@@ -212,12 +208,12 @@ func (barrier *Barrier) lookup(ctx context.Context, step *Step) (*row, error) {
 	if step.Kind == KindRetriable {
 		return nil, &Rejected{Code: codes.NotFound, Reason: "NOT_YET", Message: step.ActionKey + " has not run yet"}
 	}
-	// Sealed only now, when the mark is committed.
+	// The result is sealed only after the marker has committed.
 	message := step.ActionKey + " has not run, and never will"
 	return nil, &Rejected{Code: codes.NotFound, Reason: "NEVER", Message: message, sealed: true}
 }
 
-// answerOf is the answer to an action or compensation whose key has a row already.
+// answerOf returns the result of an action or compensation whose key already has a row.
 func answerOf(standing *row, call *call, err error) (*row, error) {
 	switch {
 	case err != nil:
@@ -236,7 +232,7 @@ func answerOf(standing *row, call *call, err error) (*row, error) {
 	}
 }
 
-// transaction commits what it is asked to do, or nothing of it. Where it can't even begin, that is certain.
+// transaction runs work atomically. A failure to begin proves that nothing was done.
 func (barrier *Barrier) transaction(ctx context.Context, work func(pgx.Tx) (*row, error)) (*row, error) {
 	var answer *row
 	begun := false
@@ -260,7 +256,7 @@ func (barrier *Barrier) transaction(ctx context.Context, work func(pgx.Tx) (*row
 	return answer, err
 }
 
-// boundWaits lets a statement that waits for somebody else's give up a little before nobody waits for us any more.
+// boundWaits makes lock waits time out shortly before the call's deadline.
 func boundWaits(ctx context.Context, tx pgx.Tx) error {
 	deadline, bounded := ctx.Deadline()
 	if !bounded {
@@ -271,8 +267,7 @@ func boundWaits(ctx context.Context, tx pgx.Tx) error {
 	return err
 }
 
-// claim writes the first row of a key; nil if it did, else the row that stands there. It waits for a transaction that
-// is writing one.
+// claim inserts a key's row and returns nil, or returns the existing row. It waits for a concurrent insert.
 func claim(ctx context.Context, tx pgx.Tx, step *Step, key, state string, call *call) (*row, error) {
 	direction, method, hash := DirectionAction, "", []byte(nil) // a mark
 	if call != nil {
@@ -286,26 +281,25 @@ func claim(ctx context.Context, tx pgx.Tx, step *Step, key, state string, call *
 			return nil, err
 		}
 		if tag.RowsAffected() == 1 {
-			return nil, notForgotten(ctx, tx, step)
+			return nil, checkHorizon(ctx, tx, step)
 		}
 		if found, err := read(ctx, tx, step, key); err != nil || found != nil {
 			return found, err
 		}
 	}
-	return nil, unknownf("the row of %s comes and goes", key)
+	return nil, unknownf("the row of %s was repeatedly deleted during the claim", key)
 }
 
-// notForgotten refuses to begin anything for a step whose rows may have been purged: it can't know what happened.
-// Asked after the claim, never before: the horizon is committed before the rows are deleted, so whoever finds a row
-// gone finds the horizon moved.
-func notForgotten(ctx context.Context, tx pgx.Tx, step *Step) error {
+// checkHorizon fails a step whose rows may have been purged, because its history is unknown. Call it after claim:
+// the horizon commits before rows are deleted, so a call that misses a purged row sees the new horizon.
+func checkHorizon(ctx context.Context, tx pgx.Tx, step *Step) error {
 	var horizon time.Time
 	err := tx.QueryRow(ctx, horizonSQL).Scan(&horizon)
 	if errors.Is(err, pgx.ErrNoRows) {
 		return nil
 	}
 	if err == nil && step.StepTime.Before(horizon) {
-		return unknownf("%s is older than what is remembered here, so nobody knows whether it ran", step.Key)
+		return unknownf("%s is older than the purge horizon, so its outcome is unknown", step.Key)
 	}
 	return err
 }
@@ -334,8 +328,8 @@ func finish(ctx context.Context, tx pgx.Tx, step *Step, response proto.Message) 
 	return &row{state: done, response: content, abortReason: step.abortReason}, err
 }
 
-// carryOut is what all three have in common: the step is read before, and the answer made of the row after.
-func carryOut[Response proto.Message](
+// handle parses the step, runs the call and builds the response, for all three directions.
+func handle[Response proto.Message](
 	ctx context.Context, barrier *Barrier, direction string, decide func(*Step) (*row, error),
 ) (Response, error) {
 	var none Response
@@ -345,13 +339,13 @@ func carryOut[Response proto.Message](
 	}
 	decided, err := decide(step)
 	if err != nil {
-		return none, answered(ctx, barrier.participant, err)
+		return none, toStatus(ctx, barrier.participant, err)
 	}
 	if decided.abortReason != nil {
 		setTrailer(ctx, abortTrailer, string(decided.abortReason))
 	}
 	response, err := parsed[Response](decided.response)
-	return response, answered(ctx, barrier.participant, err)
+	return response, toStatus(ctx, barrier.participant, err)
 }
 
 func parsed[Content proto.Message](content []byte) (Content, error) {

@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
-// Tables makes the barrier's tables. Yours may be made by whatever makes your other tables.
+// Tables is the DDL of the barrier's tables. You can apply it with your own migration tool.
 //
 //go:embed sql/tables.sql
 var Tables string
@@ -42,15 +42,15 @@ const lockNotAvailable = "55P03" // SQLSTATE of a lock_timeout
 
 const purgeBatchSize = 1_000
 
-// Purge forgets the steps that began more than olderThan ago, in small transactions, and answers how many rows it
-// deleted. From then on a call of such a step is answered "nobody knows". Choose it longer than any saga takes, dead
-// letters included.
+// Purge deletes, in small transactions, the rows of steps that began more than olderThan ago, and returns their
+// count. Later calls of those steps get an unknown outcome. olderThan must exceed the longest saga, including time
+// spent in dead letters.
 func (barrier *Barrier) Purge(ctx context.Context, olderThan time.Duration) (int64, error) {
 	if olderThan < time.Hour {
-		return 0, fmt.Errorf("what is %v old may still be running: remember it for an hour at least", olderThan)
+		return 0, fmt.Errorf("retention must be at least one hour, got %v", olderThan)
 	}
 	horizon := time.Now().Add(-olderThan)
-	// Committed before anything is deleted: whoever finds a row gone finds the horizon moved.
+	// Commit the horizon first, so that a call that misses a purged row sees it.
 	if _, err := barrier.pool.Exec(ctx, forgetSQL, horizon); err != nil {
 		return 0, err
 	}

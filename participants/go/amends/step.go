@@ -1,8 +1,7 @@
-// Package amends is what a participant needs to take part in sagas, beside its own code: it reads what the
-// coordinator says about a call (step.go), answers so that the coordinator knows what an answer proves (answers.go),
-// does the work of a key once and keeps late calls out (barrier.go), and says where the participant is (announce.go).
+// Package amends implements the participant protocol: call metadata (step.go), statuses and trailers (answers.go),
+// the idempotency barrier (barrier.go) and registration (announce.go).
 //
-// It is no library: copy it and change it. It depends on gRPC, pgx and the generated code of amends.v1.
+// Copy and adapt this package. It depends on gRPC, pgx and the generated amends.v1 code.
 package amends
 
 import (
@@ -17,14 +16,14 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// What a call is in its step.
+// Call directions.
 const (
 	DirectionAction       = "action"
 	DirectionCompensation = "compensation"
 	DirectionLookup       = "lookup"
 )
 
-// What a step is in its saga.
+// Step kinds.
 const (
 	KindCompensatable = "compensatable"
 	KindReadOnly      = "read_only"
@@ -32,7 +31,7 @@ const (
 	KindRetriable     = "retriable"
 )
 
-// TargetSame says on a compensation that this participant was called with the action, too.
+// TargetSame on a compensation means that this participant also received the action.
 const TargetSame = "same"
 
 const abortReasonLimitBytes = 512
@@ -54,7 +53,7 @@ type Step struct {
 	ActionKeyUUID string
 	// ActionTarget is set on a compensation: TargetSame, or "other".
 	ActionTarget string
-	// StepTime is when the action's first attempt was announced, by the clock of the coordinator's ledger.
+	// StepTime is when the action's first intent was written, by the ledger's clock.
 	StepTime time.Time
 
 	abortReason []byte
@@ -72,13 +71,12 @@ func (step *Step) AbortSaga(reason string) {
 	step.abortReason = cut
 }
 
-// seals tells whether a refusal of this step's action is written down and promised for ever. The others are asked
-// again.
+// seals reports whether a rejection of this step's action is stored permanently. Other rejections are retried.
 func (step *Step) seals() bool {
 	return step.Kind == KindCompensatable || step.Kind == KindPivot
 }
 
-// stepOf reads a call's metadata. What can't be read is answered Unimplemented: a fault of the wiring, and nothing ran.
+// stepOf parses a call's metadata. Invalid metadata returns Unimplemented: a configuration error, with no effect.
 func stepOf(ctx context.Context, direction string) (*Step, error) {
 	values, _ := metadata.FromIncomingContext(ctx)
 	read := reader{values: values}
@@ -104,12 +102,12 @@ func stepOf(ctx context.Context, direction string) (*Step, error) {
 		read.problem = fmt.Errorf("this method is a step's %s, not its %s", direction, step.Direction)
 	}
 	if read.problem != nil {
-		return nil, status.Errorf(codes.Unimplemented, "this call can't be carried out as a step: %v", read.problem)
+		return nil, status.Errorf(codes.Unimplemented, "invalid step call: %v", read.problem)
 	}
 	return step, nil
 }
 
-// reader takes values out of metadata and keeps the first problem.
+// reader reads metadata values and keeps the first error.
 type reader struct {
 	values  metadata.MD
 	problem error
@@ -127,7 +125,7 @@ func (read *reader) text(key string) string {
 func (read *reader) number(key string) int {
 	number, err := strconv.Atoi(read.text(key))
 	if err != nil || number < 1 {
-		read.fail(fmt.Errorf("%s is no number from 1", key))
+		read.fail(fmt.Errorf("%s must be a positive integer", key))
 	}
 	return number
 }
@@ -135,7 +133,7 @@ func (read *reader) number(key string) int {
 func (read *reader) instant(key string) time.Time {
 	instant, err := time.Parse(time.RFC3339Nano, read.text(key))
 	if err != nil {
-		read.fail(fmt.Errorf("%s is no time of RFC 3339", key))
+		read.fail(fmt.Errorf("%s must be an RFC 3339 timestamp", key))
 	}
 	return instant
 }

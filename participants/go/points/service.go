@@ -1,5 +1,4 @@
-// Package points keeps the points of customers. What makes its methods steps of a saga is in package amends: here is
-// only what the service is about.
+// Package points holds the business logic for loyalty points. Package amends implements the saga protocol.
 package points
 
 import (
@@ -14,12 +13,12 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// Tables makes the service's own tables.
+// Tables is the DDL of the service's tables.
 //
 //go:embed tables.sql
 var Tables string
 
-// Service answers the calls of points.v1.PointsService.
+// Service implements points.v1.PointsService.
 type Service struct {
 	pointsv1.UnimplementedPointsServiceServer
 	Barrier *amends.Barrier
@@ -33,14 +32,14 @@ func (service *Service) Spend(ctx context.Context, request *pointsv1.SpendReques
 		})
 }
 
-// GiveBack undoes a spend: done is what Spend answered, nil if that was another participant.
+// GiveBack undoes a spend. done is Spend's response, or nil if another participant handled it.
 func (service *Service) GiveBack(
 	ctx context.Context, request *pointsv1.GiveBackRequest,
 ) (*pointsv1.GiveBackResponse, error) {
 	return amends.Compensation(ctx, service.Barrier, request, giveBack)
 }
 
-// FindSpend tells what became of a spend.
+// FindSpend looks up the outcome of a spend.
 func (service *Service) FindSpend(ctx context.Context, _ *pointsv1.FindSpendRequest) (*pointsv1.SpendResponse, error) {
 	return amends.Lookup[*pointsv1.SpendResponse](ctx, service.Barrier)
 }

@@ -1,1 +1,1 @@
-"""The card provider: another company, which the shop reaches over HTTP and whose books are its own."""
+"""A fake third-party card provider, with an HTTP API and its own database."""

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Reads the command line and serves until the process is told to stop."""
     parser = argparse.ArgumentParser(prog="python -m shop.cards", description="Runs a fake card provider.")
-    parser.add_argument("--data", required=True, type=Path, metavar="DIR", help="folder of its books, cards.db")
+    parser.add_argument("--data", required=True, type=Path, metavar="DIR", help="folder of its database, cards.db")
     parser.add_argument("--port", type=int, default=0, help="port on the loopback interface (default: a free one)")
     parser.add_argument(
         "--limit", type=int, default=CARD_LIMIT_MINOR_UNITS, metavar="MINOR_UNITS", help="decline above this"
@@ -30,10 +30,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--fault", type=_fault, action="append", default=[], metavar=SHAPE, help="a planted fault; may be repeated"
     )
-    chosen = parser.parse_args(arguments)
-    books = Books(chosen.data / "cards.db")
-    provider = CardProvider(books, card_limit_minor_units=chosen.limit)
-    with CardServer(provider, PlantedFaults.of(chosen.fault), port=chosen.port) as server:
+    options = parser.parse_args(arguments)
+    books = Books(options.data / "cards.db")
+    provider = CardProvider(books, card_limit_minor_units=options.limit)
+    with CardServer(provider, PlantedFaults.of(options.fault), port=options.port) as server:
         stopping = threading.Thread(target=server.shutdown)
 
         def stop(_: int, __: FrameType | None) -> None:

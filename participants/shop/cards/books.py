@@ -1,4 +1,4 @@
-"""What the card provider writes down: a SQLite file of its own, in which everything it did survives its death."""
+"""The card provider's durable SQLite storage."""
 
 from __future__ import annotations
 
@@ -48,11 +48,7 @@ CREATE TABLE IF NOT EXISTS answer (
 
 
 class Books:
-    """The tables, one transaction at a time.
-
-    Args:
-        file: where they are kept; ":memory:" keeps them for as long as the object lives.
-    """
+    """The provider's database, used by one transaction at a time. `file` may be ":memory:"."""
 
     def __init__(self, file: Path | str) -> None:
         self._lock = threading.Lock()
@@ -65,7 +61,7 @@ class Books:
 
     @contextmanager
     def transaction(self) -> Generator[sqlite3.Connection]:
-        """Everything that is done in the block, or, where it raises, nothing."""
+        """Commit the block's work, or roll it back if the block raises."""
         with self._lock:
             self._connection.execute("BEGIN IMMEDIATE")
             try:
@@ -82,5 +78,5 @@ class Books:
 
 
 def new_id(prefix: str) -> str:
-    """A fresh id such as `auth-9f3a12cd`; never made of the key, so that work done twice can be seen."""
+    """Return a random ID such as `auth-9f3a12cd`. It is independent of the key, so duplicate work is visible."""
     return f"{prefix}-{uuid.uuid4().hex[:12]}"

@@ -1,8 +1,4 @@
-"""How the shop speaks to its card provider: every request with an idempotency key, and each answer read for what it
-proves.
-
-The provider is reached through a `Wire`: over HTTP, or, where a test has it in its own process, without any.
-"""
+"""The card provider's client. It sends idempotency keys and separates final rejections from unknown outcomes."""
 
 from __future__ import annotations
 
@@ -23,11 +19,11 @@ ANSWER_LIMIT_BYTES = 64 * 1024
 
 
 class CardRefusedError(Exception):
-    """The provider says no: nothing was done under this key, and nothing ever will be.
+    """The provider rejected the request. Its key has had no effect and never will.
 
     Attributes:
-        code: for programs, such as "card_declined".
-        message: for people.
+        code: A machine-readable code, such as "card_declined".
+        message: A human-readable explanation.
     """
 
     def __init__(self, code: str, message: str) -> None:
@@ -36,31 +32,23 @@ class CardRefusedError(Exception):
 
 
 class CardsUnknownError(Exception):
-    """No answer that proves anything: it was done or not. Ask again with the same key."""
+    """The request's outcome is unknown. Retry with the same key."""
 
 
 class Wire(Protocol):
-    """The way to the provider and back."""
+    """A transport to the provider. Both methods raise `CardsUnknownError` if no reply arrives."""
 
     async def get(self, path: str) -> Reply:
-        """Ask for what is there. Safe to repeat.
-
-        Raises:
-            CardsUnknownError: no answer came.
-        """
+        """Send a read request. Safe to retry."""
         ...
 
     async def post(self, what: str, fields: Fields, *, key: str) -> Reply:
-        """Ask for something to be done. Safe to repeat with the same key.
-
-        Raises:
-            CardsUnknownError: no answer came.
-        """
+        """Send a write request. Safe to retry with the same key."""
         ...
 
 
 class CardClient:
-    """The provider's operations. All but `find` are safe to repeat with the same key, and only with that."""
+    """The provider's operations. Each may raise `CardsUnknownError`; retry writes only with the same key."""
 
     def __init__(self, wire: Wire) -> None:
         self._wire = wire
@@ -75,11 +63,10 @@ class CardClient:
         statement_text: str,
         reference: str,
     ) -> str:
-        """Set money aside on a customer's card; answers the authorisation's id.
+        """Authorise an amount on a customer's card and return the authorisation's ID.
 
         Raises:
-            CardRefusedError: "card_declined", "amount_invalid", or "key_sealed" where the key was voided before.
-            CardsUnknownError: it may have been done.
+            CardRefusedError: "card_declined", "amount_invalid", or "key_sealed" if the key was already voided.
         """
         fields: Fields = {
             "customer_id": customer_id,
@@ -91,14 +78,12 @@ class CardClient:
         return await self._post("authorizations", fields, key=key, gives="authorization_id")
 
     async def void(self, *, key: str, authorization_key: str, reference: str, authorization_id: str = "") -> str:
-        """Give back what was set aside; answers the authorisation's id.
+        """Void an authorisation, found by ID or else by its key, and return its ID.
 
-        It is found by its id, or, where that is empty, by the key that it was asked for with. Where nothing is there,
-        the answer is empty, and nothing will ever be done with that key.
+        If there is none, seal the key and return "".
 
         Raises:
             CardRefusedError: "already_captured".
-            CardsUnknownError: it may have been done.
         """
         fields: Fields = {
             "authorization_id": authorization_id,
@@ -108,31 +93,25 @@ class CardClient:
         return await self._post("voids", fields, key=key, gives="authorization_id")
 
     async def capture(self, *, key: str, authorization_id: str, reference: str) -> str:
-        """Take what was set aside; answers the charge's id.
+        """Capture an authorisation and return the charge's ID.
 
         Raises:
             CardRefusedError: "not_authorized".
-            CardsUnknownError: it may have been done.
         """
         fields: Fields = {"authorization_id": authorization_id, "reference": reference}
         return await self._post("captures", fields, key=key, gives="charge_id")
 
     async def refund(self, *, key: str, charge_id: str, reference: str) -> str:
-        """Give back what was taken; answers the refund's id.
+        """Refund a charge and return the refund's ID.
 
         Raises:
-            CardRefusedError: "not_charged", "already_refunded".
-            CardsUnknownError: it may have been done.
+            CardRefusedError: "not_charged" or "already_refunded".
         """
         fields: Fields = {"charge_id": charge_id, "reference": reference}
         return await self._post("refunds", fields, key=key, gives="refund_id")
 
     async def find(self, authorization_key: str) -> str | None:
-        """The id of the authorisation that was made with a key; None: there is none yet.
-
-        Raises:
-            CardsUnknownError: the provider didn't say.
-        """
+        """Return the ID of the authorisation made with this key, or None if there is none yet."""
         reply = await self._wire.get(f"authorizations/{authorization_key}")
         if (reply.status, reply.fields.get("code")) == (404, "not_found"):
             return None
@@ -143,7 +122,7 @@ class CardClient:
 
 
 class InProcess:
-    """The way to a provider in this very process."""
+    """A transport that calls an in-process provider."""
 
     def __init__(self, provider: CardProvider) -> None:
         self._provider = provider
@@ -158,19 +137,14 @@ class InProcess:
 
 
 class Http:
-    """The way over HTTP/1.1, a connection for each request.
-
-    Args:
-        address: HOST:PORT.
-        timeout_s: how long an answer is waited for.
-    """
+    """An HTTP/1.1 transport to HOST:PORT, with one connection per request."""
 
     def __init__(self, address: str, *, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         self._address, self._timeout_s = address, timeout_s
 
     async def get(self, path: str) -> Reply:
         """See `Wire`."""
-        return await self._ask(f"GET /{path} HTTP/1.1\r\nHost: {self._address}\r\nConnection: close\r\n\r\n".encode())
+        return await self._send(f"GET /{path} HTTP/1.1\r\nHost: {self._address}\r\nConnection: close\r\n\r\n".encode())
 
     async def post(self, what: str, fields: Fields, *, key: str) -> Reply:
         """See `Wire`."""
@@ -179,9 +153,9 @@ class Http:
             f"POST /{what} HTTP/1.1\r\nHost: {self._address}\r\nConnection: close\r\nIdempotency-Key: {key}\r\n"
             f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
         )
-        return await self._ask(head.encode() + body)
+        return await self._send(head.encode() + body)
 
-    async def _ask(self, request: bytes) -> Reply:
+    async def _send(self, request: bytes) -> Reply:
         host, _, port = self._address.rpartition(":")
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -189,21 +163,21 @@ class Http:
                 try:
                     writer.write(request)
                     await writer.drain()
-                    return await _answer(reader)
+                    return await _read_reply(reader)
                 finally:
                     writer.close()
         except (OSError, EOFError, ValueError, asyncio.LimitOverrunError, http.client.HTTPException) as problem:
             raise CardsUnknownError(f"the card provider at {self._address} gave no answer: {problem!r}") from problem
 
 
-async def _answer(reader: asyncio.StreamReader) -> Reply:
+async def _read_reply(reader: asyncio.StreamReader) -> Reply:
     head = await reader.readuntil(b"\r\n\r\n")
     status, _, headers = head.partition(b"\r\n")
     read = http.client.parse_headers(io.BytesIO(headers))
     body = await reader.readexactly(int(read.get("Content-Length", "0")))
     fields = cast("object", json.loads(body))
     if not isinstance(fields, dict):
-        raise CardsUnknownError(f"the card provider answered {body[:100]!r}, which is no JSON object")
+        raise CardsUnknownError(f"the card provider answered {body[:100]!r}, which is not a JSON object")
     return Reply(
         status=int(status.split()[1]),
         fields=cast("dict[str, object]", fields),
@@ -212,9 +186,9 @@ async def _answer(reader: asyncio.StreamReader) -> Reply:
 
 
 def _read(reply: Reply, name: str) -> str:
-    """A field of an answer that says yes."""
+    """Return a field of a successful reply, or raise the reply's error."""
     code, message = str(reply.fields.get("code", "")), str(reply.fields.get("message", ""))
-    # One without a code is no word of the provider's: something on the way said it, which knows nothing of the key.
+    # An error without a code comes from a proxy, so it proves nothing about the key.
     if reply.status in REFUSALS and code not in {"", "key_reused"}:
         raise CardRefusedError(code, message)
     if reply.status not in {200, 201}:

@@ -1,7 +1,6 @@
-"""Planted faults of the card provider: it holds a request or dies, before or after it has done what was asked.
+"""Fault injection for the card provider: hold a request or crash, before or after its effect.
 
-Each is planted on the command line and happens once, to the first request that it fits. Whoever waits for a held one
-asks for the list, and may let all of them go.
+Each fault is set on the command line and fires once, on the first matching request.
 """
 
 from __future__ import annotations
@@ -26,14 +25,14 @@ SHAPE = "WHAT:FIELD=VALUE:before|after:die|hold[:SECONDS]"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlantedFault:
-    """What happens to a request.
+    """A fault and the request that triggers it.
 
     Attributes:
-        what: the kind of thing that it asks for, for example "authorizations".
-        field: of the request, which has to have this `value`.
-        moment: "before" anything is done for it, or "after", when the answer is the only thing that is missing.
-        dies: the provider dies; otherwise the request is held.
-        seconds: for how long it is held; None: until all are let go.
+        what: The request's resource, such as "authorizations".
+        field: The request field that must equal `value`.
+        moment: "before" the effect, or "after" it and before the reply.
+        dies: Whether the provider crashes. Otherwise it holds the request.
+        seconds: How long to hold the request, or None to wait for `let_go`.
     """
 
     what: str
@@ -48,12 +47,12 @@ class PlantedFault:
         """Reads `WHAT:FIELD=VALUE:before|after:die|hold[:SECONDS]`.
 
         Raises:
-            ValueError: the text has another shape.
+            ValueError: The text is malformed.
         """
         found = _FAULT.fullmatch(text)
         if found is None:
             raise ValueError(
-                f"{text!r} is no fault: write {SHAPE}, as in authorizations:customer_id=carol:after:hold:3"
+                f"invalid fault {text!r}: expected {SHAPE}, as in authorizations:customer_id=carol:after:hold:3"
             )
         seconds = found["seconds"]
         return cls(
@@ -72,7 +71,7 @@ class PlantedFault:
 
 @dataclass(slots=True)
 class PlantedFaults:
-    """The faults that are still to happen, and the requests that are held now; for all threads."""
+    """The pending faults and held requests. Thread-safe."""
 
     faults: list[PlantedFault]
     held: list[str] = field(default_factory=list[str])
@@ -81,11 +80,11 @@ class PlantedFaults:
 
     @classmethod
     def of(cls, faults: Iterable[PlantedFault]) -> PlantedFaults:
-        """All of these."""
+        """Create a set of pending faults."""
         return cls(list(faults))
 
     def happen(self, what: str, moment: str, fields: Mapping[str, object]) -> None:
-        """Whatever is planted for this moment of this request."""
+        """Trigger the pending fault that matches this request and moment, if any."""
         fault = self._take(what, moment, fields)
         if fault is None:
             return
@@ -96,7 +95,7 @@ class PlantedFaults:
         self.held.remove(str(fault))
 
     def let_go(self) -> None:
-        """Lets everything go on that is held, and holds nothing from now on."""
+        """Release all held requests and stop holding new ones."""
         self._let_go.set()
 
     def _take(self, what: str, moment: str, fields: Mapping[str, object]) -> PlantedFault | None:

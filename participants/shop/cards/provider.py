@@ -1,12 +1,9 @@
-"""What the card provider does: authorises, voids, captures, refunds, and finds by key; each idempotency key once.
+"""The card provider's operations, each applied once per idempotency key.
 
-The rules of its keys, as such providers have them:
-
-* The same key with the same request gets the same answer again, a refusal too, and nothing more is done.
-* The same key with another request is a mistake of the merchant (409, `key_reused`).
-* An authorisation can be voided by the key it was asked for with. A key that was never seen is sealed by that: whoever
-  comes with it later is refused (410, `key_sealed`), so that a request that was held up on its way can't arrive after
-  its own undoing.
+* The same key and request replay the stored reply, including a rejection.
+* The same key with a different request fails with 409 `key_reused`.
+* Voiding an unknown authorisation key seals it. A delayed request with that key then fails with 410 `key_sealed`, so it
+  cannot take effect after its own compensation.
 """
 
 from __future__ import annotations
@@ -29,13 +26,13 @@ CARD_LIMIT_MINOR_UNITS = 100_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reply:
-    """What goes back: an HTTP status and the fields of a JSON object.
+    """An HTTP reply.
 
     Attributes:
-        status: as HTTP has it.
-        fields: the object; a refusal has `code` (for programs) and `message` (for people).
-        repeated: it was answered before, and nothing was done this time.
-        effect_made: money was set aside, given back or taken for it.
+        status: The HTTP status.
+        fields: The JSON body. A rejection has `code` and `message`.
+        repeated: Whether the reply is a replay.
+        effect_made: Whether the request authorised, released or moved money.
     """
 
     status: int
@@ -45,7 +42,7 @@ class Reply:
 
 
 class RefusedError(Exception):
-    """The request is refused with a status, a code for programs and a message for people."""
+    """Rejects a request with an HTTP status, an error code and a message."""
 
     def __init__(self, status: int, code: str, message: str) -> None:
         super().__init__(message)
@@ -53,12 +50,7 @@ class RefusedError(Exception):
 
 
 class CardProvider:
-    """Answers requests, whichever way they come; safe to use from several threads.
-
-    Args:
-        books: what it did, also before.
-        card_limit_minor_units: a card is declined above this.
-    """
+    """Handles requests from any transport, declining amounts above the card limit. Thread-safe."""
 
     def __init__(self, books: Books, *, card_limit_minor_units: int = CARD_LIMIT_MINOR_UNITS) -> None:
         self._books, self._card_limit = books, card_limit_minor_units
@@ -102,7 +94,7 @@ class CardProvider:
     def _authorize(self, connection: Connection, fields: Fields, key: str) -> Reply:
         minor_units = _number(fields, "minor_units")
         if minor_units < 1:
-            raise RefusedError(402, "amount_invalid", f"{minor_units} is no amount that could be set aside")
+            raise RefusedError(402, "amount_invalid", f"the amount must be positive, got {minor_units}")
         if minor_units > self._card_limit:
             raise RefusedError(402, "card_declined", "card declined: the amount is over the card's limit")
         authorization_id = new_id("auth")
@@ -149,7 +141,7 @@ def _capture(connection: Connection, fields: Fields, _: str) -> Reply:
         [CAPTURED, authorization_id, STANDING],
     )
     if taken.rowcount == 0:
-        raise RefusedError(409, "not_authorized", f"no authorisation {authorization_id!r} stands")
+        raise RefusedError(409, "not_authorized", f"authorisation {authorization_id!r} is not active")
     connection.execute("INSERT INTO charge VALUES (?, ?, ?)", [charge_id, authorization_id, _text(fields, "reference")])
     return _done({"charge_id": charge_id})
 
@@ -188,7 +180,7 @@ def _remember(connection: Connection, key: str, asked: bytes | None, reply: Repl
 def _seal(connection: Connection, key: str) -> None:
     known = connection.execute("SELECT 1 FROM answer WHERE idempotency_key = ?", [key]).fetchone()
     if known is None:
-        sealed = RefusedError(410, "key_sealed", f"key {key} was voided before it came, and nothing is done for it")
+        sealed = RefusedError(410, "key_sealed", f"key {key} was voided before this request arrived")
         _remember(connection, key, None, sealed.reply)
 
 

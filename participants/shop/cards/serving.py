@@ -27,13 +27,7 @@ BODY_LIMIT_BYTES = 64 * 1024
 
 
 class CardServer(ThreadingHTTPServer):
-    """Answers on the loopback interface, each connection in a thread that goes with the process.
-
-    Args:
-        provider: what does the work.
-        faults: what happens to it.
-        port: where it listens; 0 takes a free one.
-    """
+    """A threaded HTTP server on loopback. Port 0 picks a free port."""
 
     daemon_threads = True
 
@@ -48,8 +42,6 @@ class CardServer(ThreadingHTTPServer):
 
 
 class _Requests(BaseHTTPRequestHandler):
-    """The requests of one connection."""
-
     protocol_version = "HTTP/1.1"
     timeout: ClassVar[float | None] = 60.0
 
@@ -76,15 +68,15 @@ class _Requests(BaseHTTPRequestHandler):
         return self._send(reply)
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the name is the base class's
-        """Says nothing: what it did stands in the books."""
+        """Suppress access logs; the database records the requests."""
 
     def _fields(self) -> dict[str, object] | None:
         length = self.headers.get("Content-Length", "0")
         if not length.isdecimal() or int(length) > BODY_LIMIT_BYTES:
-            self.close_connection = True  # what it sent is still on its way, and would be read as the next request
+            self.close_connection = True  # the unread body would be parsed as the next request
             return None
         try:
-            # `object` is what JSON gives here: every field's type is looked at where it is used.
+            # Each field's type is checked where it is used.
             fields = cast("object", json.loads(self.rfile.read(int(length)) or b"{}"))
         except ValueError:
             return None
@@ -101,7 +93,7 @@ class _Requests(BaseHTTPRequestHandler):
             self.end_headers()
             self.wfile.write(body)
         except ConnectionError:
-            self.close_connection = True  # whoever asked is gone; what was done for it stands
+            self.close_connection = True  # the client disconnected; the effect remains
 
 
 def _refused(status: int, code: str, message: str) -> Reply:

@@ -1,1 +1,1 @@
-"""The demo: four orders over real processes, with a late answer and a crash, and the books checked at the end."""
+"""The demo: four orders on real processes, including a late reply and a crash, followed by an audit."""

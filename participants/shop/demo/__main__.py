@@ -1,4 +1,4 @@
-"""`python -m shop.demo`: plays the four orders, checks the books, ends with one line and exit code 0 if all agrees."""
+"""`python -m shop.demo`: runs four orders and audits the databases. Exits with 0 if they are consistent."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ INTERRUPTED = 130
 
 
 async def run(console: Console) -> int:
-    """The whole demo; answers the exit code."""
+    """Run the demo and return the exit code."""
     _end_on_signals()
     async with fresh_stage() as stage:
         with console.status("starting the coordinator and five services"):

@@ -1,15 +1,11 @@
-"""Compares what the shop's databases say with what the sagas claim, and lists every contradiction.
+"""Compares the shop's databases with the coordinator's view of each saga.
 
-The rules, per saga:
-
-* It ended, and nothing about it waits for a person.
-* `COMMITTED`: each kind of thing stands exactly once, and nothing was undone.
-* `COMPENSATED`: nothing stands; whatever was made was undone once, after it was made, newest first, one by one.
-* Each key made at most one effect, no two calls with one key ran at the same time, and every call had been announced in
-  the ledger.
-* An action that the ledger calls succeeded made its effect. The output names things that stand.
-
-And of the shop as a whole: no row belongs to a saga that nobody claims, and no piece of stock is missing.
+* Every saga has ended and needs no operator.
+* `COMMITTED`: exactly one resource of each kind is active, and nothing was compensated.
+* `COMPENSATED`: no resource is active. Each effect was compensated once, afterwards, sequentially in reverse order.
+* Each key had at most one effect and no concurrent calls. Every call has an intent in the ledger.
+* Each successful action had an effect, and the output names active resources.
+* Every row belongs to a known saga, and no stock is missing.
 """
 
 from __future__ import annotations
@@ -35,18 +31,20 @@ CANCELLED = "CANCELLED"
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One contradiction: whom it is about (a saga id, or an article of the stock) and what is wrong."""
+    """One inconsistency. Its subject is a saga ID or a SKU."""
 
     subject: str
     text: str
 
 
 def audit(claims: Sequence[Claim], books: Books) -> tuple[Finding, ...]:
-    """Every contradiction between the claims and the books; empty if there is none."""
+    """Return every inconsistency between the sagas and the databases."""
     findings = [Finding(claim.saga_id, text) for claim in claims for text in _contradictions(claim, books)]
     known = {claim.saga_id for claim in claims}
     seen = {row.saga_id for row in books.standing} | {call.saga_id for call in books.calls}
-    findings += [Finding(stranger, "is in the books, but no saga claims it") for stranger in sorted(seen - known)]
+    findings += [
+        Finding(unknown_id, "is in the databases, but no saga claims it") for unknown_id in sorted(seen - known)
+    ]
     findings += [
         Finding(sku, f"{gap} pieces are neither free nor held") for sku, gap in sorted(books.stock_gaps.items()) if gap
     ]
@@ -56,8 +54,8 @@ def audit(claims: Sequence[Claim], books: Books) -> tuple[Finding, ...]:
 def _contradictions(claim: Claim, books: Books) -> Iterator[str]:
     calls = books.calls_of(claim.saga_id)
     if claim.attention_required:
-        yield "waits for a person: a dead letter is open"
-    yield from _what_stands(claim, books)
+        yield "needs an operator: a dead letter is open"
+    yield from _active_resources(claim, books)
     yield from _output(claim, books)
     yield from _keys(claim, calls)
     yield from _claimed_effects(claim, calls)
@@ -67,7 +65,7 @@ def _contradictions(claim: Claim, books: Books) -> Iterator[str]:
         yield from _all_undone(calls)
 
 
-def _what_stands(claim: Claim, books: Books) -> Iterator[str]:
+def _active_resources(claim: Claim, books: Books) -> Iterator[str]:
     expected = {COMMITTED: 1, COMPENSATED: 0}.get(claim.state)
     if expected is None:
         yield f"is {claim.state}: it has not ended"
@@ -75,13 +73,13 @@ def _what_stands(claim: Claim, books: Books) -> Iterator[str]:
     for thing in THINGS:
         found = len(books.standing_of(claim.saga_id, thing.name))
         if found != expected:
-            yield f"is {claim.state}, but {found} of {thing.name} stand in {thing.participant}, not {expected}"
+            yield f"is {claim.state}, but {found} of {thing.name} are active in {thing.participant}, not {expected}"
 
 
 def _output(claim: Claim, books: Books) -> Iterator[str]:
     for thing, thing_id in claim.output.items():
         if thing_id not in books.standing_of(claim.saga_id, thing):
-            yield f"its output names the {thing} {thing_id!r}, which doesn't stand"
+            yield f"its output names the {thing} {thing_id!r}, which is not active"
 
 
 def _keys(claim: Claim, calls: Sequence[ServiceCall]) -> Iterator[str]:

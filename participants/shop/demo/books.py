@@ -1,4 +1,4 @@
-"""Asks each shop database, and the card provider's, with plain SQL, what stands in it and which calls came."""
+"""Reads active resources and call journals from the databases of the shop and the card provider."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ MADE_BY_THE_PROVIDER = "SELECT idempotency_key FROM answer WHERE effect_made"
 
 
 @dataclass(frozen=True, slots=True)
-class Thing:
-    """One kind of thing that an order leaves behind, and how to ask for those that stand.
+class ResourceKind:
+    """A kind of resource that an order creates.
 
     Attributes:
-        participant: who is called for it.
-        name: the kind.
-        standing: asks for the saga and the id of each that stands.
-        keeper: whose database it stands in, if not the participant's.
+        participant: The participant that creates it.
+        name: The kind's name.
+        standing: SQL that selects the saga ID and ID of each active resource.
+        keeper: The database that stores it, if not the participant's.
     """
 
     participant: str
@@ -52,17 +52,17 @@ class Thing:
 
     @property
     def database(self) -> str:
-        """The name of the database that it stands in."""
+        """The name of the database that stores it."""
         return self.keeper or self.participant
 
 
 THINGS = (
-    Thing("orders", "order", "SELECT saga_id, order_id FROM customer_order WHERE state = 'placed'"),
-    Thing("inventory", "reservation", "SELECT saga_id, reservation_id FROM reservation WHERE state = 'held'"),
-    Thing("payments", "authorization", AUTHORIZED, keeper="cards"),
-    Thing("shipping", "shipment", "SELECT saga_id, shipment_id FROM shipment"),
-    Thing("payments", "charge", CHARGED, keeper="cards"),
-    Thing("notifications", "letter", "SELECT saga_id, message_id FROM message"),
+    ResourceKind("orders", "order", "SELECT saga_id, order_id FROM customer_order WHERE state = 'placed'"),
+    ResourceKind("inventory", "reservation", "SELECT saga_id, reservation_id FROM reservation WHERE state = 'held'"),
+    ResourceKind("payments", "authorization", AUTHORIZED, keeper="cards"),
+    ResourceKind("shipping", "shipment", "SELECT saga_id, shipment_id FROM shipment"),
+    ResourceKind("payments", "charge", CHARGED, keeper="cards"),
+    ResourceKind("notifications", "letter", "SELECT saga_id, message_id FROM message"),
 )
 PARTICIPANTS = tuple(dict.fromkeys(thing.participant for thing in THINGS))
 
@@ -86,7 +86,7 @@ class ServiceCall:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standing:
-    """One thing that stands in a service's database, and the saga that made it."""
+    """An active resource and the saga that created it."""
 
     thing: str
     saga_id: str
@@ -95,12 +95,12 @@ class Standing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Books:
-    """Everything the shop's databases say.
+    """A snapshot of the shop's databases.
 
     Attributes:
-        calls: the journals of all services; those of one service in the order in which they came.
-        standing: what is placed, held, authorised, charged, shipped and sent.
-        stock_gaps: per article, how many pieces are neither free nor held; 0 if the shelf is right.
+        calls: All journal rows, in arrival order per service.
+        standing: The active resources.
+        stock_gaps: Units per SKU that are neither free nor reserved; 0 if consistent.
     """
 
     calls: tuple[ServiceCall, ...]
@@ -112,7 +112,7 @@ class Books:
         return tuple(call for call in self.calls if call.saga_id == saga_id)
 
     def standing_of(self, saga_id: str, thing: str) -> tuple[str, ...]:
-        """Ids of what one saga left standing of one kind."""
+        """Return the IDs of a saga's active resources of one kind."""
         return tuple(row.thing_id for row in self.standing if (row.saga_id, row.thing) == (saga_id, thing))
 
 
@@ -127,9 +127,7 @@ def read_books(data: Path) -> Books:
 
 
 def read_calls(data: Path, participant: str) -> tuple[ServiceCall, ...]:
-    """The journal of one service. What payments had done stands in the provider's books, and counts for the first
-    call with its key.
-    """
+    """Read a service's journal. A card provider effect is attributed to the first payments call with its key."""
     calls = tuple(_call(participant, row) for row in query(data / f"{participant}.db", CALLS))
     if participant != "payments":
         return calls
@@ -148,7 +146,7 @@ def query(database: Path, sql: str, parameters: Sequence[str] = ()) -> list[Row]
     return rows
 
 
-def _read_standing(data: Path, thing: Thing) -> list[Standing]:
+def _read_standing(data: Path, thing: ResourceKind) -> list[Standing]:
     rows = query(data / f"{thing.database}.db", thing.standing)
     return [Standing(thing=thing.name, saga_id=str(saga_id), thing_id=str(thing_id)) for saga_id, thing_id in rows]
 

@@ -1,4 +1,4 @@
-"""What the coordinator claims of a saga, in the words that the audit compares."""
+"""The coordinator's view of a saga, in the form that the audit compares."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ COMPENSATED = "COMPENSATED"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimedCall:
-    """A row of the ledger: a call that was announced, and what the coordinator says became of it."""
+    """An intent and its state in the ledger."""
 
     step: str
     direction: str
@@ -30,10 +30,10 @@ class Claim:
     """How a saga ended, according to the coordinator.
 
     Attributes:
-        state: name of the saga's state, for example `COMMITTED`.
-        calls: its intents, oldest first.
-        attention_required: whether something about it waits for a person.
-        output: ids by the kind of thing they belong to; empty unless it committed.
+        state: The state's name, such as `COMMITTED`.
+        calls: The intents, oldest first.
+        attention_required: Whether the saga needs an operator.
+        output: Resource IDs by kind. Empty unless the saga committed.
     """
 
     saga_id: str
@@ -44,7 +44,7 @@ class Claim:
 
 
 def claim_of(saga: Saga) -> Claim:
-    """Reads the claim out of the coordinator's answer."""
+    """Convert a saga returned by the coordinator."""
     return Claim(
         saga_id=saga.saga_id,
         state=state_name(saga),
@@ -55,7 +55,7 @@ def claim_of(saga: Saga) -> Claim:
 
 
 def state_name(saga: Saga) -> str:
-    """The saga's state without the prefix that enums of protobuf carry."""
+    """Return the state's name without its enum prefix."""
     return Saga.State.Name(saga.state).removeprefix("STATE_")
 
 

@@ -1,7 +1,7 @@
-"""The one way in which the demo fails."""
+"""The demo's exception."""
 
 from __future__ import annotations
 
 
 class DemoFailedError(Exception):
-    """The demo can't go on: the text says what was waited for or what broke, and where to look."""
+    """The demo cannot continue. The message gives the cause and where to look."""

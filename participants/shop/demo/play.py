@@ -1,4 +1,4 @@
-"""Plays one order: starts its saga, shows it as it happens, and kills the coordinator where the story says so."""
+"""Runs one order with a live display, and kills the coordinator if the scenario requires it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ENDED = frozenset({Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED, Saga.STATE_COMP
 
 
 async def play(stage: Stage, client: SagaClient, story: Story, console: Console) -> Saga:
-    """Plays one order to its end and answers the saga as the coordinator shows it then."""
+    """Run one order and return the final saga."""
     console.print()
     console.print(f"[bold]{story.saga_id}[/]: {story.what_happens}")
     handle = await client.start(order, story.wanted, saga_id=story.saga_id)
@@ -41,7 +41,7 @@ async def play(stage: Stage, client: SagaClient, story: Story, console: Console)
 
 
 async def _follow(stage: Stage, client: SagaClient, saga_id: str, console: Console) -> Saga:
-    # Where the output is no terminal nothing moves, and only the end is printed.
+    # Without a terminal, only the final state is printed.
     with Live(console=console, auto_refresh=False, transient=True) as live:
 
         async def next_frame() -> Saga | None:
@@ -64,15 +64,15 @@ async def _ending(handle: SagaHandle[OrderPlaced]) -> str:
                 f"[green]placed:[/] {placed.order_id}, {placed.shipment_id} is on its way, {placed.charge_id} is paid"
             )
         case Compensated(failure=why):
-            return f"[yellow]not placed, and nothing is left of it:[/] {escape(str(why))}"
+            return f"[yellow]not placed, fully rolled back:[/] {escape(str(why))}"
         case CompensationFailed():
-            return "[red]not placed, and something is left of it: a person has to look[/]"
+            return "[red]not placed, and the rollback needs an operator[/]"
 
 
 async def _crash(stage: Stage, saga_id: str, console: Console) -> None:
-    """Kills the coordinator between the authorisation and its record, starts it again, and asks it for nothing.
+    """Kill the coordinator after the authorisation but before it is recorded, then restart it.
 
-    How the saga goes on is read from the ledger's database, so that no request can be what sets it going.
+    Progress is read from the ledger's database, which shows that recovery needs no client request.
     """
 
     async def authorized() -> str | None:
@@ -92,5 +92,5 @@ async def _crash(stage: Stage, saga_id: str, console: Console) -> None:
         f"the ledger says authorize is {recorded}"
     )
     started = await stage.start_coordinator()
-    console.print(f"coordinator started again (process {started}); nobody asks it for anything")
+    console.print(f"coordinator started again (process {started}); it resumes the saga without a client request")
     await stage.wait_until(ended, what=f"{saga_id} to end by itself", timeout_s=SAGA_TIMEOUT_S)

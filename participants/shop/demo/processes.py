@@ -1,4 +1,4 @@
-"""Starts, watches and ends the demo's processes; each writes what it says to a file of its own."""
+"""Starts, monitors and stops the demo's processes. Each has its own log file."""
 
 from __future__ import annotations
 
@@ -31,26 +31,26 @@ class Child:
         """Raises `DemoFailedError` with the end of its log if the process is gone."""
         code = self.process.poll()
         if code is not None:
-            raise DemoFailedError(f"{self.name} ended by itself with code {code}; it said last:\n{self.last_words()}")
+            raise DemoFailedError(f"{self.name} exited unexpectedly with code {code}; log tail:\n{self.log_tail()}")
 
     def output(self) -> str:
-        """Everything it has said so far."""
+        """Return the log so far."""
         return self.log.read_text(encoding="utf-8", errors="replace")
 
-    def last_words(self) -> str:
-        """The last lines that it said."""
+    def log_tail(self) -> str:
+        """Return the last lines of the log."""
         return "\n".join(self.output().splitlines()[-LOG_LINES_SHOWN:])
 
     def kill(self) -> None:
-        """Ends it with SIGKILL: it gets no chance to finish anything."""
+        """Kill the process with SIGKILL."""
         self.process.kill()
         self.process.wait(STOP_TIMEOUT_S)
 
 
 def start_child(name: str, module: Sequence[str], *, log: Path, environment: Mapping[str, str]) -> Child:
-    """Starts `python -m MODULE...` with this very Python.
+    """Start `python -m MODULE...` with the current interpreter.
 
-    The process gets a session of its own, so that Ctrl-C reaches the demo alone, which then ends the others in order.
+    The child gets its own session, so Ctrl-C reaches only the demo, which stops its children in order.
     """
     with log.open("wb") as said:
         process = subprocess.Popen(
@@ -65,9 +65,9 @@ def start_child(name: str, module: Sequence[str], *, log: Path, environment: Map
 
 
 def stop_children(children: Iterable[Child]) -> tuple[str, ...]:
-    """Ends every process that still runs, politely first; names those that did not end cleanly.
+    """Stop the processes, gracefully if possible, and return the names of those that exited uncleanly.
 
-    It blocks, and on purpose: nothing may interrupt the tidying up.
+    This blocks so that cancellation cannot interrupt the cleanup.
     """
     running = [child for child in children if child.process.poll() is None]
     for child in running:

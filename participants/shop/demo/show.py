@@ -1,4 +1,4 @@
-"""Draws what the demo prints at its end: the comparison of claims and books, the ledger's rows, the last line."""
+"""Renders the demo's audit table, ledger rows and summary line."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ STYLES = {COMMITTED: "green", COMPENSATED: "yellow"}
 
 
 def comparison(claims: Sequence[Claim], books: Books, findings: Sequence[Finding]) -> Table:
-    """What each saga claims beside what stands in the shop's databases."""
-    table = Table(title="what the sagas claim, and what stands in the shop's databases", title_justify="left")
+    """Tabulate each saga's state next to the contents of the shop's databases."""
+    table = Table(title="saga states and active rows in the shop's databases", title_justify="left")
     table.add_column("saga")
     table.add_column("claims")
     for thing in THINGS:
@@ -45,7 +45,7 @@ def comparison(claims: Sequence[Claim], books: Books, findings: Sequence[Finding
 
 
 def rows_as_table(columns: Sequence[str], rows: Sequence[Row]) -> Table:
-    """The rows of a query as they came."""
+    """Tabulate the rows of a query."""
     table = Table()
     for column in columns:
         table.add_column(column, overflow="fold")

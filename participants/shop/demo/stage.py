@@ -1,4 +1,4 @@
-"""The demo's world: a coordinator, the five services and a card provider, each a process, in a fresh folder."""
+"""Runs the demo's coordinator, five services and card provider as processes in a temporary folder."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ LISTENING = re.compile(r"^listening on 127\.0\.0\.1:(\d+)$", re.MULTILINE)
 
 
 class Stage:
-    """What runs, where it listens and where it keeps its data."""
+    """The demo's processes, addresses and data folder."""
 
     def __init__(self, data: Path, ledger: DemoLedger) -> None:
         self.data = data
@@ -53,10 +53,10 @@ class Stage:
         return f"127.0.0.1:{self._port}"
 
     async def start(self, holds: Mapping[str, Sequence[str]]) -> None:
-        """Starts everything and waits until the coordinator knows all services.
+        """Start all processes and wait until the services have registered.
 
-        Arguments:
-            holds: per service, the planted faults as `--hold-reply` takes them.
+        Args:
+            holds: `--hold-reply` values by service.
         """
         if not self.ledger.is_made_by_the_coordinator:
             await self._migrate()
@@ -71,14 +71,14 @@ class Stage:
             )
 
     async def start_coordinator(self) -> int:
-        """Starts the coordinator, on the port that it had before if it ran before; answers its process id."""
+        """Start the coordinator, reusing its previous port, and return its PID."""
         self._coordinator_starts += 1
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("AMENDS_")}
         settings = {
             "AMENDS_LEDGER_URL": self.ledger.url,
             "AMENDS_PORT": str(self._port),
             "AMENDS_STOP_GRACE_S": str(STOP_GRACE_S),
-            # On PostgreSQL the coordinator that comes after a killed one waits for a lease.
+            # On PostgreSQL, a replacement coordinator waits for the killed one's lease.
             "AMENDS_LEASE_TTL_S": str(LEASE_S),
             "AMENDS_HEARTBEAT_INTERVAL_S": str(LEASE_S / 3),
         }
@@ -95,7 +95,7 @@ class Stage:
         return coordinator.process.pid
 
     async def _migrate(self) -> None:
-        """Makes the ledger's tables, as an operator does before the first start."""
+        """Create the ledger's tables with `amends migrate`."""
         migrating = start_child(
             "amends migrate",
             ["amends.cli", "migrate"],
@@ -106,10 +106,10 @@ class Stage:
             lambda: _exit_code(migrating), what="amends migrate to end", timeout_s=START_TIMEOUT_S
         )
         if code:
-            raise DemoFailedError(f"the ledger's tables could not be made:\n{migrating.last_words()}")
+            raise DemoFailedError(f"the ledger's tables could not be created:\n{migrating.log_tail()}")
 
     def kill_coordinator(self) -> int:
-        """Ends the coordinator with SIGKILL and answers its process id."""
+        """Kill the coordinator with SIGKILL and return its PID."""
         if self._coordinator is None:
             raise DemoFailedError("there is no coordinator to kill: start it first")
         killed, self._coordinator = self._coordinator, None
@@ -117,24 +117,24 @@ class Stage:
         return killed.process.pid
 
     async def wait_until(self, condition: Callable[[], Awaitable[T | None]], *, what: str, timeout_s: float) -> T:
-        """The first thing that `condition` gives; fails when time is up or a process is gone."""
+        """Poll `condition` until it returns a value. Fail on timeout or if a process exits."""
         give_up_time = time.monotonic() + timeout_s
         while (found := await condition()) is None:
             for child in self._running():
                 child.check()
             if time.monotonic() > give_up_time:
-                raise DemoFailedError(f"waited {timeout_s:.0f} s for {what} in vain\n{self._last_words()}")
+                raise DemoFailedError(f"timed out after {timeout_s:.0f} s waiting for {what}\n{self._log_tails()}")
             await asyncio.sleep(POLL_INTERVAL_S)
         return found
 
     def stop(self) -> tuple[str, ...]:
-        """Ends the coordinator first, so that its calls can finish, then the services; names those that ended badly."""
+        """Stop the coordinator first, so that its calls can finish. Return the processes that exited uncleanly."""
         coordinator = [] if self._coordinator is None else [self._coordinator]
         services, self._coordinator, self._services = self._services, None, []
         return stop_children(coordinator) + stop_children(services)
 
     async def _start_cards(self) -> str:
-        """Starts the card provider, which no saga knows of; answers where it listens."""
+        """Start the card provider and return its address."""
         cards = start_child(
             "cards", ["shop.cards", "--data", str(self.data)], log=self.data / "cards.log", environment=os.environ
         )
@@ -152,9 +152,9 @@ class Stage:
         log = self.data / f"{name}.log"
         self._services.append(start_child(name, command, log=log, environment=os.environ))
 
-    def _last_words(self) -> str:
-        said = [f"{child.name} said last:\n{child.last_words()}" for child in self._running()]
-        return "\n".join([*said, "KEEP=1 keeps the whole logs and the databases of a run"])
+    def _log_tails(self) -> str:
+        tails = [f"{child.name} log tail:\n{child.log_tail()}" for child in self._running()]
+        return "\n".join([*tails, "KEEP=1 keeps the whole logs and the databases of a run"])
 
     def _running(self) -> list[Child]:
         return [*self._services, *([] if self._coordinator is None else [self._coordinator])]
@@ -162,7 +162,7 @@ class Stage:
 
 @asynccontextmanager
 async def fresh_stage() -> AsyncGenerator[Stage]:
-    """A stage in a folder of its own; at the end its processes are stopped, and it is removed unless KEEP=1."""
+    """Yield a stage in a new folder. On exit, stop it and remove the folder unless KEEP=1."""
     parent = CHECKOUT / "var" / "demo"
     parent.mkdir(parents=True, exist_ok=True)
     data = Path(tempfile.mkdtemp(dir=parent))

@@ -1,4 +1,4 @@
-"""The four orders of the demo: what each customer wants, what goes wrong, and how it has to end."""
+"""The demo's four orders, with their faults and expected results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from shop.demo.books import Books
     from shop.demo.claims import Claim
 
-# The services' own deadline for an authorisation is 2 s: one reply comes after it, one not before the crash.
+# Authorize has a 2 s deadline. Carol's reply misses it; Dave's is delayed past the crash.
 HOLDS = {"payments": ("Authorize:customer_id=carol:3", "Authorize:customer_id=dave:30")}
 
 
@@ -25,10 +25,10 @@ class Story:
     """One order of the demo.
 
     Attributes:
-        what_happens: one sentence on what will go wrong.
-        ends: the state that the saga has to end in.
-        repeats_authorize: the fault makes the coordinator ask for the authorisation again.
-        crashes: the coordinator is killed in the middle.
+        what_happens: A one-sentence description.
+        ends: The expected final state.
+        repeats_authorize: Whether the fault makes the coordinator retry Authorize.
+        crashes: Whether the coordinator is killed during the saga.
     """
 
     saga_id: str
@@ -65,14 +65,14 @@ STORIES = (
     ),
     Story(
         saga_id="order-3",
-        what_happens="Carol's card is authorised, but the answer comes too late: the same key is asked again.",
+        what_happens="Carol's card is authorised, but the reply is late: the call is retried with the same key.",
         wanted=_order("carol", sku="kettle", country="Norway"),
         ends=COMMITTED,
         repeats_authorize=True,
     ),
     Story(
         saga_id="order-4",
-        what_happens="Dave's card is authorised, and the coordinator is killed before it can write that down.",
+        what_happens="Dave's card is authorised, and the coordinator is killed before it records the reply.",
         wanted=_order("dave", sku="kettle", country="Chile"),
         ends=COMMITTED,
         repeats_authorize=True,
@@ -82,7 +82,7 @@ STORIES = (
 
 
 def unmet_expectations(stories: Sequence[Story], claims: Sequence[Claim], books: Books) -> tuple[Finding, ...]:
-    """Where the run was not what the stories tell, for example because a planted fault did not happen."""
+    """Report unexpected final states and faults that were not triggered."""
     claimed = {claim.saga_id: claim.state for claim in claims}
     found: list[Finding] = []
     for story in stories:
@@ -91,5 +91,5 @@ def unmet_expectations(stories: Sequence[Story], claims: Sequence[Claim], books:
             found.append(Finding(story.saga_id, f"is {state}, but had to end {story.ends}"))
         asked = [call for call in books.calls_of(story.saga_id) if call.method == "Authorize"]
         if story.repeats_authorize and (len(asked) < 2 or asked[-1].outcome != "OK" or asked[-1].effect_made):
-            found.append(Finding(story.saga_id, "the fault did not happen: authorize was never answered from memory"))
+            found.append(Finding(story.saga_id, "the fault did not happen: authorize never replayed a stored response"))
     return tuple(found)

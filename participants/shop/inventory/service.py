@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Inventory(InventoryServiceServicer):
-    """Answers the calls of `shop.inventory.v1.InventoryService`."""
+    """Implements `shop.inventory.v1.InventoryService`."""
 
     def __init__(self, sessions: async_sessionmaker[AsyncSession]) -> None:
         self._sessions = sessions
@@ -56,7 +56,7 @@ class Inventory(InventoryServiceServicer):
         context: grpc.aio.ServicerContext[ReleaseRequest, Awaitable[ReleaseResponse]],
     ) -> ReleaseResponse:
         async with barrier.transaction(self._sessions) as session:
-            # The barrier knows what the action answered, even where that answer reached nobody.
+            # The barrier stores the action's response, even if the reply was lost.
             made = current_step().action_response
             reservation_id = made.reservation_id if isinstance(made, ReserveResponse) else request.reservation_id
             held = reservation.c.reservation_id == reservation_id, reservation.c.state == HELD

@@ -1,1 +1,1 @@
-"""Notifications: the letters to customers."""
+"""Notifications: messages to customers."""

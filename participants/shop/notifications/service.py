@@ -1,7 +1,4 @@
-"""The notifications service: writes to customers; a letter that is sent is a row in its table.
-
-Its handler is a plain function, as teams have them whose code waits for its database: it runs in a thread.
-"""
+"""The notifications service. It records each message as a row, and demonstrates a sync handler."""
 
 from __future__ import annotations
 
@@ -20,12 +17,12 @@ if TYPE_CHECKING:
 
 
 class Notifications(NotificationsServiceServicer):
-    """Answers the calls of `shop.notifications.v1.NotificationsService`."""
+    """Implements `shop.notifications.v1.NotificationsService`."""
 
     def __init__(self, sessions: sessionmaker[Session]) -> None:
         self._sessions = sessions
 
-    # Any: the typed stubs that are generated here know asynchronous handlers only.
+    # Any: the generated stubs declare only async handlers.
     def Send(self, request: SendRequest, context: Any) -> Any:
         with barrier.transaction(self._sessions) as session:
             message_id = new_id("letter")

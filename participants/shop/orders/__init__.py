@@ -1,1 +1,1 @@
-"""Orders: what customers want from the shop."""
+"""Orders: customers' purchases."""

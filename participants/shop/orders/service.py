@@ -1,4 +1,4 @@
-"""The orders service: writes orders down and cancels them."""
+"""The orders service: creates and cancels orders."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Orders(OrdersServiceServicer):
-    """Answers the calls of `shop.orders.v1.OrdersService`."""
+    """Implements `shop.orders.v1.OrdersService`."""
 
     def __init__(self, sessions: async_sessionmaker[AsyncSession]) -> None:
         self._sessions = sessions
@@ -37,7 +37,7 @@ class Orders(OrdersServiceServicer):
     ) -> CreateOrderResponse:
         async with barrier.transaction(self._sessions) as session:
             if request.quantity < 1:
-                raise Rejected(f"an order of {request.quantity} is none: order at least one", reason="EMPTY_ORDER")
+                raise Rejected(f"quantity must be at least 1, got {request.quantity}", reason="EMPTY_ORDER")
             order_id = new_id("order")
             await session.execute(
                 insert(customer_order).values(
@@ -59,7 +59,7 @@ class Orders(OrdersServiceServicer):
         context: grpc.aio.ServicerContext[CancelOrderRequest, Awaitable[CancelOrderResponse]],
     ) -> CancelOrderResponse:
         async with barrier.transaction(self._sessions) as session:
-            # The barrier knows what the action answered, even where that answer reached nobody.
+            # The barrier stores the action's response, even if the reply was lost.
             made = current_step().action_response
             order_id = made.order_id if isinstance(made, CreateOrderResponse) else request.order_id
             order = customer_order.c

@@ -15,7 +15,7 @@ customer_order = Table(
     Column("order_id", String, primary_key=True, comment="Its id."),
     Column("customer_id", String, nullable=False, comment="Who ordered."),
     Column("sku", String, nullable=False, comment="What was ordered."),
-    Column("quantity", Integer, nullable=False, comment="How many of it."),
+    Column("quantity", Integer, nullable=False, comment="The quantity."),
     Column("total_minor_units", BigInteger, nullable=False, comment="What the customer pays, in the smallest unit."),
     Column("currency_code", String, nullable=False, comment="ISO 4217 code of the currency."),
     Column("state", String, nullable=False, comment="placed or cancelled."),

@@ -1,8 +1,7 @@
-"""The payments service: has the card provider set money aside, give it back or take it.
+"""The payments service: authorises, voids and captures at the card provider.
 
-All that it does is done in another company's books, so each handler is an effect outside of its own database: the
-barrier writes down that it begins, the provider is asked under the same key with every attempt, and what came of it is
-written down with the response.
+These effects are outside the service's database. The barrier records that an effect has begun, every attempt sends the
+provider the same key, and the barrier then stores the response.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ PAYMENTS = "payments"
 
 
 class Payments(PaymentsServiceServicer):
-    """Answers the calls of `shop.payments.v1.PaymentsService`."""
+    """Implements `shop.payments.v1.PaymentsService`."""
 
     def __init__(self, sessions: async_sessionmaker[AsyncSession], cards: CardClient) -> None:
         self._sessions, self._cards = sessions, cards
@@ -66,7 +65,7 @@ class Payments(PaymentsServiceServicer):
         context: grpc.aio.ServicerContext[VoidRequest, Awaitable[VoidResponse]],
     ) -> VoidResponse:
         async with barrier.effect(self._sessions) as effect:
-            # The action's key finds what was begun as well as what is done, and keeps a late request from arriving.
+            # The action's key also finds an unfinished authorisation, and blocks a delayed one.
             with _refusals():
                 await self._cards.void(
                     key=effect.key_uuid,
@@ -103,13 +102,13 @@ class Payments(PaymentsServiceServicer):
 
 
 def payments_at(cards: Wire) -> Service:
-    """The service that has a provider do its work; it keeps nothing but the barrier's rows."""
+    """Create the payments service for a provider. It stores only the barrier's rows."""
     return Service(MetaData(), lambda database: Payments(database.sessions, CardClient(cards)))
 
 
 @contextmanager
 def _refusals() -> Generator[None]:
-    """Tells a no of the provider as one of ours: it speaks of the key, so it is for good. All else proves nothing."""
+    """Translate the provider's final rejections to `Rejected`. Other errors leave the outcome unknown."""
     try:
         yield
     except CardRefusedError as no:

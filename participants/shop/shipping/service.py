@@ -22,7 +22,7 @@ UNREACHABLE_COUNTRIES = frozenset({"Atlantis"})
 
 
 class Shipping(ShippingServiceServicer):
-    """Answers the calls of `shop.shipping.v1.ShippingService`."""
+    """Implements `shop.shipping.v1.ShippingService`."""
 
     def __init__(self, sessions: async_sessionmaker[AsyncSession]) -> None:
         self._sessions = sessions
