@@ -44,7 +44,7 @@ Global___Money: _TypeAlias = Money  # noqa: Y015
 
 @_typing.final
 class DebitRequest(_message.Message):
-    """What to take from whom."""
+    """The account and amount to debit."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -54,7 +54,7 @@ class DebitRequest(_message.Message):
     """The account. Required."""
     @_builtins.property
     def amount(self) -> Global___Money:
-        """How much. Required."""
+        """The amount. Required."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ Global___DebitRequest: _TypeAlias = DebitRequest  # noqa: Y015
 
 @_typing.final
 class DebitResponse(_message.Message):
-    """The money that is on its way."""
+    """The debit, now in transit."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -133,7 +133,7 @@ Global___ReturnDebitResponse: _TypeAlias = ReturnDebitResponse  # noqa: Y015
 
 @_typing.final
 class FindDebitRequest(_message.Message):
-    """Nothing: the debit is found by the idempotency key of its action, which comes as metadata."""
+    """Empty: the action's idempotency key, sent as metadata, identifies the debit."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -150,7 +150,7 @@ Global___FindDebitRequest: _TypeAlias = FindDebitRequest  # noqa: Y015
 
 @_typing.final
 class CreditRequest(_message.Message):
-    """What to give whom."""
+    """The account and amount to credit."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -160,7 +160,7 @@ class CreditRequest(_message.Message):
     """The account. Required."""
     @_builtins.property
     def amount(self) -> Global___Money:
-        """How much. Required."""
+        """The amount. Required."""
 
     def __init__(
         self,
@@ -178,7 +178,7 @@ Global___CreditRequest: _TypeAlias = CreditRequest  # noqa: Y015
 
 @_typing.final
 class CreditResponse(_message.Message):
-    """The money that has arrived."""
+    """The completed credit."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -200,7 +200,7 @@ Global___CreditResponse: _TypeAlias = CreditResponse  # noqa: Y015
 
 @_typing.final
 class FindCreditRequest(_message.Message):
-    """Nothing: the credit is found by the idempotency key of its action, which comes as metadata."""
+    """Empty: the action's idempotency key, sent as metadata, identifies the credit."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -217,7 +217,7 @@ Global___FindCreditRequest: _TypeAlias = FindCreditRequest  # noqa: Y015
 
 @_typing.final
 class CompleteDebitRequest(_message.Message):
-    """Whose money has arrived."""
+    """The debit to make final."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -275,7 +275,7 @@ class Transfer(_message.Message):
     """The account there. Required."""
     @_builtins.property
     def amount(self) -> Global___Money:
-        """How much. Required."""
+        """The amount. Required."""
 
     def __init__(
         self,

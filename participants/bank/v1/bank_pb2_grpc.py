@@ -26,8 +26,7 @@ if _version_not_supported:
 
 
 class AccountsServiceStub(object):
-    """Takes money from accounts and puts it on accounts. Each bank serves it for its own accounts. Every method is safe to
-    repeat with the same idempotency key.
+    """Debits and credits one bank's accounts. Every method is safe to retry with the same idempotency key.
     """
 
     def __init__(self, channel):
@@ -69,14 +68,13 @@ class AccountsServiceStub(object):
 
 
 class AccountsServiceServicer(object):
-    """Takes money from accounts and puts it on accounts. Each bank serves it for its own accounts. Every method is safe to
-    repeat with the same idempotency key.
+    """Debits and credits one bank's accounts. Every method is safe to retry with the same idempotency key.
     """
 
     def Debit(self, request, context):
-        """Takes money from an account and keeps it on its way. Refused with `FAILED_PRECONDITION` when the account has less
-        (`OVERDRAWN`), is frozen or closed (`ACCOUNT_NOT_OPEN`) or is in another currency (`OTHER_CURRENCY`), with `NOT_FOUND`
-        when this bank has no such account (`NO_ACCOUNT`), with `INVALID_ARGUMENT` when it isn't more than nothing (`NO_MONEY`).
+        """Debits an account and keeps the money in transit. Fails with `FAILED_PRECONDITION` for insufficient funds
+        (`OVERDRAWN`), a frozen or closed account (`ACCOUNT_NOT_OPEN`) or another currency (`OTHER_CURRENCY`), `NOT_FOUND`
+        for an unknown account (`NO_ACCOUNT`), and `INVALID_ARGUMENT` unless the amount is positive (`NO_MONEY`).
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -84,17 +82,16 @@ class AccountsServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReturnDebit(self, request, context):
-        """Puts the money of a debit back, whatever has become of the account since: the money is its owner's. A debit that
-        never came is nothing to return: the call succeeds, and one that comes later with that key is refused. Refused with
-        `FAILED_PRECONDITION` when the transfer is complete (`ALREADY_COMPLETE`).
+        """Returns a debit, regardless of the account's current state. If the action never ran, the call succeeds and blocks
+        the action from running later. Fails with `FAILED_PRECONDITION` if the transfer is complete (`ALREADY_COMPLETE`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindDebit(self, request, context):
-        """Tells what became of a debit, found by the action's idempotency key alone. `NOT_FOUND`: there is none, and never
-        will be with that key. A lookup answers what its action answers, so both share one response.
+        """Looks up a debit by the action's idempotency key. `NOT_FOUND` means that the action has not run and never will. A
+        lookup shares its action's response type.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """
@@ -103,7 +100,7 @@ class AccountsServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Credit(self, request, context):
-        """Puts money on an account, where its owner can spend it at once. Refused as `Debit` is, but never for the balance.
+        """Credits an account; the money can be spent immediately. Fails like `Debit`, except for `OVERDRAWN`.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -111,8 +108,8 @@ class AccountsServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def FindCredit(self, request, context):
-        """Tells what became of a credit, found by the action's idempotency key alone. `NOT_FOUND`: there is none, and never
-        will be with that key. A lookup answers what its action answers, so both share one response.
+        """Looks up a credit by the action's idempotency key. `NOT_FOUND` means that the action has not run and never will. A
+        lookup shares its action's response type.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """
@@ -121,8 +118,7 @@ class AccountsServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CompleteDebit(self, request, context):
-        """Lets the money of a debit go: it has arrived, and can't be returned any more. Refused with `FAILED_PRECONDITION` when
-        it isn't on its way (`NOT_ON_ITS_WAY`).
+        """Makes a debit final. Fails with `FAILED_PRECONDITION` if it is not in transit (`NOT_ON_ITS_WAY`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -170,8 +166,7 @@ def add_AccountsServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AccountsService(object):
-    """Takes money from accounts and puts it on accounts. Each bank serves it for its own accounts. Every method is safe to
-    repeat with the same idempotency key.
+    """Debits and credits one bank's accounts. Every method is safe to retry with the same idempotency key.
     """
 
     @staticmethod

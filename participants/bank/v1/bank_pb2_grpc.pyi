@@ -13,47 +13,40 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AccountsServiceStub:
-    """Takes money from accounts and puts it on accounts. Each bank serves it for its own accounts. Every method is safe to
-    repeat with the same idempotency key.
-    """
+    """Debits and credits one bank's accounts. Every method is safe to retry with the same idempotency key."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Debit: _aio.UnaryUnaryMultiCallable[_bank_pb2.DebitRequest, _bank_pb2.DebitResponse]
-    """Takes money from an account and keeps it on its way. Refused with `FAILED_PRECONDITION` when the account has less
-    (`OVERDRAWN`), is frozen or closed (`ACCOUNT_NOT_OPEN`) or is in another currency (`OTHER_CURRENCY`), with `NOT_FOUND`
-    when this bank has no such account (`NO_ACCOUNT`), with `INVALID_ARGUMENT` when it isn't more than nothing (`NO_MONEY`).
+    """Debits an account and keeps the money in transit. Fails with `FAILED_PRECONDITION` for insufficient funds
+    (`OVERDRAWN`), a frozen or closed account (`ACCOUNT_NOT_OPEN`) or another currency (`OTHER_CURRENCY`), `NOT_FOUND`
+    for an unknown account (`NO_ACCOUNT`), and `INVALID_ARGUMENT` unless the amount is positive (`NO_MONEY`).
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     ReturnDebit: _aio.UnaryUnaryMultiCallable[_bank_pb2.ReturnDebitRequest, _bank_pb2.ReturnDebitResponse]
-    """Puts the money of a debit back, whatever has become of the account since: the money is its owner's. A debit that
-    never came is nothing to return: the call succeeds, and one that comes later with that key is refused. Refused with
-    `FAILED_PRECONDITION` when the transfer is complete (`ALREADY_COMPLETE`).
+    """Returns a debit, regardless of the account's current state. If the action never ran, the call succeeds and blocks
+    the action from running later. Fails with `FAILED_PRECONDITION` if the transfer is complete (`ALREADY_COMPLETE`).
     """
     FindDebit: _aio.UnaryUnaryMultiCallable[_bank_pb2.FindDebitRequest, _bank_pb2.DebitResponse]
-    """Tells what became of a debit, found by the action's idempotency key alone. `NOT_FOUND`: there is none, and never
-    will be with that key. A lookup answers what its action answers, so both share one response.
+    """Looks up a debit by the action's idempotency key. `NOT_FOUND` means that the action has not run and never will. A
+    lookup shares its action's response type.
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     """
     Credit: _aio.UnaryUnaryMultiCallable[_bank_pb2.CreditRequest, _bank_pb2.CreditResponse]
-    """Puts money on an account, where its owner can spend it at once. Refused as `Debit` is, but never for the balance.
+    """Credits an account; the money can be spent immediately. Fails like `Debit`, except for `OVERDRAWN`.
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     FindCredit: _aio.UnaryUnaryMultiCallable[_bank_pb2.FindCreditRequest, _bank_pb2.CreditResponse]
-    """Tells what became of a credit, found by the action's idempotency key alone. `NOT_FOUND`: there is none, and never
-    will be with that key. A lookup answers what its action answers, so both share one response.
+    """Looks up a credit by the action's idempotency key. `NOT_FOUND` means that the action has not run and never will. A
+    lookup shares its action's response type.
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     """
     CompleteDebit: _aio.UnaryUnaryMultiCallable[_bank_pb2.CompleteDebitRequest, _bank_pb2.CompleteDebitResponse]
-    """Lets the money of a debit go: it has arrived, and can't be returned any more. Refused with `FAILED_PRECONDITION` when
-    it isn't on its way (`NOT_ON_ITS_WAY`).
-    """
+    """Makes a debit final. Fails with `FAILED_PRECONDITION` if it is not in transit (`NOT_ON_ITS_WAY`)."""
 
 class AccountsServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Takes money from accounts and puts it on accounts. Each bank serves it for its own accounts. Every method is safe to
-    repeat with the same idempotency key.
-    """
+    """Debits and credits one bank's accounts. Every method is safe to retry with the same idempotency key."""
 
     @_abc_1.abstractmethod
     def Debit(
@@ -61,9 +54,9 @@ class AccountsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _bank_pb2.DebitRequest,
         context: _aio.ServicerContext[_bank_pb2.DebitRequest, _abc.Awaitable[_bank_pb2.DebitResponse]],
     ) -> _abc.Awaitable[_bank_pb2.DebitResponse]:
-        """Takes money from an account and keeps it on its way. Refused with `FAILED_PRECONDITION` when the account has less
-        (`OVERDRAWN`), is frozen or closed (`ACCOUNT_NOT_OPEN`) or is in another currency (`OTHER_CURRENCY`), with `NOT_FOUND`
-        when this bank has no such account (`NO_ACCOUNT`), with `INVALID_ARGUMENT` when it isn't more than nothing (`NO_MONEY`).
+        """Debits an account and keeps the money in transit. Fails with `FAILED_PRECONDITION` for insufficient funds
+        (`OVERDRAWN`), a frozen or closed account (`ACCOUNT_NOT_OPEN`) or another currency (`OTHER_CURRENCY`), `NOT_FOUND`
+        for an unknown account (`NO_ACCOUNT`), and `INVALID_ARGUMENT` unless the amount is positive (`NO_MONEY`).
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
 
@@ -73,9 +66,8 @@ class AccountsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _bank_pb2.ReturnDebitRequest,
         context: _aio.ServicerContext[_bank_pb2.ReturnDebitRequest, _abc.Awaitable[_bank_pb2.ReturnDebitResponse]],
     ) -> _abc.Awaitable[_bank_pb2.ReturnDebitResponse]:
-        """Puts the money of a debit back, whatever has become of the account since: the money is its owner's. A debit that
-        never came is nothing to return: the call succeeds, and one that comes later with that key is refused. Refused with
-        `FAILED_PRECONDITION` when the transfer is complete (`ALREADY_COMPLETE`).
+        """Returns a debit, regardless of the account's current state. If the action never ran, the call succeeds and blocks
+        the action from running later. Fails with `FAILED_PRECONDITION` if the transfer is complete (`ALREADY_COMPLETE`).
         """
 
     @_abc_1.abstractmethod
@@ -84,8 +76,8 @@ class AccountsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _bank_pb2.FindDebitRequest,
         context: _aio.ServicerContext[_bank_pb2.FindDebitRequest, _abc.Awaitable[_bank_pb2.DebitResponse]],
     ) -> _abc.Awaitable[_bank_pb2.DebitResponse]:
-        """Tells what became of a debit, found by the action's idempotency key alone. `NOT_FOUND`: there is none, and never
-        will be with that key. A lookup answers what its action answers, so both share one response.
+        """Looks up a debit by the action's idempotency key. `NOT_FOUND` means that the action has not run and never will. A
+        lookup shares its action's response type.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """
@@ -96,7 +88,7 @@ class AccountsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _bank_pb2.CreditRequest,
         context: _aio.ServicerContext[_bank_pb2.CreditRequest, _abc.Awaitable[_bank_pb2.CreditResponse]],
     ) -> _abc.Awaitable[_bank_pb2.CreditResponse]:
-        """Puts money on an account, where its owner can spend it at once. Refused as `Debit` is, but never for the balance.
+        """Credits an account; the money can be spent immediately. Fails like `Debit`, except for `OVERDRAWN`.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
 
@@ -106,8 +98,8 @@ class AccountsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _bank_pb2.FindCreditRequest,
         context: _aio.ServicerContext[_bank_pb2.FindCreditRequest, _abc.Awaitable[_bank_pb2.CreditResponse]],
     ) -> _abc.Awaitable[_bank_pb2.CreditResponse]:
-        """Tells what became of a credit, found by the action's idempotency key alone. `NOT_FOUND`: there is none, and never
-        will be with that key. A lookup answers what its action answers, so both share one response.
+        """Looks up a credit by the action's idempotency key. `NOT_FOUND` means that the action has not run and never will. A
+        lookup shares its action's response type.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """
@@ -118,8 +110,6 @@ class AccountsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _bank_pb2.CompleteDebitRequest,
         context: _aio.ServicerContext[_bank_pb2.CompleteDebitRequest, _abc.Awaitable[_bank_pb2.CompleteDebitResponse]],
     ) -> _abc.Awaitable[_bank_pb2.CompleteDebitResponse]:
-        """Lets the money of a debit go: it has arrived, and can't be returned any more. Refused with `FAILED_PRECONDITION` when
-        it isn't on its way (`NOT_ON_ITS_WAY`).
-        """
+        """Makes a debit final. Fails with `FAILED_PRECONDITION` if it is not in transit (`NOT_ON_ITS_WAY`)."""
 
 def add_AccountsServiceServicer_to_server(servicer: AccountsServiceServicer, server: _aio.Server) -> None: ...

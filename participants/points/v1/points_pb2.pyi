@@ -18,7 +18,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class SpendRequest(_message.Message):
-    """What to take from whom."""
+    """The customer and points to deduct."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -27,7 +27,7 @@ class SpendRequest(_message.Message):
     customer_id: _builtins.str
     """The customer. Required."""
     point_count: _builtins.int
-    """How many points. From 1."""
+    """How many points. At least 1."""
     def __init__(
         self,
         *,
@@ -70,7 +70,7 @@ Global___SpendResponse: _TypeAlias = SpendResponse  # noqa: Y015
 
 @_typing.final
 class GiveBackRequest(_message.Message):
-    """What to give back: the spend is found by the idempotency key of its action, which comes as metadata."""
+    """Empty: the action's idempotency key, sent as metadata, identifies the spend."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -87,7 +87,7 @@ Global___GiveBackRequest: _TypeAlias = GiveBackRequest  # noqa: Y015
 
 @_typing.final
 class GiveBackResponse(_message.Message):
-    """The points are the customer's again."""
+    """The points were refunded."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -104,7 +104,7 @@ Global___GiveBackResponse: _TypeAlias = GiveBackResponse  # noqa: Y015
 
 @_typing.final
 class FindSpendRequest(_message.Message):
-    """Nothing: the spend is found by the idempotency key of its action, which comes as metadata."""
+    """Empty: the action's idempotency key, sent as metadata, identifies the spend."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class PointsServiceStub(object):
-    """Keeps the points of customers. Every method is safe to repeat with the same idempotency key, and keeps the rules of the
-    barrier.
+    """Manages loyalty points. Every method follows the barrier protocol and is safe to retry with the same idempotency
+    key.
     """
 
     def __init__(self, channel):
@@ -54,15 +54,14 @@ class PointsServiceStub(object):
 
 
 class PointsServiceServicer(object):
-    """Keeps the points of customers. Every method is safe to repeat with the same idempotency key, and keeps the rules of the
-    barrier.
+    """Manages loyalty points. Every method follows the barrier protocol and is safe to retry with the same idempotency
+    key.
     """
 
     def Spend(self, request, context):
-        """Takes points from a customer. Refused with `FAILED_PRECONDITION` when there are fewer (`TOO_FEW_POINTS`), with
-        `NOT_FOUND` when there is no such customer (`NO_CUSTOMER`), with `INVALID_ARGUMENT` when it isn't at least one
-        (`NO_POINTS`). Asks for the saga to be rolled back when the customer is watched.
-        A lookup answers what its action answers, so both share one response.
+        """Deducts points. Fails with `FAILED_PRECONDITION` for an insufficient balance (`TOO_FEW_POINTS`), `NOT_FOUND` for
+        an unknown customer (`NO_CUSTOMER`), and `INVALID_ARGUMENT` unless the count is positive (`NO_POINTS`). Requests a
+        rollback if the customer is on the watch list.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -70,16 +69,15 @@ class PointsServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GiveBack(self, request, context):
-        """Gives the points of a spend back. A spend that never came is nothing to give back: the call succeeds, and a spend that
-        comes later with that key is refused.
+        """Refunds a spend. If the action never ran, the call succeeds and blocks the action from running later.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindSpend(self, request, context):
-        """Tells what became of a spend, found by the action's idempotency key alone. `NOT_FOUND`: it did not happen and, unless
-        it is a retriable step's, never will.
+        """Looks up a spend by the action's idempotency key. `NOT_FOUND` means that it did not happen and, unless the step is
+        retriable, never will. A lookup shares its action's response type.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """
@@ -114,8 +112,8 @@ def add_PointsServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PointsService(object):
-    """Keeps the points of customers. Every method is safe to repeat with the same idempotency key, and keeps the rules of the
-    barrier.
+    """Manages loyalty points. Every method follows the barrier protocol and is safe to retry with the same idempotency
+    key.
     """
 
     @staticmethod

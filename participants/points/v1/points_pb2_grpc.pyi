@@ -13,32 +13,29 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class PointsServiceStub:
-    """Keeps the points of customers. Every method is safe to repeat with the same idempotency key, and keeps the rules of the
-    barrier.
+    """Manages loyalty points. Every method follows the barrier protocol and is safe to retry with the same idempotency
+    key.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Spend: _aio.UnaryUnaryMultiCallable[_points_pb2.SpendRequest, _points_pb2.SpendResponse]
-    """Takes points from a customer. Refused with `FAILED_PRECONDITION` when there are fewer (`TOO_FEW_POINTS`), with
-    `NOT_FOUND` when there is no such customer (`NO_CUSTOMER`), with `INVALID_ARGUMENT` when it isn't at least one
-    (`NO_POINTS`). Asks for the saga to be rolled back when the customer is watched.
-    A lookup answers what its action answers, so both share one response.
+    """Deducts points. Fails with `FAILED_PRECONDITION` for an insufficient balance (`TOO_FEW_POINTS`), `NOT_FOUND` for
+    an unknown customer (`NO_CUSTOMER`), and `INVALID_ARGUMENT` unless the count is positive (`NO_POINTS`). Requests a
+    rollback if the customer is on the watch list.
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     GiveBack: _aio.UnaryUnaryMultiCallable[_points_pb2.GiveBackRequest, _points_pb2.GiveBackResponse]
-    """Gives the points of a spend back. A spend that never came is nothing to give back: the call succeeds, and a spend that
-    comes later with that key is refused.
-    """
+    """Refunds a spend. If the action never ran, the call succeeds and blocks the action from running later."""
     FindSpend: _aio.UnaryUnaryMultiCallable[_points_pb2.FindSpendRequest, _points_pb2.SpendResponse]
-    """Tells what became of a spend, found by the action's idempotency key alone. `NOT_FOUND`: it did not happen and, unless
-    it is a retriable step's, never will.
+    """Looks up a spend by the action's idempotency key. `NOT_FOUND` means that it did not happen and, unless the step is
+    retriable, never will. A lookup shares its action's response type.
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     """
 
 class PointsServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Keeps the points of customers. Every method is safe to repeat with the same idempotency key, and keeps the rules of the
-    barrier.
+    """Manages loyalty points. Every method follows the barrier protocol and is safe to retry with the same idempotency
+    key.
     """
 
     @_abc_1.abstractmethod
@@ -47,10 +44,9 @@ class PointsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _points_pb2.SpendRequest,
         context: _aio.ServicerContext[_points_pb2.SpendRequest, _abc.Awaitable[_points_pb2.SpendResponse]],
     ) -> _abc.Awaitable[_points_pb2.SpendResponse]:
-        """Takes points from a customer. Refused with `FAILED_PRECONDITION` when there are fewer (`TOO_FEW_POINTS`), with
-        `NOT_FOUND` when there is no such customer (`NO_CUSTOMER`), with `INVALID_ARGUMENT` when it isn't at least one
-        (`NO_POINTS`). Asks for the saga to be rolled back when the customer is watched.
-        A lookup answers what its action answers, so both share one response.
+        """Deducts points. Fails with `FAILED_PRECONDITION` for an insufficient balance (`TOO_FEW_POINTS`), `NOT_FOUND` for
+        an unknown customer (`NO_CUSTOMER`), and `INVALID_ARGUMENT` unless the count is positive (`NO_POINTS`). Requests a
+        rollback if the customer is on the watch list.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
 
@@ -60,9 +56,7 @@ class PointsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _points_pb2.GiveBackRequest,
         context: _aio.ServicerContext[_points_pb2.GiveBackRequest, _abc.Awaitable[_points_pb2.GiveBackResponse]],
     ) -> _abc.Awaitable[_points_pb2.GiveBackResponse]:
-        """Gives the points of a spend back. A spend that never came is nothing to give back: the call succeeds, and a spend that
-        comes later with that key is refused.
-        """
+        """Refunds a spend. If the action never ran, the call succeeds and blocks the action from running later."""
 
     @_abc_1.abstractmethod
     def FindSpend(
@@ -70,8 +64,8 @@ class PointsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _points_pb2.FindSpendRequest,
         context: _aio.ServicerContext[_points_pb2.FindSpendRequest, _abc.Awaitable[_points_pb2.SpendResponse]],
     ) -> _abc.Awaitable[_points_pb2.SpendResponse]:
-        """Tells what became of a spend, found by the action's idempotency key alone. `NOT_FOUND`: it did not happen and, unless
-        it is a retriable step's, never will.
+        """Looks up a spend by the action's idempotency key. `NOT_FOUND` means that it did not happen and, unless the step is
+        retriable, never will. A lookup shares its action's response type.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """

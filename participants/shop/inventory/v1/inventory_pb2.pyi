@@ -27,7 +27,7 @@ class ReserveRequest(_message.Message):
     sku: _builtins.str
     """The article. Required."""
     quantity: _builtins.int
-    """How many units of it. From 1."""
+    """How many units of it. At least 1."""
     def __init__(
         self,
         *,

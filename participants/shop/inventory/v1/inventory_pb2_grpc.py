@@ -59,8 +59,7 @@ class InventoryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """Puts reserved units back. A reservation that isn't there is nothing to release: the call succeeds, and one that
-        comes later with that key is refused.
+        """Releases reserved units. If the action never ran, the call succeeds and blocks the action from running later.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -27,7 +27,7 @@ class Money(_message.Message):
     currency_code: _builtins.str
     """ISO 4217 code of the currency, for example "EUR". Set by whoever makes the amount. Required."""
     minor_units: _builtins.int
-    """The amount in the currency's smallest unit: 1250 is 12.50 EUR. From 1."""
+    """The amount in the currency's smallest unit: 1250 is 12.50 EUR. At least 1."""
     def __init__(
         self,
         *,

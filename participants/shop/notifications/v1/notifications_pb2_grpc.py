@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class NotificationsServiceStub(object):
-    """Writes to customers. Every method is safe to repeat with the same idempotency key.
+    """Notifies customers. Every method is safe to retry with the same idempotency key.
     """
 
     def __init__(self, channel):
@@ -43,11 +43,11 @@ class NotificationsServiceStub(object):
 
 
 class NotificationsServiceServicer(object):
-    """Writes to customers. Every method is safe to repeat with the same idempotency key.
+    """Notifies customers. Every method is safe to retry with the same idempotency key.
     """
 
     def Send(self, request, context):
-        """Sends one letter. A repeated call sends no second one.
+        """Sends one notification per idempotency key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -70,7 +70,7 @@ def add_NotificationsServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class NotificationsService(object):
-    """Writes to customers. Every method is safe to repeat with the same idempotency key.
+    """Notifies customers. Every method is safe to retry with the same idempotency key.
     """
 
     @staticmethod

@@ -52,15 +52,14 @@ class OrdersServiceServicer(object):
     """
 
     def CreateOrder(self, request, context):
-        """Writes an order down as placed.
+        """Creates an order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelOrder(self, request, context):
-        """Cancels an order. An order that isn't there is nothing to cancel: the call succeeds, and one that comes later with
-        that key is refused.
+        """Cancels an order. If the action never ran, the call succeeds and blocks the action from running later.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -19,7 +19,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class AuthorizeRequest(_message.Message):
-    """What to set aside, and for whom."""
+    """The customer and amount to authorise."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -27,12 +27,12 @@ class AuthorizeRequest(_message.Message):
     AMOUNT_FIELD_NUMBER: _builtins.int
     STATEMENT_TEXT_FIELD_NUMBER: _builtins.int
     customer_id: _builtins.str
-    """Whose card. Required."""
+    """The cardholder. Required."""
     statement_text: _builtins.str
     """What the customer reads on the statement. Optional."""
     @_builtins.property
     def amount(self) -> _money_pb2.Money:
-        """How much. Required."""
+        """The amount. Required."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ Global___VoidRequest: _TypeAlias = VoidRequest  # noqa: Y015
 
 @_typing.final
 class VoidResponse(_message.Message):
-    """The money is free again."""
+    """The authorisation was voided."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -116,13 +116,13 @@ Global___VoidResponse: _TypeAlias = VoidResponse  # noqa: Y015
 
 @_typing.final
 class CaptureRequest(_message.Message):
-    """What to take."""
+    """The authorisation to capture."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     AUTHORIZATION_ID_FIELD_NUMBER: _builtins.int
     authorization_id: _builtins.str
-    """The authorisation to take it from. Required."""
+    """The authorisation's ID. Required."""
     def __init__(
         self,
         *,
@@ -160,7 +160,7 @@ Global___CaptureResponse: _TypeAlias = CaptureResponse  # noqa: Y015
 
 @_typing.final
 class FindAuthorizationRequest(_message.Message):
-    """Nothing: the authorisation is found by the idempotency key of its action, which comes as metadata."""
+    """Empty: the action's idempotency key, sent as metadata, identifies the authorisation."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class PaymentsServiceStub(object):
-    """Authorises and charges cards, at a card provider. Every method keeps the rules of the barrier.
+    """Authorises and charges cards at a card provider. Every method follows the barrier protocol.
     """
 
     def __init__(self, channel):
@@ -58,11 +58,11 @@ class PaymentsServiceStub(object):
 
 
 class PaymentsServiceServicer(object):
-    """Authorises and charges cards, at a card provider. Every method keeps the rules of the barrier.
+    """Authorises and charges cards at a card provider. Every method follows the barrier protocol.
     """
 
     def Authorize(self, request, context):
-        """Sets money aside on the customer's card. Refused with `FAILED_PRECONDITION` when it is more than the card allows.
+        """Authorises an amount on the customer's card. Fails with `FAILED_PRECONDITION` above the card's limit.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -70,23 +70,22 @@ class PaymentsServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Void(self, request, context):
-        """Gives money back that was set aside. An authorisation that isn't there is nothing to void: the call succeeds.
-        Refused with `FAILED_PRECONDITION` when the money was taken already.
+        """Voids an authorisation, and succeeds if there is none. Fails with `FAILED_PRECONDITION` if it was captured.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Capture(self, request, context):
-        """Takes the money that was set aside. Refused with `FAILED_PRECONDITION` when the authorisation doesn't stand.
+        """Captures an authorisation. Fails with `FAILED_PRECONDITION` if it is not active.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindAuthorization(self, request, context):
-        """Tells what became of an authorisation, found by the action's idempotency key alone. `NOT_FOUND`: there is none yet.
-        A lookup answers what its action answers, so both share one response.
+        """Looks up an authorisation by the action's idempotency key. `NOT_FOUND` means that there is none yet. A lookup
+        shares its action's response type.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """
@@ -126,7 +125,7 @@ def add_PaymentsServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PaymentsService(object):
-    """Authorises and charges cards, at a card provider. Every method keeps the rules of the barrier.
+    """Authorises and charges cards at a card provider. Every method follows the barrier protocol.
     """
 
     @staticmethod

@@ -13,28 +13,26 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class PaymentsServiceStub:
-    """Authorises and charges cards, at a card provider. Every method keeps the rules of the barrier."""
+    """Authorises and charges cards at a card provider. Every method follows the barrier protocol."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Authorize: _aio.UnaryUnaryMultiCallable[_payments_pb2.AuthorizeRequest, _payments_pb2.AuthorizeResponse]
-    """Sets money aside on the customer's card. Refused with `FAILED_PRECONDITION` when it is more than the card allows.
+    """Authorises an amount on the customer's card. Fails with `FAILED_PRECONDITION` above the card's limit.
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     Void: _aio.UnaryUnaryMultiCallable[_payments_pb2.VoidRequest, _payments_pb2.VoidResponse]
-    """Gives money back that was set aside. An authorisation that isn't there is nothing to void: the call succeeds.
-    Refused with `FAILED_PRECONDITION` when the money was taken already.
-    """
+    """Voids an authorisation, and succeeds if there is none. Fails with `FAILED_PRECONDITION` if it was captured."""
     Capture: _aio.UnaryUnaryMultiCallable[_payments_pb2.CaptureRequest, _payments_pb2.CaptureResponse]
-    """Takes the money that was set aside. Refused with `FAILED_PRECONDITION` when the authorisation doesn't stand."""
+    """Captures an authorisation. Fails with `FAILED_PRECONDITION` if it is not active."""
     FindAuthorization: _aio.UnaryUnaryMultiCallable[_payments_pb2.FindAuthorizationRequest, _payments_pb2.AuthorizeResponse]
-    """Tells what became of an authorisation, found by the action's idempotency key alone. `NOT_FOUND`: there is none yet.
-    A lookup answers what its action answers, so both share one response.
+    """Looks up an authorisation by the action's idempotency key. `NOT_FOUND` means that there is none yet. A lookup
+    shares its action's response type.
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     """
 
 class PaymentsServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Authorises and charges cards, at a card provider. Every method keeps the rules of the barrier."""
+    """Authorises and charges cards at a card provider. Every method follows the barrier protocol."""
 
     @_abc_1.abstractmethod
     def Authorize(
@@ -42,7 +40,7 @@ class PaymentsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _payments_pb2.AuthorizeRequest,
         context: _aio.ServicerContext[_payments_pb2.AuthorizeRequest, _abc.Awaitable[_payments_pb2.AuthorizeResponse]],
     ) -> _abc.Awaitable[_payments_pb2.AuthorizeResponse]:
-        """Sets money aside on the customer's card. Refused with `FAILED_PRECONDITION` when it is more than the card allows.
+        """Authorises an amount on the customer's card. Fails with `FAILED_PRECONDITION` above the card's limit.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
 
@@ -52,9 +50,7 @@ class PaymentsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _payments_pb2.VoidRequest,
         context: _aio.ServicerContext[_payments_pb2.VoidRequest, _abc.Awaitable[_payments_pb2.VoidResponse]],
     ) -> _abc.Awaitable[_payments_pb2.VoidResponse]:
-        """Gives money back that was set aside. An authorisation that isn't there is nothing to void: the call succeeds.
-        Refused with `FAILED_PRECONDITION` when the money was taken already.
-        """
+        """Voids an authorisation, and succeeds if there is none. Fails with `FAILED_PRECONDITION` if it was captured."""
 
     @_abc_1.abstractmethod
     def Capture(
@@ -62,7 +58,7 @@ class PaymentsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _payments_pb2.CaptureRequest,
         context: _aio.ServicerContext[_payments_pb2.CaptureRequest, _abc.Awaitable[_payments_pb2.CaptureResponse]],
     ) -> _abc.Awaitable[_payments_pb2.CaptureResponse]:
-        """Takes the money that was set aside. Refused with `FAILED_PRECONDITION` when the authorisation doesn't stand."""
+        """Captures an authorisation. Fails with `FAILED_PRECONDITION` if it is not active."""
 
     @_abc_1.abstractmethod
     def FindAuthorization(
@@ -70,8 +66,8 @@ class PaymentsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _payments_pb2.FindAuthorizationRequest,
         context: _aio.ServicerContext[_payments_pb2.FindAuthorizationRequest, _abc.Awaitable[_payments_pb2.AuthorizeResponse]],
     ) -> _abc.Awaitable[_payments_pb2.AuthorizeResponse]:
-        """Tells what became of an authorisation, found by the action's idempotency key alone. `NOT_FOUND`: there is none yet.
-        A lookup answers what its action answers, so both share one response.
+        """Looks up an authorisation by the action's idempotency key. `NOT_FOUND` means that there is none yet. A lookup
+        shares its action's response type.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """

@@ -70,7 +70,7 @@ Global___ShipResponse: _TypeAlias = ShipResponse  # noqa: Y015
 
 @_typing.final
 class FindShipmentRequest(_message.Message):
-    """Nothing: the parcel is found by the idempotency key of its action, which comes as metadata."""
+    """Empty: the action's idempotency key, sent as metadata, identifies the parcel."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

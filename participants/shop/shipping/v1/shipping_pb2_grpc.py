@@ -52,8 +52,7 @@ class ShippingServiceServicer(object):
     """
 
     def Ship(self, request, context):
-        """Hands a parcel over; nobody gets it back from there. Refused with `FAILED_PRECONDITION` when the carrier doesn't
-        deliver to the country.
+        """Hands a parcel to the carrier, irreversibly. Fails with `FAILED_PRECONDITION` if the country is not served.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -61,8 +60,8 @@ class ShippingServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def FindShipment(self, request, context):
-        """Tells what became of a parcel, found by the action's idempotency key alone. `NOT_FOUND`: it was not handed over, and
-        never will be with that key. A lookup answers what its action answers, so both share one response.
+        """Looks up a shipment by the action's idempotency key. `NOT_FOUND` means that the action has not run and never will.
+        A lookup shares its action's response type.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """

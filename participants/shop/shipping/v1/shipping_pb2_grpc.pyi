@@ -17,13 +17,12 @@ class ShippingServiceStub:
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Ship: _aio.UnaryUnaryMultiCallable[_shipping_pb2.ShipRequest, _shipping_pb2.ShipResponse]
-    """Hands a parcel over; nobody gets it back from there. Refused with `FAILED_PRECONDITION` when the carrier doesn't
-    deliver to the country.
+    """Hands a parcel to the carrier, irreversibly. Fails with `FAILED_PRECONDITION` if the country is not served.
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     """
     FindShipment: _aio.UnaryUnaryMultiCallable[_shipping_pb2.FindShipmentRequest, _shipping_pb2.ShipResponse]
-    """Tells what became of a parcel, found by the action's idempotency key alone. `NOT_FOUND`: it was not handed over, and
-    never will be with that key. A lookup answers what its action answers, so both share one response.
+    """Looks up a shipment by the action's idempotency key. `NOT_FOUND` means that the action has not run and never will.
+    A lookup shares its action's response type.
     buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     """
@@ -37,8 +36,7 @@ class ShippingServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _shipping_pb2.ShipRequest,
         context: _aio.ServicerContext[_shipping_pb2.ShipRequest, _abc.Awaitable[_shipping_pb2.ShipResponse]],
     ) -> _abc.Awaitable[_shipping_pb2.ShipResponse]:
-        """Hands a parcel over; nobody gets it back from there. Refused with `FAILED_PRECONDITION` when the carrier doesn't
-        deliver to the country.
+        """Hands a parcel to the carrier, irreversibly. Fails with `FAILED_PRECONDITION` if the country is not served.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         """
 
@@ -48,8 +46,8 @@ class ShippingServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _shipping_pb2.FindShipmentRequest,
         context: _aio.ServicerContext[_shipping_pb2.FindShipmentRequest, _abc.Awaitable[_shipping_pb2.ShipResponse]],
     ) -> _abc.Awaitable[_shipping_pb2.ShipResponse]:
-        """Tells what became of a parcel, found by the action's idempotency key alone. `NOT_FOUND`: it was not handed over, and
-        never will be with that key. A lookup answers what its action answers, so both share one response.
+        """Looks up a shipment by the action's idempotency key. `NOT_FOUND` means that the action has not run and never will.
+        A lookup shares its action's response type.
         buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """

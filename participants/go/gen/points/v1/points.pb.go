@@ -24,12 +24,12 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// What to take from whom.
+// The customer and points to deduct.
 type SpendRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The customer. Required.
 	CustomerId string `protobuf:"bytes,1,opt,name=customer_id,json=customerId,proto3" json:"customer_id,omitempty"`
-	// How many points. From 1.
+	// How many points. At least 1.
 	PointCount    int32 `protobuf:"varint,2,opt,name=point_count,json=pointCount,proto3" json:"point_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -134,7 +134,7 @@ func (x *SpendResponse) GetLeftCount() int32 {
 	return 0
 }
 
-// What to give back: the spend is found by the idempotency key of its action, which comes as metadata.
+// Empty: the action's idempotency key, sent as metadata, identifies the spend.
 type GiveBackRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -171,7 +171,7 @@ func (*GiveBackRequest) Descriptor() ([]byte, []int) {
 	return file_points_v1_points_proto_rawDescGZIP(), []int{2}
 }
 
-// The points are the customer's again.
+// The points were refunded.
 type GiveBackResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -208,7 +208,7 @@ func (*GiveBackResponse) Descriptor() ([]byte, []int) {
 	return file_points_v1_points_proto_rawDescGZIP(), []int{3}
 }
 
-// Nothing: the spend is found by the idempotency key of its action, which comes as metadata.
+// Empty: the action's idempotency key, sent as metadata, identifies the spend.
 type FindSpendRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields

@@ -30,20 +30,18 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Keeps the points of customers. Every method is safe to repeat with the same idempotency key, and keeps the rules of the
-// barrier.
+// Manages loyalty points. Every method follows the barrier protocol and is safe to retry with the same idempotency
+// key.
 type PointsServiceClient interface {
-	// Takes points from a customer. Refused with `FAILED_PRECONDITION` when there are fewer (`TOO_FEW_POINTS`), with
-	// `NOT_FOUND` when there is no such customer (`NO_CUSTOMER`), with `INVALID_ARGUMENT` when it isn't at least one
-	// (`NO_POINTS`). Asks for the saga to be rolled back when the customer is watched.
-	// A lookup answers what its action answers, so both share one response.
+	// Deducts points. Fails with `FAILED_PRECONDITION` for an insufficient balance (`TOO_FEW_POINTS`), `NOT_FOUND` for
+	// an unknown customer (`NO_CUSTOMER`), and `INVALID_ARGUMENT` unless the count is positive (`NO_POINTS`). Requests a
+	// rollback if the customer is on the watch list.
 	// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
 	Spend(ctx context.Context, in *SpendRequest, opts ...grpc.CallOption) (*SpendResponse, error)
-	// Gives the points of a spend back. A spend that never came is nothing to give back: the call succeeds, and a spend that
-	// comes later with that key is refused.
+	// Refunds a spend. If the action never ran, the call succeeds and blocks the action from running later.
 	GiveBack(ctx context.Context, in *GiveBackRequest, opts ...grpc.CallOption) (*GiveBackResponse, error)
-	// Tells what became of a spend, found by the action's idempotency key alone. `NOT_FOUND`: it did not happen and, unless
-	// it is a retriable step's, never will.
+	// Looks up a spend by the action's idempotency key. `NOT_FOUND` means that it did not happen and, unless the step is
+	// retriable, never will. A lookup shares its action's response type.
 	// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
 	// buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
 	FindSpend(ctx context.Context, in *FindSpendRequest, opts ...grpc.CallOption) (*SpendResponse, error)
@@ -91,20 +89,18 @@ func (c *pointsServiceClient) FindSpend(ctx context.Context, in *FindSpendReques
 // All implementations must embed UnimplementedPointsServiceServer
 // for forward compatibility.
 //
-// Keeps the points of customers. Every method is safe to repeat with the same idempotency key, and keeps the rules of the
-// barrier.
+// Manages loyalty points. Every method follows the barrier protocol and is safe to retry with the same idempotency
+// key.
 type PointsServiceServer interface {
-	// Takes points from a customer. Refused with `FAILED_PRECONDITION` when there are fewer (`TOO_FEW_POINTS`), with
-	// `NOT_FOUND` when there is no such customer (`NO_CUSTOMER`), with `INVALID_ARGUMENT` when it isn't at least one
-	// (`NO_POINTS`). Asks for the saga to be rolled back when the customer is watched.
-	// A lookup answers what its action answers, so both share one response.
+	// Deducts points. Fails with `FAILED_PRECONDITION` for an insufficient balance (`TOO_FEW_POINTS`), `NOT_FOUND` for
+	// an unknown customer (`NO_CUSTOMER`), and `INVALID_ARGUMENT` unless the count is positive (`NO_POINTS`). Requests a
+	// rollback if the customer is on the watch list.
 	// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
 	Spend(context.Context, *SpendRequest) (*SpendResponse, error)
-	// Gives the points of a spend back. A spend that never came is nothing to give back: the call succeeds, and a spend that
-	// comes later with that key is refused.
+	// Refunds a spend. If the action never ran, the call succeeds and blocks the action from running later.
 	GiveBack(context.Context, *GiveBackRequest) (*GiveBackResponse, error)
-	// Tells what became of a spend, found by the action's idempotency key alone. `NOT_FOUND`: it did not happen and, unless
-	// it is a retriable step's, never will.
+	// Looks up a spend by the action's idempotency key. `NOT_FOUND` means that it did not happen and, unless the step is
+	// retriable, never will. A lookup shares its action's response type.
 	// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
 	// buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
 	FindSpend(context.Context, *FindSpendRequest) (*SpendResponse, error)
