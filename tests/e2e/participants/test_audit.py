@@ -192,7 +192,7 @@ def test_records_of_unknown_saga_are_found() -> None:
     """S1."""
     (claim, books), (_, strange) = committed(), committed("saga-9")
     both = replace(books, calls=books.calls + strange.calls, standing=books.standing + strange.standing)
-    assert audit([claim], both) == (Finding("saga-9", "is in the books, but no saga claims it"),)
+    assert audit([claim], both) == (Finding("saga-9", "is in the databases, but no saga claims it"),)
 
 
 def test_missing_stock_is_found() -> None:

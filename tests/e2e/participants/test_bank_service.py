@@ -107,12 +107,12 @@ async def test_a_debit_that_comes_after_its_return_is_refused(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("account", "amount", "code", "why"),
     [
-        ("alice", eur(10_001), Code.FAILED_PRECONDITION, "has less than that"),
+        ("alice", eur(10_001), Code.FAILED_PRECONDITION, "has insufficient funds"),
         ("frozen", eur(1), Code.FAILED_PRECONDITION, "is frozen"),
         ("yen", eur(1), Code.FAILED_PRECONDITION, "is kept in JPY"),
         ("nobody", eur(1), Code.NOT_FOUND, "has no account"),
-        ("alice", eur(0), Code.INVALID_ARGUMENT, "no money to move"),
-        ("alice", eur(-5), Code.INVALID_ARGUMENT, "no money to move"),
+        ("alice", eur(0), Code.INVALID_ARGUMENT, "must be positive"),
+        ("alice", eur(-5), Code.INVALID_ARGUMENT, "must be positive"),
     ],
 )
 async def test_invalid_transfer_is_rejected_without_effect(
@@ -124,7 +124,7 @@ async def test_invalid_transfer_is_rejected_without_effect(
         refused = await refusal(debit)
         assert refused[0] is code
         assert why in refused[1]
-        if why != "has less than that":
+        if why != "has insufficient funds":
             credit = accounts.Credit(CreditRequest(account_id=account, amount=amount), metadata=as_step("credit"))
             assert await refusal(credit) == refused
         found = accounts.FindCredit(FindCreditRequest(), metadata=as_step("credit", direction="lookup"))
@@ -144,6 +144,6 @@ async def test_credit_is_idempotent_and_can_be_looked_up(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("text", ["", "alice", "alice:", "alice:-1", ":5", "alice:5:gone"])
 def test_invalid_account_option_is_explained(text: str) -> None:
-    with pytest.raises(ValueError, match="is no account: write NUMBER:MINOR_UNITS"):
+    with pytest.raises(ValueError, match="invalid account .*: expected NUMBER:MINOR_UNITS"):
         NewAccount.parse(text)
     assert NewAccount.parse("bob:7:closed") == NewAccount("bob", 7, state="closed")

@@ -62,7 +62,7 @@ async def test_key_reuse_with_other_request_fails(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("minor_units", [0, -4_200])
 async def test_negative_amount_is_rejected(tmp_path: Path, minor_units: int) -> None:
-    with in_process_provider(tmp_path) as wire, pytest.raises(CardRefusedError, match="is no amount"):
+    with in_process_provider(tmp_path) as wire, pytest.raises(CardRefusedError, match="must be positive"):
         await authorize(CardClient(wire), "k1", minor_units=minor_units)
     assert states(tmp_path) == []
 

@@ -14,7 +14,7 @@ from amends_coordinator.ledger.factory import dialect_of
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import NewSaga, Started, Write
 from amends_coordinator.settings import Settings
-from benchmarks.participant import Context, Nothing
+from benchmarks.participant import Context, NoOpService
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
 from tests.support.scenarios.external_writers import writes_blocked
 from tests.support.scenarios.sagas import steps
@@ -40,7 +40,7 @@ class CountingLedger(SqlLedger):
         return await super().append(write)
 
 
-class GatedServicer(Nothing):
+class GatedServicer(NoOpService):
     """Can hold calls and then answer them all at once."""
 
     def __init__(self) -> None:
@@ -58,7 +58,7 @@ class GatedServicer(Nothing):
 
 
 @asynccontextmanager
-async def running(data: Path, *, does: Nothing) -> AsyncGenerator[tuple[SagaClient, CountingLedger]]:
+async def running(data: Path, *, does: NoOpService) -> AsyncGenerator[tuple[SagaClient, CountingLedger]]:
     settings = Settings.load(
         ledger_url=f"sqlite:///{data / LEDGER}",
         port=0,
@@ -88,7 +88,7 @@ async def all_decided(ledger: CountingLedger, *, times: int) -> None:
 
 async def test_a_saga_costs_one_transaction_for_each_step_and_one_more(tmp_path: Path) -> None:
     """S1, S11: the outcome of a step and the intent of the next one are written together, and durably."""
-    async with running(tmp_path, does=Nothing()) as (client, ledger):
+    async with running(tmp_path, does=NoOpService()) as (client, ledger):
         assert isinstance(await client.run(SAGA, ScenarioInput()), Committed)
         before = ledger.statistics.commits
         assert isinstance(await client.run(SAGA, ScenarioInput()), Committed)
