@@ -25,7 +25,10 @@ def main() -> int:
     """Generate the code and return the exit code."""
     arguments = [sys.executable, "-m", "grpc_tools.protoc", f"-I{CHECKOUT / 'proto'}", f"-I{CHECKOUT / 'participants'}"]
     for plugin in ("go", "go-grpc"):
-        arguments += [f"--plugin=protoc-gen-{plugin}={plugin_path(f'protoc-gen-{plugin}')}", f"--{plugin}_out={PARTICIPANT}"]
+        arguments += [
+            f"--plugin=protoc-gen-{plugin}={plugin_path(f'protoc-gen-{plugin}')}",
+            f"--{plugin}_out={PARTICIPANT}",
+        ]
         arguments += [f"--{plugin}_opt=M{proto}={package}" for proto, package in PACKAGES.items()]
         arguments += [f"--{plugin}_opt=module={MODULE}"]
     return subprocess.run([*arguments, *PACKAGES], check=False, stdin=subprocess.DEVNULL).returncode

@@ -16,7 +16,9 @@ from tests.support.waiting import eventually_blocking
 def test_early_exit_is_reported_with_code_and_output(tmp_path: Path) -> None:
     child = start_child("broken", ["shop.process", "nonsense"], log=tmp_path / "broken.log", environment=os.environ)
     eventually_blocking(lambda: child.process.poll() is not None, what="the process ends by itself", bound_s=30)
-    with pytest.raises(DemoFailedError, match=r"broken exited unexpectedly with code 2(.|\n)*invalid choice: 'nonsense'"):
+    with pytest.raises(
+        DemoFailedError, match=r"broken exited unexpectedly with code 2(.|\n)*invalid choice: 'nonsense'"
+    ):
         child.check()
     assert stop_children([child]) == ()
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import gzip
 import threading
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -16,68 +14,34 @@ from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import (
     ExportMetricsServiceRequest,
     ExportMetricsServiceResponse,
 )
-from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2_grpc import (
-    MetricsServiceServicer,
-)
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
     ExportTraceServiceRequest,
     ExportTraceServiceResponse,
 )
-from opentelemetry.proto.collector.trace.v1.trace_service_pb2_grpc import (
-    TraceServiceServicer,
-)
 
+from shop.demo.otlp import Span, SpanCollector, attributes_of, serve
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Mapping
+    from collections.abc import AsyncGenerator, Callable
 
-    from opentelemetry.proto.common.v1.common_pb2 import KeyValue
     from opentelemetry.proto.metrics.v1.metrics_pb2 import Metric
-    from opentelemetry.proto.trace.v1.trace_pb2 import Span as OtlpSpan
 
     Context = grpc.aio.ServicerContext[Any, Any]
 
 
-SERVICES = "opentelemetry.proto.collector"
-"""Its generated code has no types: what isn't a class is imported by name."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Span:
-    service: str
-    name: str
-    trace_id: str
-    span_id: str
-    parent_id: str
-    kind: int
-    is_error: bool
-    start_ns: int
-    end_ns: int
-    attributes: Mapping[str, str | int | bool]
-    events: tuple[str, ...]
-    trace_state: str
-
-    def __getitem__(self, attribute: str) -> str | int | bool:
-        return self.attributes[attribute]
-
-
 @dataclass(slots=True)
-class Receiver(TraceServiceServicer, MetricsServiceServicer):
+class Receiver(SpanCollector):
     """Collects spans, without duplicates, and the latest value of each metric series."""
 
-    address: str = ""
-    spans: list[Span] = field(default_factory=list[Span])
     series: dict[tuple[str, frozenset[tuple[str, str]]], float] = field(
         default_factory=dict[tuple[str, frozenset[tuple[str, str]]], float]
     )
     metric_exports: int = 0
-    conflicts: list[tuple[OtlpSpan, OtlpSpan]] = field(default_factory=list)
-    _known: dict[tuple[bytes, bytes], OtlpSpan] = field(default_factory=dict)
 
     async def Export(self, request: Any, context: Context) -> Any:
         if isinstance(request, ExportTraceServiceRequest):
-            self._take_spans(request)
+            self.add_spans(request)
             return ExportTraceServiceResponse()
         self._take_metrics(request)
         return ExportMetricsServiceResponse()
@@ -106,17 +70,6 @@ class Receiver(TraceServiceServicer, MetricsServiceServicer):
         ids = {span.trace_id for span in self.spans if span.attributes.get("amends.saga.id") == saga_id}
         return [span for span in self.spans if span.trace_id in ids]
 
-    def _take_spans(self, request: ExportTraceServiceRequest) -> None:
-        for of_resource in request.resource_spans:
-            service = str(_attributes(of_resource.resource.attributes).get("service.name", ""))
-            for of_scope in of_resource.scope_spans:
-                for span in of_scope.spans:
-                    first = self._known.setdefault((span.trace_id, span.span_id), span)
-                    if first is span:
-                        self.spans.append(_span(service, span))
-                    elif first != span:
-                        self.conflicts.append((first, span))
-
     def _take_metrics(self, request: ExportMetricsServiceRequest) -> None:
         self.metric_exports += 1
         for of_resource in request.resource_metrics:
@@ -129,7 +82,7 @@ class Receiver(TraceServiceServicer, MetricsServiceServicer):
         for numbers in (metric.sum.data_points, metric.gauge.data_points):
             points += ((point, point.as_int if point.HasField("as_int") else point.as_double) for point in numbers)
         for point, value in points:
-            labels = {key: str(text) for key, text in _attributes(point.attributes).items()}
+            labels = {key: str(text) for key, text in attributes_of(point.attributes).items()}
             self.series[metric.name, frozenset(labels.items())] = value
 
 
@@ -137,16 +90,8 @@ class Receiver(TraceServiceServicer, MetricsServiceServicer):
 async def receiver() -> AsyncGenerator[Receiver]:
     """Run a receiver. On exit, fail if one span id arrived with different contents."""
     sink = Receiver()
-    server = grpc.aio.server()
-    for kind in ("Trace", "Metrics"):
-        module: Any = import_module(f"{SERVICES}.{kind.lower()}.v1.{kind.lower()}_service_pb2_grpc")
-        getattr(module, f"add_{kind}ServiceServicer_to_server")(sink, server)
-    sink.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-    await server.start()
-    try:
+    async with serve(sink, ("Trace", "Metrics")):
         yield sink
-    finally:
-        await asyncio.shield(server.stop(1))
     assert not sink.conflicts, f"a span id was exported with different content: {sink.conflicts[0]}"
 
 
@@ -161,7 +106,7 @@ def http_endpoint(sink: Receiver):
             body = self.rfile.read(int(self.headers["content-length"]))
             body = gzip.decompress(body) if self.headers["content-encoding"] == "gzip" else body
             if self.path.endswith("traces"):
-                sink._take_spans(ExportTraceServiceRequest.FromString(body))
+                sink.add_spans(ExportTraceServiceRequest.FromString(body))
             else:
                 sink._take_metrics(ExportMetricsServiceRequest.FromString(body))
             self.send_response_only(200)
@@ -173,28 +118,3 @@ def http_endpoint(sink: Receiver):
             yield f"http://127.0.0.1:{server.server_port}", requests
         finally:
             server.shutdown()
-
-
-def _span(service: str, span: OtlpSpan) -> Span:
-    return Span(
-        service=service,
-        name=span.name,
-        trace_id=span.trace_id.hex(),
-        span_id=span.span_id.hex(),
-        parent_id=span.parent_span_id.hex(),
-        kind=span.kind,
-        is_error=span.status.code == span.status.STATUS_CODE_ERROR,
-        start_ns=span.start_time_unix_nano,
-        end_ns=span.end_time_unix_nano,
-        attributes=_attributes(span.attributes),
-        events=tuple(event.name for event in span.events),
-        trace_state=span.trace_state,
-    )
-
-
-def _attributes(pairs: Any) -> dict[str, str | int | bool]:
-    found: dict[str, str | int | bool] = {}
-    pair: KeyValue
-    for pair in pairs:
-        found[pair.key] = getattr(pair.value, pair.value.WhichOneof("value") or "string_value")
-    return found

@@ -1,5 +1,6 @@
-"""`make trace-demo`: prints the traces of a committed order, a compensated order and one that survives a crash. The
-received spans are checked against the attempts in the ledger.
+"""`make trace-demo`: prints the traces of a committed order, a compensated order and one that survives a crash.
+
+The received spans are checked against the attempts in the ledger.
 """
 
 from __future__ import annotations
@@ -15,11 +16,10 @@ from rich.tree import Tree
 from amends import SagaClient
 from amends.cli.render import show
 from amends.v1 import saga_pb2
+from shop.demo.otlp import SpanCollector, serve
 from shop.demo.play import play
 from shop.demo.stage import fresh_stage
 from shop.demo.stories import HOLDS, STORIES
-from tests.support.telemetry.receiver import Receiver, receiver
-from tests.support.waiting import pause
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from amends.v1.saga_pb2 import Saga
-    from tests.support.telemetry.receiver import Span
+    from shop.demo.otlp import Span
 
-PLAYED = (STORIES[0], STORIES[1], STORIES[3])
+ORDERS = (STORIES[0], STORIES[1], STORIES[3])
 ARRIVAL_BOUND_S = 20.0
 CLIENT_KIND = 3
 DIRECTIONS = {
@@ -41,6 +41,8 @@ DIRECTIONS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trace:
+    """The received, missing and parentless spans of one saga."""
+
     saga_id: str
     spans: Sequence[Span]
     missing: Sequence[str]
@@ -48,10 +50,11 @@ class Trace:
 
     @property
     def trace_ids(self) -> set[str]:
+        """The distinct trace IDs. A saga must have exactly one."""
         return {span.trace_id for span in self.spans}
 
 
-def trace_of(saga: Saga, sink: Receiver) -> Trace:
+def trace_of(saga: Saga, sink: SpanCollector) -> Trace:
     """Compare a saga's received spans with its ledger rows."""
     about = [span for span in sink.spans if span.attributes.get("amends.saga.id") == saga.saga_id]
     known = {span.span_id for span in about}
@@ -71,7 +74,7 @@ def _attempt(span: Span) -> str:
     return f"{span['amends.step']}/{span['amends.direction']}#{span['amends.attempt']}"
 
 
-async def arrived(saga: Saga, sink: Receiver) -> Trace:
+async def arrived(saga: Saga, sink: SpanCollector) -> Trace:
     """Wait until a saga's trace is complete or the timeout expires."""
     end_s = asyncio.get_running_loop().time() + ARRIVAL_BOUND_S
     while True:
@@ -79,10 +82,10 @@ async def arrived(saga: Saga, sink: Receiver) -> Trace:
         whole = not trace.missing and not trace.orphans
         if whole or asyncio.get_running_loop().time() > end_s:
             return trace
-        await pause()
+        await asyncio.sleep(0.05)
 
 
-def as_tree(trace: Trace) -> Tree:
+def _as_tree(trace: Trace) -> Tree:
     tree = Tree(f"[bold]trace {' '.join(sorted(trace.trace_ids))}[/] of {trace.saga_id}")
     _add_children(tree, [span for span in trace.spans if span.name.startswith("saga ")], trace.spans)
     return tree
@@ -105,19 +108,20 @@ def _line(span: Span) -> str:
     return f"{'  '.join(what)}  {took_ms:.1f} ms"
 
 
-async def run(console: Console) -> int:
-    async with receiver() as sink:
+async def _run(console: Console) -> int:
+    async with serve(SpanCollector()) as sink:
         os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"] = f"http://{sink.address}"
+        os.environ["OTEL_METRICS_EXPORTER"] = "none"
         async with fresh_stage() as stage:
             with console.status("starting the coordinator and five services"):
                 await stage.start(HOLDS)
             async with SagaClient(stage.address) as client:
-                sagas = [await play(stage, client, story, console) for story in PLAYED]
+                sagas = [await play(stage, client, story, console) for story in ORDERS]
             with console.status("waiting for the spans"):
                 traces = [await arrived(saga, sink) for saga in sagas]
     for trace in traces:
         console.print()
-        console.print(as_tree(trace))
+        console.print(_as_tree(trace))
         for name in trace.missing:
             console.print(f"[bold red]missing:[/] {name}")
         for span in trace.orphans:
@@ -134,4 +138,4 @@ def _summary(sagas: Sequence[Saga], traces: Sequence[Trace]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(asyncio.run(run(show.console())))
+    sys.exit(asyncio.run(_run(show.console())))
