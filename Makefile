@@ -108,7 +108,7 @@ nats-server: .tools/bin/nats-server ## Build the NATS server that the outbox's t
 
 .PHONY: trace-demo
 trace-demo: $(VENV)/.ready ## Show the traces of a committed, a compensated and a recovered order
-	@$(RUN)/python -m tests.integration.telemetry.demo $(ARGS)
+	@$(RUN)/python -m shop.demo.traces $(ARGS)
 
 .PHONY: explore
 explore: $(VENV)/.ready ## Model-check the core on every scenario (slow)

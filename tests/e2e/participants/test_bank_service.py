@@ -144,6 +144,6 @@ async def test_credit_is_idempotent_and_can_be_looked_up(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("text", ["", "alice", "alice:", "alice:-1", ":5", "alice:5:gone"])
 def test_invalid_account_option_is_explained(text: str) -> None:
-    with pytest.raises(ValueError, match="invalid account .*: expected NUMBER:MINOR_UNITS"):
+    with pytest.raises(ValueError, match=r"invalid account .*: expected NUMBER:MINOR_UNITS"):
         NewAccount.parse(text)
     assert NewAccount.parse("bob:7:closed") == NewAccount("bob", 7, state="closed")
