@@ -41,15 +41,26 @@ def check_target(target: object) -> None:
     """Reject a malformed address. gRPC would default to port 443 or keep trying to resolve it.
 
     Raises:
-        InvalidAddressError: The target is not HOST:PORT and has no gRPC resolver scheme.
+        InvalidAddressError: An address is not HOST:PORT and has no gRPC resolver scheme.
     """
-    if isinstance(target, str) and target.isprintable():
-        match = HOST_AND_PORT.fullmatch(target)
-        if target.startswith(_GRPC_SCHEMES) or (match and 0 < int(match["port"]) < 65_536):
-            return
+    if isinstance(target, str) and target.isprintable() and all(map(_is_address, split_target(target))):
+        return
+    hint = " Join several addresses with commas." if isinstance(target, (list, tuple)) else ""
     raise InvalidAddressError(
-        f"Invalid coordinator address {target!r}: expected HOST:PORT, such as localhost:7070 or [::1]:7070."
+        f"Invalid coordinator address {target!r}: expected HOST:PORT, such as localhost:7070 or [::1]:7070.{hint}"
     )
+
+
+def split_target(target: str) -> list[str]:
+    """Split a comma-separated list of addresses. gRPC splits its own `ipv4:` and `ipv6:` lists."""
+    if "," not in target or target.startswith(("ipv4:", "ipv6:", *_LOCAL_SCHEMES)):
+        return [target]
+    return [address.strip() for address in target.split(",")]
+
+
+def _is_address(address: str) -> bool:
+    match = HOST_AND_PORT.fullmatch(address)
+    return address.startswith(_GRPC_SCHEMES) or bool(match and 0 < int(match["port"]) < 65_536)
 
 
 def open_channel(
@@ -58,7 +69,7 @@ def open_channel(
     """Open a channel on the running event loop. A loopback target bypasses `http_proxy` and related variables.
 
     Args:
-        target: An address that `check_target` accepts.
+        target: One address from `split_target`. `FailoverChannel` takes a whole list.
         credentials: None means plaintext.
         options: Channel options that override the defaults.
     """
@@ -71,7 +82,7 @@ def open_channel(
 
 def is_local(target: str) -> bool:
     """Return whether a target names only this machine, without resolving it."""
-    addresses = re.sub(r"^(dns|ipv4|ipv6):(//[^/]*)?/?", "", target).split(",")
+    addresses = re.sub(r"^(dns|ipv4|ipv6):(//[^/]*)?/?", "", target).replace(" ", "").split(",")
     return target.startswith(_LOCAL_SCHEMES) or all(map(_is_loopback, addresses))
 
 

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     import grpc
 
-    from amends.results import Committed, Compensated, CompensationFailed
+    from amends.results import Committed, Compensated, CompensationFailed, SagaFailure
 
 
 class AmendsError(Exception):
@@ -116,6 +116,26 @@ class PastPointOfNoReturnError(CoordinatorError):
     """The saga can no longer be aborted. Wait for it to commit, then reverse it with another saga if needed."""
 
 
+class SagaNotRunningError(CoordinatorError):
+    """A client-driven saga accepts no more steps. Let this error leave the saga's block, which reports the outcome."""
+
+
+class DriverReplacedError(CoordinatorError):
+    """Another client resumed the saga and now decides its outcome. Stop working on it."""
+
+
+class StepNameInUseError(CoordinatorError):
+    """The step name was used with a different method or request. In a loop, number the names."""
+
+
+class StepsOpenError(CoordinatorError):
+    """The saga cannot commit while a step has no outcome. Await every call and effect first."""
+
+
+class TooManyStepsError(CoordinatorError):
+    """The saga has reached its step limit. Split the work into several sagas."""
+
+
 class CoordinatorUnavailableError(CoordinatorError):
     """The coordinator is unreachable or temporarily unable to serve. It is safe to retry.
 
@@ -153,8 +173,24 @@ class WaitTimeoutError(AmendsError, TimeoutError):
     """The wait timed out, and the saga keeps running. Wait again with `client.handle(saga, saga_id).wait()`."""
 
 
+class StepRejected(AmendsError):
+    """A step of a client-driven saga was rejected and had no effect. Catch this to continue with other steps.
+
+    Attributes:
+        step: The step's name.
+        reason: The participant's reason code, such as "CARD_DECLINED".
+        status_code: The name of the participant's gRPC status code, if any.
+        message: The participant's message.
+    """
+
+    def __init__(self, failure: SagaFailure) -> None:
+        super().__init__(failure)
+        self.step, self.reason = failure.step, failure.reason
+        self.status_code, self.message = failure.status_code, failure.message
+
+
 class SagaCompensated(AmendsError):
-    """Raised by `SagaHandle.result` after a rollback. `end.reason` gives the cause. To try again, use a new id."""
+    """The saga was rolled back. `end.reason` gives the cause. To try again, use a new id."""
 
     def __init__(self, end: Compensated) -> None:
         super().__init__(f"saga {end.saga_id!r} was rolled back: {end.failure}")
@@ -162,7 +198,7 @@ class SagaCompensated(AmendsError):
 
 
 class SagaCompensationFailed(AmendsError):
-    """Raised by `SagaHandle.result` when a rollback needs an operator.
+    """The saga's rollback needs an operator.
 
     Do not start the saga again. Once an operator resolves `end.dead_letters`, `wait` returns the final outcome.
     """

@@ -164,7 +164,7 @@ async def wait_for_outcome(
             call = transport.call_once(transport.sagas.WaitSaga, request, doing=doing, timeout_s=wait_s + POLL_MARGIN_S)
             saga, outage = (await call).saga, None
         except errors.CoordinatorUnavailableError as error:
-            outage = outage or Outage(transport.notices)
+            outage = outage or Outage(transport.notices, transport.spare_count)
             if await outage.back_off(error, deadline_s=deadline_s):
                 continue
             raise errors.WaitTimeoutError(
@@ -197,6 +197,6 @@ async def watch_saga(transport: Transport, saga_id: str) -> AsyncGenerator[saga_
                         yield response.saga
             return
         except errors.CoordinatorUnavailableError as error:
-            outage = outage or Outage(transport.notices)
+            outage = outage or Outage(transport.notices, transport.spare_count)
             if not await outage.back_off(error, limit_s=limit_s):
                 raise

@@ -21,6 +21,7 @@ from amends import errors
 from amends._channel import Backoff, ChannelOptions, open_channel
 from amends._client.notices import Notices
 from amends._client.starts import DETAILS, StartBatcher, allows_batching
+from amends._failover import FailoverChannel
 from amends.errors import CoordinatorError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse
@@ -32,6 +33,7 @@ Detail = TypeVar("Detail", ErrorInfo, BadRequest, RetryInfo)
 
 PROBE_WAIT_S = 0.1
 """The server-side wait of a retried long poll. It is short so that a response arrives before any proxy times out."""
+_NODE_FAILURES = ("NO_COORDINATOR", "NO_ANSWER", "STOPPING", "LEDGER_UNAVAILABLE")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +48,8 @@ class Timeouts:
 class Outage:
     """The retry state of one operation, from its first failure to its next success."""
 
-    def __init__(self, notices: Notices) -> None:
+    def __init__(self, notices: Notices, spare_count: int = 0) -> None:
+        self._spare_count = spare_count
         self._notices, self._backoff, self._failures = notices, Backoff(), 0
         self._loop = asyncio.get_running_loop()
         self._started_s = self._loop.time()
@@ -55,6 +58,9 @@ class Outage:
         self, error: CoordinatorUnavailableError, *, limit_s: float = math.inf, deadline_s: float = math.inf
     ) -> bool:
         """Sleep before the next attempt. Return False if the outage has lasted `limit_s` or the deadline has passed."""
+        if self._spare_count and error.reason in _NODE_FAILURES and self._loop.time() < deadline_s:
+            self._spare_count -= 1  # each other node gets one attempt, without delay and whatever the limit
+            return True
         left_s = min(self._started_s + limit_s, deadline_s) - self._loop.time()
         if left_s <= 0:
             return False
@@ -66,7 +72,7 @@ class Outage:
 
 
 class Transport:
-    """One connection to a coordinator.
+    """A connection to a coordinator that fails over between its nodes.
 
     Every method raises `CoordinatorError` or `ClientClosedError` instead of a gRPC error. The `doing` argument prefixes
     the error message, as in "starting saga 'order-1042'".
@@ -84,7 +90,11 @@ class Transport:
         """Open a channel to `target`, or take ownership of `channel`."""
         overrides = dict(options)
         self.target, self.timeouts = target, timeouts
-        self.channel = channel or open_channel(target, credentials, overrides.items())
+        self.failover = FailoverChannel(
+            target, lambda address, extra: open_channel(address, credentials, [*extra, *overrides.items()])
+        )
+        self.channel = channel or self.failover.for_stubs()
+        self.spare_count = 0 if channel else self.failover.spare_count
         self.sagas = SagaServiceStub(self.channel)
         self.batcher = StartBatcher(self.channel, enabled=channel is None and allows_batching(overrides))
         self.notices = Notices(partial(self.get, deadline_s=-math.inf))
@@ -110,10 +120,14 @@ class Transport:
         *,
         doing: str = "",
         timeout_s: float | None = None,
+        trace: Mapping[str, str] | None = None,
     ) -> Response:
         """Make one attempt of a unary call."""
         timeout_s = timeout_s or self.timeouts.call_s
-        return await self._attempt(lambda: rpc(request, timeout=timeout_s, metadata=self._metadata), doing)
+        if self._closed:
+            raise _closed_error(doing)
+        metadata = (*self._metadata, *trace.items()) if trace else self._metadata
+        return await self._attempt(lambda: rpc(request, timeout=timeout_s, metadata=metadata), doing)
 
     async def call(
         self,
@@ -129,7 +143,7 @@ class Transport:
             try:
                 return await self.call_once(rpc, request, doing=doing)
             except CoordinatorUnavailableError as error:
-                outage = outage or Outage(self.notices)
+                outage = outage or Outage(self.notices, self.spare_count)
                 if not await outage.back_off(error, limit_s=self._retry_limit_s(error), deadline_s=deadline_s):
                     raise
 
@@ -172,7 +186,7 @@ class Transport:
             try:
                 return await self._attempt(unary if outage else batched, doing)
             except CoordinatorUnavailableError as error:
-                outage = outage or Outage(self.notices)
+                outage = outage or Outage(self.notices, self.spare_count)
                 maybe_started |= error.reason != "NO_COORDINATOR"
                 limit_s = math.inf if waits and maybe_started else self._retry_limit_s(error)
                 if not await outage.back_off(error, limit_s=limit_s, deadline_s=deadline_s):
@@ -201,19 +215,32 @@ class Transport:
     def _retry_limit_s(self, error: CoordinatorUnavailableError) -> float:
         return 0.0 if error.status_code is StatusCode.DEADLINE_EXCEEDED else self.timeouts.unavailable_s
 
+    def _is_node_failure(self, error: grpc.aio.AioRpcError) -> bool:
+        reason = _translate(error, self.target, "").reason
+        if reason == "NO_ANSWER":  # behind a single address, an interrupted call is usually a proxy's idle timeout
+            return error.code() is StatusCode.DEADLINE_EXCEEDED or "," in self.target
+        return reason in _NODE_FAILURES
+
     async def _attempt(self, send: Callable[[], Awaitable[Response]], doing: str) -> Response:
         task = asyncio.current_task()
         assert task is not None
-        cancellations = task.cancelling()
+        cancellations, generation = task.cancelling(), self.failover.generation
         try:
             response = await send()
         except grpc.aio.AioRpcError as error:
+            error.__traceback__ = None  # it would keep the gRPC call alive, which makes a fork unsafe
+            if self.spare_count and self._is_node_failure(error):
+                await self.failover.fail_over(generation)
             # Keep the new error out of local variables: a reference cycle would keep the request in memory.
             raise _translate(error, self.target, self._error_prefix(doing)) from error
         except (grpc.aio.UsageError, asyncio.CancelledError) as error:
-            if not self._closed:
+            error.__traceback__ = None
+            if self._closed:
+                raise _closed_error(doing) from error  # gRPC cancels the calls of a closed channel
+            if not self.failover.generation:
                 raise
-            raise _closed_error(doing) from error  # gRPC cancels the calls of a closed channel
+            message = f"{self._error_prefix(doing)}the call to {self.target} was interrupted by a reconnect"
+            raise CoordinatorUnavailableError(message, reason="NO_ANSWER", status_code=StatusCode.CANCELLED) from error
         finally:
             # gRPC swallows a cancellation that arrives just as the call ends.
             if task.cancelling() > cancellations:
@@ -234,6 +261,11 @@ _ERROR_TYPES: dict[str, type[CoordinatorError]] = {
     "DEFINITION_NOT_FOUND": errors.DefinitionNotFoundError,
     "SAGA_ID_IN_USE": errors.SagaIdInUseError,
     "PAST_POINT_OF_NO_RETURN": errors.PastPointOfNoReturnError,
+    "SAGA_NOT_RUNNING": errors.SagaNotRunningError,
+    "DRIVER_REPLACED": errors.DriverReplacedError,
+    "STEP_NAME_IN_USE": errors.StepNameInUseError,
+    "STEPS_OPEN": errors.StepsOpenError,
+    "TOO_MANY_STEPS": errors.TooManyStepsError,
     "LEDGER_UNAVAILABLE": CoordinatorUnavailableError,
     "STOPPING": CoordinatorUnavailableError,
     "NO_COORDINATOR": CoordinatorUnavailableError,

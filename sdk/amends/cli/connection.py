@@ -25,7 +25,10 @@ CALL_TIMEOUT_S = 10.0
 MAX_PAGE_SIZE = 1_000
 DEFAULT_COORDINATOR = "localhost:7070"
 Coordinator = Annotated[
-    str, typer.Option(envvar="AMENDS_COORDINATOR", metavar="HOST:PORT", help="Address of the coordinator.")
+    str,
+    typer.Option(
+        envvar="AMENDS_COORDINATOR", metavar="HOST:PORT", help="Address of the coordinator, or a comma-separated list."
+    ),
 ]
 
 SET_ADDRESS = "Set the address with --coordinator or AMENDS_COORDINATOR."
@@ -100,10 +103,17 @@ def call(
     *,
     timeout_s: float | None = None,
 ) -> Response:
-    """Connect, make one call, and return its response."""
+    """Connect, make one call at a node that is available, and return its response."""
 
     async def send() -> Response:
         async with connect(address) as api:
+            for _ in range(api.spare_count):
+                try:
+                    return await api.call_once(rpc(api), request, timeout_s=timeout_s)
+                except CoordinatorError as error:
+                    # Not NO_ANSWER: the operator should see that the command may have taken effect.
+                    if error.reason not in ("NO_COORDINATOR", "STOPPING", "LEDGER_UNAVAILABLE"):
+                        raise
             return await api.call_once(rpc(api), request, timeout_s=timeout_s)
 
     return asyncio.run(send())

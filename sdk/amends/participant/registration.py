@@ -22,6 +22,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import ServiceDescriptor
 
 from amends._channel import Backoff, open_channel
+from amends._failover import FailoverChannel
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.services import files_of, read_servicer
 from amends.participant._wire import error_reason
@@ -52,7 +53,7 @@ class Announcer:
 
     Args:
         name: The participant's name, `[a-z][a-z0-9_-]{0,63}`. Processes that share a name are its instances.
-        coordinator: The coordinator's gRPC target, such as "localhost:7070". It need not be running yet.
+        coordinator: The coordinator's address or addresses, as for `SagaClient`. It need not be running yet.
         address: The HOST:PORT at which the coordinator reaches this process.
         servicers: Instances of subclasses of generated `...Servicer` classes.
         services: Full names ("package.Service") of services that have no such servicer.
@@ -214,16 +215,12 @@ class Registration:
         self._failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._request, self._coordinator = request, coordinator
         self._name = f"participant {request.name} at {request.instance.address}"
-        self._channel = open_channel(coordinator)
-        self._registry = RegistryServiceStub(self._channel)
+        self._channel = FailoverChannel(coordinator, lambda address, options: open_channel(address, None, options))
+        self._registry = RegistryServiceStub(self._channel.for_stubs())
         self._disconnected = asyncio.Event()
         self._last_code: grpc.StatusCode | None = None
-        self._tasks = (
-            asyncio.create_task(self._keep_registered(), name=f"amends-{request.name}-announce"),
-            asyncio.create_task(self._watch_connection(), name=f"amends-{request.name}-watch"),
-        )
-        for task in self._tasks:
-            task.add_done_callback(self._on_task_done)
+        self._renewer = self._spawn(self._keep_registered(), "announce")
+        self._watcher = self._spawn(self._watch_connection(), "watch")
 
     async def wait_for(self, event: asyncio.Event) -> None:
         """Wait for `event`. If the registration fails permanently, raise its error instead."""
@@ -237,9 +234,9 @@ class Registration:
 
     async def stop_renewing(self) -> None:
         """Stop the tasks. The instance stays registered until `deregister` or the end of its lease."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._renewer.cancel()
+        self._watcher.cancel()
+        await asyncio.gather(self._renewer, self._watcher, return_exceptions=True)
 
     async def deregister(self) -> None:
         """Try once to remove the instance, then close the channel."""
@@ -262,6 +259,7 @@ class Registration:
                 response = await self._registry.RegisterParticipant(self._request, timeout=CALL_TIMEOUT_S)
             except grpc.aio.AioRpcError as error:
                 self._on_error(error)
+                await self._fail_over()
                 await asyncio.sleep(backoff.next_s())
                 continue
             self._on_accepted()
@@ -271,6 +269,17 @@ class Registration:
                 async with asyncio.timeout(max(lease_s / 3, MIN_RENEWAL_S)):
                     await asyncio.sleep(RECONNECT_RENEWAL_S)
                     await self._disconnected.wait()
+
+    async def _fail_over(self) -> None:
+        if self._channel.spare_count:
+            self._watcher.cancel()
+            await self._channel.fail_over(self._channel.generation)
+            self._watcher = self._spawn(self._watch_connection(), "watch")
+
+    def _spawn(self, work: Coroutine[Any, Any, None], job: str) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name=f"amends-{self._request.name}-{job}")
+        task.add_done_callback(self._on_task_done)
+        return task
 
     def _on_accepted(self) -> None:
         if self._last_code is not grpc.StatusCode.OK:
@@ -290,10 +299,11 @@ class Registration:
 
     async def _watch_connection(self) -> None:
         """Trigger an early renewal when the connection drops, since the coordinator may have restarted."""
-        state = self._channel.get_state(try_to_connect=True)
+        channel = self._channel.current()
+        state = channel.get_state(try_to_connect=True)
         while state is not grpc.ChannelConnectivity.SHUTDOWN:
-            await self._channel.wait_for_state_change(state)
-            before, state = state, self._channel.get_state(try_to_connect=True)
+            await channel.wait_for_state_change(state)
+            before, state = state, channel.get_state(try_to_connect=True)
             if before is grpc.ChannelConnectivity.READY:
                 self._disconnected.set()
 

@@ -1,0 +1,128 @@
+"""Clients, the CLI and participants move to another node when theirs dies, drains or freezes."""
+
+import asyncio
+from contextlib import AsyncExitStack, aclosing
+from datetime import timedelta
+
+import grpc
+import pytest
+
+from amends import Announcer, CoordinatorUnavailableError, InvalidAddressError, SagaClient, _failover
+from amends.cli import connection
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import GetSagaRequest
+from tests.support.client.coordinator import FakeCoordinator, Refusal, error_info, serving
+from tests.support.client.travel import whole_saga
+from tests.support.participant.registry import Registry, serving_registry
+from tests.support.processes import free_port
+from tests.support.waiting import eventually
+from typed.v1.typed_pb2 import PlanTrip
+
+
+class Node(FakeCoordinator):
+    """A node behind a TCP relay that can stop forwarding, as a frozen process stops reading."""
+
+    def __init__(self):
+        super().__init__()
+        self.sagas["trip"] = Saga(saga_id="trip", state=Saga.STATE_RUNNING, write_count=1)
+        self.frozen, self.stack, self.relays = False, AsyncExitStack(), []
+
+    async def __aenter__(self):
+        self.backend = await self.stack.enter_async_context(serving(self))
+        self.listener = await asyncio.start_server(self.relay, "127.0.0.1", 0)
+        self.address = f"127.0.0.1:{self.listener.sockets[0].getsockname()[1]}"
+        return self
+
+    async def __aexit__(self, *_):
+        self.listener.close()
+        await self.stack.aclose()
+        await asyncio.gather(*self.relays, return_exceptions=True)
+
+    async def relay(self, reader, writer):
+        self.relays.append(asyncio.current_task())
+        try:
+            responses, requests = await asyncio.open_connection(*self.backend.split(":"))
+            await asyncio.gather(self.copy(reader, requests), self.copy(responses, writer), return_exceptions=True)
+        finally:
+            writer.close()
+
+    async def copy(self, reader, writer):
+        try:
+            while data := await reader.read(65_536):
+                if not self.frozen:
+                    writer.write(data)
+        finally:
+            writer.close()
+
+    async def fail(self, how):
+        if how == "dead":
+            await self.__aexit__()
+        elif how == "frozen":
+            self.frozen = True
+        else:
+            self.refusals.extend([Refusal(grpc.StatusCode.UNAVAILABLE, details=[error_info(how)])] * 1_000)
+
+
+@pytest.fixture
+def in_order(monkeypatch):
+    monkeypatch.setattr(_failover.random, "shuffle", lambda _: None)
+
+
+# An ipv4: target resolves to several addresses, as a DNS name does.
+@pytest.mark.parametrize("form", ["{}, {}", pytest.param("ipv4:{},{}", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("how", ["dead", "STOPPING", "LEDGER_UNAVAILABLE", "frozen"])
+async def test_calls_and_watches_move_to_a_healthy_node(form, how):
+    timeouts = {"call_timeout": timedelta(seconds=1.5), "unavailable_timeout": timedelta(seconds=60)}
+    async with (
+        Node() as a,
+        Node() as b,
+        SagaClient(form.format(a.address, b.address), **timeouts) as client,
+        aclosing(client.watch("trip")) as watch,
+    ):
+        await anext(watch)
+        used, spare = (a, b) if a.received else (b, a)
+        await spare.end(Saga(saga_id="trip", state=Saga.STATE_COMMITTED, write_count=2))
+        await used.fail(how)
+        await asyncio.gather(*(client.start(whole_saga(), PlanTrip(), saga_id=f"s{n}") for n in range(5)))
+        assert len(spare.sagas) == 6
+        assert (await anext(watch)).state == Saga.STATE_COMMITTED
+
+
+async def test_total_outage_opens_few_connections():
+    async with Node() as a, Node() as b:
+        await a.fail("STOPPING")
+        await b.fail("STOPPING")
+        async with SagaClient(f"{a.address},{b.address}", unavailable_timeout=timedelta(seconds=0.3)) as client:
+            errors = await asyncio.gather(*(client.get("trip") for _ in range(30)), return_exceptions=True)
+        assert {type(error) for error in errors} == {CoordinatorUnavailableError}
+        assert 2 <= len(a.relays + b.relays) < 10
+
+
+async def test_cli_tries_every_address(in_order):
+    async with Node() as draining, Node() as healthy:
+        await draining.fail("STOPPING")
+        target = f"127.0.0.1:{free_port()},{draining.address},{healthy.address}"
+        async with connection.connect(target) as api:
+            await api.get("trip")
+        await asyncio.to_thread(connection.call, target, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id="trip"))
+        assert draining.methods() == healthy.methods() == ["GetSaga", "GetSaga"]
+
+
+async def test_participant_registers_at_another_node(in_order):
+    draining, dying, healthy = Registry(), Registry(lease=timedelta(hours=1)), Registry()
+    draining.refusal = (grpc.StatusCode.UNAVAILABLE, "stopping", "STOPPING")
+    async with serving_registry(draining) as first, AsyncExitStack() as stack, serving_registry(healthy) as third:
+        second = await stack.enter_async_context(serving_registry(dying))
+        target = ",".join(f"127.0.0.1:{port}" for port in (first, second, third))
+        services = ["typed.v1.TravelService"]
+        async with Announcer("travel", coordinator=target, address="127.0.0.1:1", services=services) as announcer:
+            await announcer.announced()
+            await stack.aclose()
+            await eventually(lambda: not healthy.registered.empty(), what="the third node has the registration")
+        assert (await healthy.next_deregistered()).name == "travel"
+
+
+@pytest.mark.parametrize("target", ["a:1,", "a:1,b", ",", ["a:1", "b:1"]])
+def test_malformed_list_is_rejected(target):
+    with pytest.raises(InvalidAddressError):
+        SagaClient(target)
