@@ -1,6 +1,6 @@
 """Wires, starts and stops one incarnation of a coordinator.
 
-Start: bind the port, open the ledger (which fences older incarnations), load the registry, serve requests. Stop: report
+Start: bind the port, open the ledger (which joins the cluster), load the registry, serve requests. Stop: report
 NOT_SERVING, refuse new requests, finish requests and participant calls within the grace period, close the ledger.
 """
 
@@ -18,6 +18,7 @@ from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.calls.unary import UnaryParticipants
 from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.definitions.catalog import Catalog
+from amends_coordinator.engine.cluster.clock import LedgerClock
 from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
@@ -60,7 +61,7 @@ class Coordinator:
         on_event: EventCallback | None = None,
         exports: Exports | None = None,
     ) -> None:
-        ids, clock = SystemIds(), SystemClock()
+        ids, clock = SystemIds(), LedgerClock(SystemClock())
         # The ledger stores node ids of at most 64 characters.
         self.node = NodeId(f"{(settings.node_name or socket.gethostname())[:51]}-{ids.token()[:12]}")
         self._settings = settings
@@ -145,6 +146,7 @@ class Coordinator:
         background = (
             asyncio.create_task(self._watch_health(), name="watch health"),
             asyncio.create_task(self._declared.run(), name="add declared participants"),
+            asyncio.create_task(self._registry.follow(self._settings.sweep_interval_s), name="follow registry"),
             *self._start_export_tasks(),
         )
         for task in background:

@@ -1,4 +1,4 @@
-"""Wires up one node's starter, supervisor, sweeper, retention and watch hub."""
+"""Wires up one node's membership, starter, supervisor, sweeper, retention and watch hub."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.engine.cluster.membership import Membership
 from amends_coordinator.engine.cluster.retention import Retention
 from amends_coordinator.engine.cluster.sweeper import Sweeper
 from amends_coordinator.engine.commands import CommandRunner
 from amends_coordinator.engine.execution.driver import DriverContext
 from amends_coordinator.engine.execution.lease import Lease
+from amends_coordinator.engine.execution.probation import Probation
 from amends_coordinator.engine.execution.quotas import Quotas
 from amends_coordinator.engine.execution.supervisor import Supervisor
 from amends_coordinator.engine.starter import Starter
@@ -57,7 +59,7 @@ class Engine:
             telemetry=telemetry,
             settings=settings,
             node=node,
-            lease=Lease(clock, ttl_s=settings.lease_ttl_s),
+            lease=Lease(clock, ttl_s=settings.lease_ttl_s, shared=ledger.shared),
         )
         self._catalog = catalog
         quota = max(1, int(settings.max_running_sagas * QUOTA_FRACTION))
@@ -66,12 +68,15 @@ class Engine:
             self._context,
             catalog,
             quotas=self._quotas,
+            probation=Probation(on_cleared=self._quota_freed),
             on_write=self._saga_written,
             on_unload=self._saga_unloaded,
             on_fenced=self._node_fenced,
         )
         self._watch_hub = WatchHub(self._context, self._supervisor)
         self._sweeper = Sweeper(self._context, self._supervisor, self._quotas)
+        self.membership = Membership(self._context, on_orphans=self._sweeper.on_orphans)
+        self._heartbeats: asyncio.Task[None] | None = None
         self._starts = Starter(
             self._context,
             ids=ids,
@@ -88,18 +93,35 @@ class Engine:
         """When the last sweep finished, or None before the first."""
         return self._sweeper.last_pass_time
 
+    @property
+    def holds_lease(self) -> bool:
+        """Whether this node may call participants (S7)."""
+        return self._context.lease.holds
+
     async def open(self) -> None:
         """Open the ledger for this node. Raises the errors of `Ledger.open`."""
         began_s = self._context.clock.elapsed_s()
-        await self._context.ledger.open(self._context.node, plans=self._catalog.plan)
-        self._context.lease.renew(began_s)
+        await self._context.ledger.open(
+            self._context.node, plans=self._catalog.plan, lease_s=self._context.settings.lease_ttl_s
+        )
+        self._context.lease.renew(began_s, heartbeat=True)
+        try:
+            await self.membership.join()
+        except BaseException:
+            await self._context.ledger.close()
+            raise
 
     async def run(self) -> None:
-        """Run the sweeper and retention until `stop`.
+        """Run heartbeats, the sweeper and retention until `stop`.
 
         Raises:
             NodeFencedError: Another node has fenced this one.
         """
+        if self._sweeper.stopped:
+            return
+        # Heartbeats continue until `stop` returns, or other nodes would fence this one while it drains.
+        self._heartbeats = asyncio.create_task(self.membership.run(), name="membership")
+        self._heartbeats.add_done_callback(self._heartbeats_ended)
         retention = asyncio.create_task(self._retention.run(), name="retention")
         try:
             await self._sweeper.run()
@@ -113,6 +135,9 @@ class Engine:
         self._sweeper.stop()
         self._watch_hub.stop()
         await self._supervisor.stop(grace_s)
+        if self._heartbeats is not None:
+            self._heartbeats.cancel()
+            await asyncio.gather(self._heartbeats, return_exceptions=True)
 
     async def start(self, request: StartRequest) -> ledgers.Started:
         return await self._starts.start(request)
@@ -132,10 +157,15 @@ class Engine:
         self._sweeper.sweep_soon()
 
     def _saga_written(self, stored: ledgers.StoredSaga) -> None:
+        self._supervisor.probation.written(stored)
         self._watch_hub.publish(stored)
 
     def _saga_unloaded(self) -> None:
         self._sweeper.on_slots_freed()
 
     def _node_fenced(self, error: ledgers.NodeFencedError) -> None:
-        self._sweeper.on_fenced(error)
+        self._sweeper.fail(error)
+
+    def _heartbeats_ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._sweeper.fail(error)

@@ -83,10 +83,13 @@ class WatchHub:
         """See `SagaRunner.wait`."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         with self._subscribe(saga_id, lambda saga: saga.state in WAIT_STATES) as subscription:
-            if await self._snapshot(saga_id, subscription) is not None and not self._stopping:
+            # Another node's command may have outdated the copy in memory. That matters only if the copy is returned.
+            if await self._snapshot(saga_id, subscription, may_lag=True) is not None and not self._stopping:
                 with suppress(TimeoutError, StoppingError):
                     async with asyncio.timeout_at(deadline_s):
-                        await subscription.newer_than(0)
+                        return await subscription.newer_than(0)
+            if self._context.ledger.shared and subscription.latest is not None:
+                await self._snapshot(saga_id, subscription)
             return subscription.latest
 
     async def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[StoredSaga]:
@@ -136,8 +139,14 @@ class WatchHub:
             if not subscriptions:
                 del self._subscriptions[saga_id]
 
-    async def _snapshot(self, saga_id: SagaId, subscription: Subscription) -> StoredSaga | None:
-        stored = self._supervisor.current(saga_id) or await self._context.ledger.load(saga_id)
+    async def _snapshot(
+        self, saga_id: SagaId, subscription: Subscription, *, may_lag: bool = False
+    ) -> StoredSaga | None:
+        stored = self._supervisor.current(saga_id)
+        if stored is not None and self._context.ledger.shared:
+            is_final = _is_finished(stored.saga) and not stored.saga.attention_required
+            stored = stored if is_final or (may_lag and stored.saga.state not in WAIT_STATES) else None
+        stored = stored or await self._context.ledger.load(saga_id)
         if stored is not None:
             subscription.offer(stored)
         return stored

@@ -8,6 +8,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.ports.ledger import ClaimQuota
 
+CRASH_LOOP_ERROR = "several nodes in a row crashed while running this saga; fix the cause, then retry the dead letter"
+
 
 class ClaimSelector:
     """Accepts offered sagas in order, up to `limit` and within `room`. Sagas in `held` are skipped."""

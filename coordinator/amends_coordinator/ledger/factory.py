@@ -50,7 +50,7 @@ def upgrade(url: str, *, schema: str = "") -> None:
     """Create the ledger or upgrade it to this release's revision. Safe to repeat.
 
     Raises:
-        LedgerLockedError: A coordinator is using the ledger.
+        LedgerLockedError: A single-node coordinator is using the ledger.
         LedgerSchemaError: The ledger is newer than this release, or the database cannot hold a ledger.
         LedgerUnavailableError: The database cannot be created or reached.
     """

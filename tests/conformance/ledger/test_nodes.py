@@ -35,7 +35,7 @@ async def test_writes_survive_a_crash(rig: Rig) -> None:
     await rig.crash(ledger)
     again = await opened(rig, NEXT)
     released = replace(changed, due_time=changed.updated_time)
-    assert await again.load(SagaId("order-1")) == stored(released, 3, owner=None)
+    assert await again.load(SagaId("order-1")) == replace(stored(released, 3, owner=None), crash_count=1)
     assert await again.get_definition("order", None) == DEFINITION
     await again.close()
 
@@ -71,6 +71,7 @@ async def test_a_graceful_close_releases_the_sagas(rig: Rig) -> None:
     await again.close()
 
 
+@pytest.mark.parametrize("rig", ["memory", "sqlite"], indirect=True)
 async def test_one_process_at_a_time(rig: Rig) -> None:
     """S7: a second process is refused until the first closes the ledger."""
     ledger = await opened(rig)

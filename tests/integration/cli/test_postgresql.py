@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 from collections.abc import Generator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -99,45 +98,12 @@ def test_unreachable_database(command: list[str]) -> None:
 
 
 @pytest.mark.slow
-def test_a_second_coordinator_is_refused(postgres_ledger: str, tmp_path: Path) -> None:
-    """Guards S7."""
-    with serving(with_password(postgres_ledger), tmp_path / "first.log"):
-        done = amends("serve", "--port", "0", "--ledger-url", with_password(postgres_ledger))
-    assert done.returncode == 1
-    assert "the ledger is in use: session" in done.stderr
-    assert PASSWORD not in done.stdout + done.stderr
-
-
-@pytest.mark.slow
-def test_coordinator_reacquires_a_lost_lock(postgres_ledger: str, runner: CliRunner, tmp_path: Path) -> None:
+def test_fenced_coordinator_rejoins(postgres_ledger: str, runner: CliRunner, tmp_path: Path) -> None:
     """Guards S7, L1."""
-    with (
-        serving(with_password(postgres_ledger), tmp_path / "coordinator.log") as (process, address),
-        psycopg.connect(postgres_ledger, autocommit=True) as somebody,
-        psycopg.connect(postgres_ledger, autocommit=True) as observer,
-        ThreadPoolExecutor(1) as beside,
-    ):
-        key = "hashtextextended('amends ledger in public', 0)"
-        locks = (
-            "FROM pg_locks JOIN pg_stat_activity USING (pid) "
-            "WHERE locktype = 'advisory' AND datname = current_database()"
-        )
-        # Queue for the lock before freeing it, or the coordinator could take it back at once.
-        locked = beside.submit(somebody.execute, f"SELECT pg_advisory_lock({key})".encode())
-        eventually_blocking(
-            lambda: observer.execute(f"SELECT pid {locks} AND NOT granted".encode()).fetchone() is not None,
-            what="somebody waits for the lock",
-        )
-        ended = observer.execute(f"SELECT pg_terminate_backend(pid, 5000) {locks} AND granted".encode()).fetchall()
-        assert ended == [(True,)]
-        locked.result(timeout=30)
-        eventually_blocking(
-            lambda: "the ledger is in use: session" in (tmp_path / "coordinator.log").read_text(),
-            what="it asks for the lock in vain",
-            bound_s=30,
-        )
-        assert len(nodes(postgres_ledger)) == 1
-        somebody.execute(f"SELECT pg_advisory_unlock({key})".encode())
+    with serving(with_password(postgres_ledger), tmp_path / "coordinator.log") as (process, address):
+        with psycopg.connect(postgres_ledger) as connection:
+            connection.execute("UPDATE node SET fenced = true")
+        eventually_blocking(lambda: len(nodes(postgres_ledger)) == 2, what="a second incarnation", bound_s=30)
         eventually_blocking(lambda: listed(runner, address)[0] == 0, what="it answers again", bound_s=30)
         assert [fenced for _, fenced in nodes(postgres_ledger)] == [True, False]
         process.send_signal(signal.SIGTERM)
@@ -159,10 +125,9 @@ def test_coordinator_survives_a_database_restart(
             assert (code, "UNAVAILABLE" in complaint or "can't be reached" in complaint) == (1, True), complaint
         finally:
             postgres.start()
-        eventually_blocking(lambda: len(nodes(postgres_ledger)) == 2, what="a new incarnation", bound_s=30)
         eventually_blocking(lambda: listed(runner, address)[0] == 0, what="it answers again", bound_s=30)
         assert process.poll() is None
-        assert nodes(postgres_ledger)[0] == (first[0], True)
+        assert nodes(postgres_ledger) == [first]
         process.send_signal(signal.SIGTERM)
         assert process.wait(timeout=30) == 0
     assert PASSWORD not in log.read_text()

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from amends_coordinator.ledger.factory import open_ledger, upgrade
-from amends_coordinator.ports.ledger import LedgerLockedError, LedgerUnavailableError, NodeFencedError
+from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
 from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.sagas import NODE, after, plan_of
 from tests.support.ledger.servers import ask, open_server
@@ -41,39 +41,24 @@ async def test_transaction_pooling_leaves_no_session_state(postgres, postgres_da
         await ledger.open(NODE, plans=plan_of)
         for number in range(8):  # By default psycopg prepares a statement after five executions.
             await asyncio.gather(*(assert_round_trip(ledger, f"{name}-{number}") for name in "ab"))
-        assert session_states(url, 2) == clean[:2]
+        assert session_states(url, 3) == clean
         await ledger.close()
         assert session_states(url, 3) == clean
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("mode", ["transaction", "session"])
-async def test_lock_is_exclusive_and_released(postgres, postgres_ledger, mode):
-    """S7: only one coordinator at a time uses the ledger."""
-    with pgbouncer(postgres, postgres_ledger, mode=mode) as url:
+@pytest.mark.parametrize(("mode", "pool_size"), [("transaction", 1), ("session", 10)])
+async def test_nodes_share_the_pool_and_fence_each_other(postgres, postgres_ledger, mode, pool_size):
+    """S7: no node pins a server connection, so one is enough for transaction pooling."""
+    with pgbouncer(postgres, postgres_ledger, mode=mode, pool_size=pool_size) as url:
         first, _ = await open_server(url)
         second = open_ledger(url)
-        with pytest.raises(LedgerLockedError):
-            await second.open("node-2", plans=plan_of)
-        await first.close()
         await second.open("node-2", plans=plan_of)
-        await assert_round_trip(second, owner="node-2")
+        await asyncio.gather(assert_round_trip(first, "a"), assert_round_trip(second, "b", owner="node-2"))
+        assert await second.fence((await second.cluster()).members[0])
+        with pytest.raises(NodeFencedError):
+            await first.heartbeat(after(1))
+        await first.close()
         await second.close()
-
-
-async def test_lost_lock_is_detected(postgres, postgres_ledger):
-    """S7: PgBouncer does not hide the end of the server session that held the lock."""
-    with pgbouncer(postgres, postgres_ledger) as url:
-        ledger, _ = await open_server(url)
-
-        async def send_heartbeats():
-            while True:
-                await ledger.heartbeat(after(1))
-
-        ask(postgres_ledger, "SELECT pg_terminate_backend(pid, 5000) FROM pg_locks WHERE locktype = 'advisory'")
-        with pytest.raises(NodeFencedError, match="lost the lock"):
-            await asyncio.wait_for(send_heartbeats(), 30)
-        await ledger.close()
 
 
 async def test_statement_pooling_is_refused(postgres, postgres_ledger):

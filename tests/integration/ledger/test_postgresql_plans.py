@@ -10,6 +10,7 @@ import pytest
 from sqlalchemy import Connection, event
 
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.sql import membership
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import tasks
@@ -75,7 +76,7 @@ def test_claims_use_the_index_of_due_sagas(postgres_ledger: str) -> None:
         postgres_ledger, lambda connection: tasks.claim(connection, NODE, now=after(1), limit=5, held=frozenset())
     )
     assert "Index Scan using ix_saga_due" in found
-    found = explain(postgres_ledger, lambda connection: tasks.release_others(connection, NODE))
+    found = explain(postgres_ledger, lambda connection: membership.retire(connection, NODE))
     assert "using ix_saga_due" in found
 
 

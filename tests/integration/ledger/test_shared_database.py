@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 
+import psycopg
 import pytest
 from alembic import command
 from sqlalchemy import NullPool, create_engine, inspect
@@ -150,10 +151,10 @@ async def test_roles_with_different_current_schemas_share_one_lock(postgres_data
     execute(postgres_database, "GRANT ALL ON ALL TABLES IN SCHEMA public TO app")
     async with opened(role_url) as ledger:
         await assert_round_trip(ledger)
-        with pytest.raises(LedgerLockedError):
-            upgrade(postgres_database)
-        first_release_key = "hashtextextended('amends ledger in public', 0)"
-        assert execute(postgres_database, f"SELECT pg_try_advisory_lock({first_release_key})") == [False]
+    with psycopg.connect(postgres_database) as single_node:
+        single_node.execute("SELECT pg_advisory_lock(hashtextextended('amends ledger in public', 0))")
+        with pytest.raises(LedgerLockedError, match="Stop that single-node coordinator"):
+            upgrade(role_url)
 
 
 def test_migration_needs_privileges_on_its_schema_only(postgres_database, role_url):
@@ -188,15 +189,6 @@ async def test_database_defaults_do_not_affect_the_ledger(postgres_database):
     upgrade(postgres_database)
     async with opened(postgres_database) as ledger:
         await assert_round_trip(ledger)
-
-
-async def test_lock_transaction_does_not_hold_back_vacuum(postgres_ledger):
-    holder = (
-        "SELECT backend_xid IS NULL AND (backend_xmin IS NULL OR state = 'active') FROM pg_stat_activity "
-        "JOIN pg_locks USING (pid) WHERE locktype = 'advisory' AND datname = current_database()"
-    )
-    async with opened(postgres_ledger):
-        assert execute(postgres_ledger, holder) == [True]
 
 
 async def test_multi_host_url_skips_a_server_that_is_down(postgres_ledger):

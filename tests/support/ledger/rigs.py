@@ -45,8 +45,8 @@ class Rig(Protocol):
 
 
 class MemoryRig:
-    def __init__(self) -> None:
-        self._store = MemoryStore()
+    def __init__(self, *, shared: bool = False) -> None:
+        self._store = MemoryStore(shared=shared)
 
     def ledger(self) -> Ledger:
         return MemoryLedger(self._store)
@@ -93,19 +93,18 @@ class SqliteRig:
 
 
 class PostgresRig:
-    """PostgreSQL storage. After a crash it uses a lease that is short enough to wait for."""
+    """PostgreSQL storage. A crash also fences the node, as a peer would after one lease."""
 
     def __init__(self, url: str) -> None:
         self.url = url
-        self._lease_s = LEASE_S
 
     def ledger(self) -> Ledger:
-        return open_ledger(self.url, lease_s=self._lease_s)
+        return open_ledger(self.url, lease_s=LEASE_S)
 
     async def crash(self, ledger: Ledger) -> None:
         assert isinstance(ledger, SqlLedger)
         await ledger.abandon()
-        self._lease_s = SHORT_LEASE_S
+        self._change("UPDATE node SET fenced = %s", "true")
 
     def fence(self, node: NodeId) -> None:
         self._change("UPDATE node SET fenced = true WHERE node_id = %s", node)
@@ -129,9 +128,6 @@ def empty_ledger() -> bytes:
 
 LEASE_S = 6.0
 """Long enough that no transaction idles for half of it on a busy machine."""
-
-SHORT_LEASE_S = 1.0
-"""On PostgreSQL a node waits for a whole lease before it fences a crashed one."""
 
 
 async def opened(rig: Rig, node: NodeId = NODE, *, plans: Callable[[StoredDefinition], Plan] = plan_of) -> Ledger:

@@ -30,7 +30,7 @@ LONGEST_INTERVAL_S = 60.0
 
 
 class Retention:
-    """One node's purge loop. `on_purge` receives the cutoff time of each batch that purged something."""
+    """One node's purge loop. `on_purge` receives the cutoff time of each batch that may have purged sagas."""
 
     def __init__(self, context: DriverContext, *, on_purge: Callable[[Instant], None]) -> None:
         self._context = context
@@ -65,6 +65,7 @@ class Retention:
         count = await self._context.ledger.purge(ended_before=ended_before, limit=PURGE_BATCH_SIZE)
         if count:
             self._context.lease.renew(began_s)
+        if count or self._context.ledger.shared:  # another node may have purged them
             self._on_purge(ended_before)
         self._unreported += count
         has_more = count == PURGE_BATCH_SIZE

@@ -1,4 +1,4 @@
-"""Writes the node's heartbeat and claims due sagas that have no driver.
+"""Releases the sagas of fenced nodes and claims due sagas that have no driver.
 
 The sweeper needs no traffic and survives ledger outages. When memory is full, sagas in the ledger go first: new sagas
 queue behind them until a sweep finds the backlog empty. A full participant quota delays only that participant's sagas.
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.engine.execution.supervisor import Supervisor
-    from amends_coordinator.ports.ledger import NodeFencedError, StoredSaga
+    from amends_coordinator.ports.ledger import StoredSaga
 
 CLAIM_BATCH_SIZE = 200
 """Claims are batched so that other work can run in between."""
@@ -35,9 +35,9 @@ class Sweeper:
         self._supervisor = supervisor
         self._quotas = quotas
         self._wake = asyncio.Event()
-        self._stopped = False
-        self._fenced: NodeFencedError | None = None
-        self._next_heartbeat_s = 0.0
+        self.stopped = False
+        self._failure: BaseException | None = None
+        self._orphan_reports = 1
         self._queued_count = 0
         self._debounce: asyncio.TimerHandle | None = None
         self.backlogged = False
@@ -46,12 +46,17 @@ class Sweeper:
 
     def stop(self) -> None:
         """Make `run` return. Idempotent."""
-        self._stopped = True
+        self.stopped = True
         self._wake.set()
 
-    def on_fenced(self, error: NodeFencedError) -> None:
+    def fail(self, error: BaseException) -> None:
         """Make `run` raise `error`."""
-        self._fenced = error
+        self._failure = error
+        self._wake.set()
+
+    def on_orphans(self) -> None:
+        """Release and claim the sagas of fenced nodes now."""
+        self._orphan_reports += 1
         self._wake.set()
 
     def mark_backlog(self) -> None:
@@ -84,31 +89,35 @@ class Sweeper:
         Raises:
             NodeFencedError: The node must drop its sagas and restart under a new id.
         """
-        rescheduled = False
-        while not self._stopped:
+        while not self.stopped:
             try:
-                if not rescheduled:  # the previous node's clock may have been ahead of ours
-                    await self._context.ledger.reschedule_future(self._context.clock.now())
-                    rescheduled = True
-                await self._heartbeat()
+                if self._orphan_reports:
+                    await self._recover()
+                await self._notice_commands()
+                await self._supervisor.probation.flush(self._context.ledger)
                 await self._sweep()
                 self.last_pass_time = self._context.clock.now()
             except LedgerUnavailableError as error:
                 self._context.telemetry.ledger_unavailable(error)
             await self._pause()
-            if self._fenced is not None:
-                raise self._fenced
+            if self._failure is not None:
+                raise self._failure
 
-    async def _heartbeat(self) -> None:
-        now_s = asyncio.get_running_loop().time()
-        if now_s >= self._next_heartbeat_s:
-            began_s = self._context.clock.elapsed_s()
-            await self._context.ledger.heartbeat(self._context.clock.now())
-            self._context.lease.renew(began_s)
-            self._next_heartbeat_s = now_s + self._context.settings.heartbeat_interval_s
+    async def _recover(self) -> None:
+        ledger, reports = self._context.ledger, self._orphan_reports
+        if ledger.shared:
+            await ledger.release_orphans()
+        await ledger.reschedule_future(self._context.clock.now())  # the previous owner's clock may have been ahead
+        self._orphan_reports -= reports
+
+    async def _notice_commands(self) -> None:
+        """Wake the drivers whose sagas were changed through another node."""
+        if self._context.ledger.shared and len(self._supervisor):
+            for saga_id, version in (await self._context.ledger.due_versions(self._context.clock.now())).items():
+                self._supervisor.nudge_if_behind(saga_id, version)
 
     async def _sweep(self) -> None:
-        while not self._stopped:
+        while not self.stopped:
             limit = min(self._free_slots(), CLAIM_BATCH_SIZE)
             if limit <= 0:
                 self.backlogged = True
@@ -124,7 +133,10 @@ class Sweeper:
         directory = self._context.directory
         room = self._quotas.room(is_served=lambda name: len(directory.serving(name)) == 1)
         claimed = await self._context.ledger.claim(
-            now=self._context.clock.now(), limit=limit, held=self._supervisor.held, room=room.room
+            now=self._context.clock.now(),
+            limit=limit,
+            held=self._supervisor.held,
+            room=self._supervisor.probation.restrict(room.room),
         )
         taken: Counter[str] = Counter()
         for stored in claimed:

@@ -1,7 +1,8 @@
 """The lease that allows this node to call participants.
 
 Another node may fence this one after a whole lease without a heartbeat. So once the last successful write began more
-than a lease ago, this node makes no call until another write succeeds. Time in suspend counts.
+than a lease ago, this node makes no call until another write succeeds. Time in suspend counts. Other nodes watch
+only the heartbeat, so on a shared ledger no other write counts.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ if TYPE_CHECKING:
 class Lease:
     """A lease of `ttl_s` seconds from the start of the last successful write. Not thread-safe."""
 
-    def __init__(self, clock: Clock, *, ttl_s: float) -> None:
+    def __init__(self, clock: Clock, *, ttl_s: float, shared: bool = False) -> None:
+        self._shared = shared
         self._clock = clock
         self._ttl_s = ttl_s
         self._began_s = float("-inf")
@@ -27,9 +29,9 @@ class Lease:
         """Whether calls may be made."""
         return self._clock.elapsed_s() - self._began_s < self._ttl_s
 
-    def renew(self, began_s: float) -> None:
+    def renew(self, began_s: float, *, heartbeat: bool = False) -> None:
         """Record a successful write that began at this `Clock.elapsed_s` time."""
-        if began_s > self._began_s:
+        if (heartbeat or not self._shared) and began_s > self._began_s:
             self._began_s = began_s
             self._renewed.set()
 

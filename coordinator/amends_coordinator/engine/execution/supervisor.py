@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.engine.execution.probation import Probation
     from amends_coordinator.engine.execution.quotas import Quotas
 
 INITIAL_BACKOFF_S = 0.1
@@ -72,6 +73,7 @@ class Supervisor:
         catalog: Catalog,
         *,
         quotas: Quotas,
+        probation: Probation,
         on_write: Callable[[StoredSaga], None],
         on_unload: Callable[[], None],
         on_fenced: Callable[[NodeFencedError], None],
@@ -79,6 +81,7 @@ class Supervisor:
         self._context = context
         self._catalog = catalog
         self._quotas = quotas
+        self.probation = probation
         self._on_write = on_write
         self._on_unload = on_unload
         self._on_fenced = on_fenced
@@ -101,7 +104,7 @@ class Supervisor:
         return frozenset((*self._tasks, *self._restarts))
 
     def current(self, saga_id: SagaId) -> StoredSaga | None:
-        """Return the saga from memory if the ledger cannot hold a newer version.
+        """Return the saga from memory if no other part of this node can have written a newer version.
 
         A driver's copy does not qualify after a command, or after an adoption, which may have raced with one.
         """
@@ -143,6 +146,7 @@ class Supervisor:
             driver.nudge()
         elif first is None:
             self._current.add(saga_id)
+        self.probation.adopted(stored)
         self._in_memory[saga_id] = driver
         self._on_write(stored)
         return self._supervise(saga_id, driver, first, effects)
@@ -160,6 +164,12 @@ class Supervisor:
             self._restart(saga_id)
         elif saga_id in self._inserting:
             self._nudged.add(saga_id)
+
+    def nudge_if_behind(self, saga_id: SagaId, version: int) -> None:
+        """Make a driver reload its saga if the ledger has a later version."""
+        driver = self._in_memory.get(saga_id)
+        if driver is not None and driver.stored.version < version:
+            self.nudge(saga_id)
 
     def begin_insert(self, saga_id: SagaId) -> None:
         """Buffer nudges until `end_insert`.
@@ -223,6 +233,7 @@ class Supervisor:
             self._in_memory.pop(saga_id, None)
             self._tasks.pop(saga_id, None)
             self._current.discard(saga_id)
+            self.probation.clear(saga_id)
             self._on_unload()
 
     def _cache_if_final(self, stored: StoredSaga) -> None:

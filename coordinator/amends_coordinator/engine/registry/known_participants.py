@@ -29,7 +29,6 @@ class KnownParticipants:
     def __init__(self) -> None:
         self._participants: dict[str, ParticipantRow] = {}
         self._instances: dict[str, dict[str, InstanceRow]] = {}
-        self._served_by_instance: dict[tuple[str, str], tuple[str, ...]] = {}
         self._by_service: dict[str, tuple[InstanceRow, ...]] = {}
         self._by_participant: dict[tuple[str, str], tuple[InstanceRow, ...]] = {}
         self._schemas: dict[str, FileDescriptorSet] = {}
@@ -120,22 +119,20 @@ class KnownParticipants:
         if connection is not None:
             instance = _static_instance(participant.name, connection)
             self._instances[participant.name] = {STATIC_ID: instance}
+        elif known is not None and known.connection is not None:
+            del self._instances[participant.name]
 
-    def put_instance(self, instance: InstanceRow, services: tuple[str, ...] | None = None) -> None:
-        """Add or replace an instance. During a deploy its `services` may differ from the participant's latest list."""
+    def put_instance(self, instance: InstanceRow) -> None:
+        """Add or replace an instance."""
         self._instances.setdefault(instance.participant, {})[instance.instance_id] = instance
-        if services is not None:
-            self._served_by_instance[instance.participant, instance.instance_id] = services
 
     def drop_instance(self, name: str, instance_id: str) -> None:
         """Forget an instance."""
         del self._instances[name][instance_id]
-        self._served_by_instance.pop((name, instance_id), None)
 
     def drop(self, name: str) -> None:
         """Forget a participant."""
-        for instance_id in self._instances.pop(name, {}):
-            self._served_by_instance.pop((name, instance_id), None)
+        self._instances.pop(name, None)
         self._symbols.pop(name, None)
         del self._participants[name], self._schemas[name]
 
@@ -146,7 +143,7 @@ class KnownParticipants:
         for name in sorted(self._participants):
             latest = self._participants[name].services
             for row in self.instances_of(name):
-                for service in self._served_by_instance.get((name, row.instance_id), latest):
+                for service in row.services or latest:
                     by_service.setdefault(service, []).append(row)
                     by_participant.setdefault((name, service), []).append(row)
         self._by_service = {service: tuple(rows) for service, rows in by_service.items()}

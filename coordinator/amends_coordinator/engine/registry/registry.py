@@ -2,11 +2,15 @@
 
 An instance renews its lease by announcing itself again. An unchanged renewal is written only when half of the stored
 lease has passed, which keeps renewals cheap. A static participant has one implicit instance that never expires.
+
+On a shared ledger every renewal is written. Each node polls for changes, and also reads them before it answers a
+request that depends on the registry.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -23,7 +27,7 @@ from amends_coordinator.engine.registry.errors import (
     UnknownParticipantError,
 )
 from amends_coordinator.engine.registry.known_participants import STATIC_ID, KnownParticipants
-from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
+from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, ParticipantRow
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -51,26 +55,56 @@ class Registry:
         self._lock = asyncio.Lock()
         self._known = KnownParticipants()
         self._stored_lease_ends: dict[tuple[str, str], Instant] = {}
+        self._seen: dict[str, Instant] = {}
 
     async def load(self) -> None:
-        """Read the ledger, once at startup. A corrupt row is reported and skipped until it is registered again."""
-        participants, instances = await self._ledger.participants()
-        for participant in participants:
+        """Read the ledger. A corrupt row is reported and skipped until it is registered again."""
+        async with self._lock:
+            await self._read_changes()
+
+    async def refresh(self) -> None:
+        """Read what other nodes have registered."""
+        if self._ledger.shared:
+            await self.load()
+
+    async def follow(self, interval_s: float) -> None:
+        """Refresh periodically until cancelled."""
+        while self._ledger.shared:
+            await asyncio.sleep(interval_s)
+            with suppress(LedgerUnavailableError):  # the sweeper reports outages
+                await self.load()
+
+    async def _read_changes(self) -> None:
+        names, changed, instances = await self._ledger.registry_changes(self._seen)
+        before = {(row.participant, row.instance_id) for row in self._known.all_instances()}
+        now = self._clock.now()
+        for name in self._known.schemas(now).keys() - names:
+            self._known.drop(name)
+        self._seen = {name: time for name, time in self._seen.items() if name in names}
+        for participant in changed:
+            self._seen[participant.name] = participant.updated_time
             try:
                 self._known.put(participant)
             except DecodeError as error:
                 self._telemetry.participant_unreadable(participant.name, error)
-        for instance in instances:
-            if self._known.get(instance.participant) is not None:
-                self._known.put_instance(instance)
-                self._stored_lease_ends[instance.participant, instance.instance_id] = instance.lease_end_time
+        for row in self._known.all_instances():
+            if row.connection is None:
+                self._known.drop_instance(row.participant, row.instance_id)
+        self._stored_lease_ends.clear()
+        for row in instances:
+            if self._known.get(row.participant) is not None:
+                self._known.put_instance(row)
+                self._stored_lease_ends[row.participant, row.instance_id] = row.lease_end_time
         self._known.index()
-        now = self._clock.now()
-        for announced in self._known.announced(now):
-            self._emit_announced(announced.participant, now)
+        after = {(row.participant, row.instance_id) for row in self._known.all_instances()}
+        for key in sorted(before - after):
+            self._telemetry.participant_left(*key)
+        for joined in filter(None, map(self._known.get, sorted({name for name, _ in after - before}))):
+            self._emit_announced(joined, now)
 
     async def announce(self, announcement: Announcement) -> Announced:
         """Add or renew an instance and its participant."""
+        await self.refresh()
         async with self._lock:
             now = self._clock.now()
             # Checking many files would block the event loop. The lock keeps the state stable for the thread.
@@ -81,19 +115,21 @@ class Registry:
                 address=announcement.address,
                 capacity=announcement.capacity,
                 lease_end_time=Instant(now + self.lease_us),
+                services=participant.services,
             )
             await self._remove_expired(now)
-            if self._must_store(participant, instance, now):
+            if self._ledger.shared or self._must_store(participant, instance, now):
                 await self._ledger.put_participant(participant, instance)
                 self._stored_lease_ends[instance.participant, instance.instance_id] = instance.lease_end_time
             self._known.put(participant)
-            self._known.put_instance(instance, participant.services)
+            self._known.put_instance(instance)
             self._known.index()
             self._telemetry.participant_announced(instance, participant.services)
             return self._known.announced_one(participant, now)
 
     async def withdraw(self, participant: str, instance_id: str) -> None:
         """Remove an instance now. Does nothing for an unknown instance or a static participant."""
+        await self.refresh()
         async with self._lock:
             known = self._known.instance(participant, instance_id)
             if known is not None and known.connection is None:
@@ -103,6 +139,7 @@ class Registry:
 
     async def put_static(self, static: StaticParticipant) -> Announced:
         """Add or update a static participant."""
+        await self.refresh()
         async with self._lock:
             now = self._clock.now()
             participant = await asyncio.to_thread(self._validated_static_row, static, now)
@@ -115,6 +152,7 @@ class Registry:
 
     async def remove_static(self, participant: str) -> None:
         """Remove a static participant if it exists. Raises `NotStaticError` if it announces itself."""
+        await self.refresh()
         async with self._lock:
             known = self._known.get(participant)
             if known is None:

@@ -43,6 +43,7 @@ class StaticParticipants:
             DescriptorError: A file is invalid.
             LedgerUnavailableError: Retry later.
         """
+        await self._registry.refresh()
         self._registry.require_name_for_static(request.participant)
         if faults := await asyncio.to_thread(self._describing.faults, request.connection):
             raise UnusableConnectionError(faults)

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
-from amends_coordinator.ledger.claims import ClaimSelector
+from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector
+from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
 from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, goes_first, merged, purged
 from amends_coordinator.ports.ledger import (
@@ -31,6 +32,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
     WriteRefusedError,
 )
+from amends_coordinator.ports.ledger.cluster import CRASH_LOOP
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -47,23 +49,24 @@ _log: Any = structlog.get_logger(__name__)
 _UNREADABLE_PAUSE_US = 60_000_000
 
 
-class MemoryLedger(MemoryOperatorStore):
+class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     """Implements `Ledger` on a `MemoryStore`."""
 
-    async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan]) -> None:
+    async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan], lease_s: float = 10.0) -> None:
         store = self.store
         if store.holder is not None:
             raise LedgerLockedError(f"this in-memory ledger is held by node {store.holder}: close that one first")
-        store.holder = node
         self._node = node
         self._make_plan = plans
-        for other in store.nodes.values():
-            other.fenced = True
-        store.nodes[node] = Node(started=Instant(time.time_ns() // 1_000))
-        self._release(lambda owner: owner is not None)
+        if not store.shared:
+            store.holder = node
+            self._release([other for other, row in store.nodes.items() if not row.released], crashed=True)
+        started = Instant(time.time_ns() // 1_000) if store.clock is None else store.clock()
+        store.nodes[node] = Node(started=started, lease_s=lease_s)
 
     async def close(self) -> None:
-        self._release(lambda owner: owner == self._node)
+        if self._node is not None and not self.store.nodes[self._node].fenced:
+            self._release([self._node], crashed=False)
         self.abandon()
 
     def abandon(self) -> None:
@@ -71,10 +74,6 @@ class MemoryLedger(MemoryOperatorStore):
         if self._node is not None and self.store.holder == self._node:
             self.store.holder = None
         self._node = None
-
-    async def heartbeat(self, now: Instant) -> None:
-        node = await self._writing()
-        self.store.nodes[node].heartbeat = now
 
     async def start(self, new: NewSaga) -> Started:
         await self._writing()
@@ -125,12 +124,19 @@ class MemoryLedger(MemoryOperatorStore):
         due = sorted(
             (not record.goes_first, record.stored.saga.due_time, saga_id)
             for saga_id, record in self.store.records.items()
-            if _is_due(record.stored, node, now) and record.stored.saga.due_time is not None
+            if record.stored.saga.due_time is not None
+            and record.stored.saga.due_time <= now
+            and (record.stored.owner == node or self._is_unowned(record.stored))
         )
         selector = ClaimSelector(limit=limit, held=held, room=room)
         for _, _, saga_id in due:
             record = self.store.records[saga_id]
-            selector.offer(saga_id, "" if _has_timed_out(record.stored.saga, now) else record.waits_for)
+            if record.waits_for == CRASH_LOOP:
+                self.put_letter_of(saga_id, reason=DeadLetterReason.DRIVER_FAILED, last_error=CRASH_LOOP_ERROR, now=now)
+                record.stored = replace(record.stored, saga=replace(record.stored.saga, due_time=None))
+                continue
+            is_exempt = _has_timed_out(record.stored.saga, now) and not record.is_suspect
+            selector.offer(saga_id, "" if is_exempt else record.waits_for)
         claimed: list[StoredSaga] = []
         for saga_id in selector.picked:
             record = self.store.records[saga_id]
@@ -254,15 +260,6 @@ class MemoryLedger(MemoryOperatorStore):
         for key in [key for key in self.store.instances if key[0] == participant]:
             del self.store.instances[key]
 
-    def _release(self, released: Callable[[NodeId | None], bool]) -> None:
-        for record in self.store.records.values():
-            stored = record.stored
-            unfinished = stored.saga.due_time is not None or not stored.saga.state.ended
-            if released(stored.owner) and unfinished:
-                saga = replace(stored.saga, due_time=stored.saga.updated_time)
-                record.stored = StoredSaga(saga=saga, version=stored.version + 1, owner=None)
-                record.goes_first = True
-
     def _summaries(self, found: Sequence[StoredSaga]) -> list[StoredSaga]:
         summaries: list[StoredSaga] = []
         for stored in found:
@@ -286,12 +283,6 @@ def _definition_position(stored: StoredDefinition) -> tuple[Instant, str, Defini
 def _is_purgeable(stored: StoredSaga) -> bool:
     saga = stored.saga
     return stored.purged is None and saga.state.ended and saga.due_time is None and not saga.attention_required
-
-
-def _is_due(stored: StoredSaga, node: NodeId, now: Instant) -> bool:
-    due_time = stored.saga.due_time
-    free = stored.owner is None or stored.owner == node
-    return free and due_time is not None and due_time <= now
 
 
 def _has_timed_out(saga: Saga, now: Instant) -> bool:

@@ -24,6 +24,7 @@ from amends_coordinator.ports.ledger import (
     UnknownPlanError,
     Write,
 )
+from amends_coordinator.ports.ledger.cluster import CRASH_QUEUES, SlotClaim
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,12 +47,19 @@ class Record:
     waits_for: str = ""
     last_write: Write | None = None
 
+    @property
+    def is_suspect(self) -> bool:
+        return self.waits_for in CRASH_QUEUES.values()
+
 
 @dataclass(slots=True)
 class Node:
     started: Instant
     heartbeat: Instant | None = None
     fenced: bool = False
+    released: bool = False
+    lease_s: float = 0.0
+    slots: dict[str, SlotClaim] = field(default_factory=dict[str, SlotClaim])
 
 
 @dataclass(slots=True)
@@ -68,6 +76,10 @@ class MemoryStore:
     nodes: dict[NodeId, Node] = field(default_factory=dict[NodeId, Node])
     audit: dict[str, AuditEntry] = field(default_factory=dict[str, AuditEntry])
     holder: NodeId | None = None
+    shared: bool = False
+    """Whether several nodes may use the store at once, as on PostgreSQL."""
+    clock: Callable[[], Instant] | None = None
+    """The simulated database's clock. Without it, each node uses its own."""
 
     def fence(self, node: NodeId) -> None:
         self.nodes[node].fenced = True

@@ -94,6 +94,7 @@ def stored_saga(
         owner=None if owner is None else NodeId(owner),
         purged=InputHash(value=row["input_hash"], recipe=row["input_hash_recipe"]) if row["purged"] else None,
         waits_for=row["waits_for"],
+        crash_count=row["crash_count"],
     )
 
 
@@ -196,6 +197,7 @@ def instance(row: RowMapping) -> InstanceRow:
         address=row["address"],
         capacity=row["capacity"],
         lease_end_time=row["lease_end_time"],
+        services=tuple(json.loads(row["services"])),
     )
 
 

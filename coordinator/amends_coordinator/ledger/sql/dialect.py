@@ -43,15 +43,6 @@ class Lock(Protocol):
         """Take the lock, or raise `LedgerLockedError` or `LedgerUnavailableError`."""
         ...
 
-    def require_held(self) -> None:
-        """Check that the lock is still held.
-
-        Raises:
-            NodeFencedError: The lock was lost. Restart as a new incarnation.
-            LedgerUnavailableError: The lock was lost and the database is still unreachable.
-        """
-        ...
-
     def release(self) -> None:
         """Release the lock if it is held."""
         ...
@@ -117,8 +108,8 @@ class SqlDialect(Protocol):
     """The database's location without credentials, for messages."""
     noun: str
     """What messages call the location: "file" or "database"."""
-    quarantine_s: float
-    """How long to hold the lock before fencing older nodes, which may not have noticed yet that they lost it."""
+    shared: bool
+    """Whether several nodes may use the database at once."""
     response_timeout_s: float
     """How long to wait for a response before treating the connection as dead."""
     prefers_partial_updates: bool
@@ -136,8 +127,8 @@ class SqlDialect(Protocol):
     def prepare_database(self, connection: Connection, *, create: bool) -> None:
         """Raise `LedgerSchemaError` if the database cannot hold a ledger. With `create`, set up for migrations."""
 
-    def lock(self) -> Lock:
-        """Create the lock of the whole ledger."""
+    def lock(self) -> Lock | None:
+        """Create the lock of the whole ledger. A shared database has none."""
         ...
 
     def writer_engine(self) -> Engine:

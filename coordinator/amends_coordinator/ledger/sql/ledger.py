@@ -13,7 +13,7 @@ import structlog
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
-from amends_coordinator.ledger.sql import migrate
+from amends_coordinator.ledger.sql import membership, migrate
 from amends_coordinator.ledger.sql.read import dead_letters, reads
 from amends_coordinator.ledger.sql.read.pool import ReadPool
 from amends_coordinator.ledger.sql.read.reads import PlanCache
@@ -62,13 +62,11 @@ if TYPE_CHECKING:
         ParticipantRow,
         Write,
     )
+    from amends_coordinator.ports.ledger.cluster import ClusterView, Member, RegistryChanges, SlotClaim
     from amends_coordinator.ports.ledger.filters import SagaFilter
 
 UNREADABLE_PAUSE_US = 60_000_000
 """How long an unreadable saga is postponed."""
-
-CHECK_INTERVAL_S = 0.5
-"""How often the lock is checked while waiting for an older node's lease to expire."""
 
 _log: Any = structlog.get_logger(__name__)
 
@@ -84,19 +82,23 @@ LOCKED_PAUSE_S = 0.05
 class _Access:
     """The resources of an open ledger."""
 
-    def __init__(self, *, node: NodeId, lock: Lock, writer: Writer, pool: ReadPool, plans: PlanCache) -> None:
+    def __init__(self, *, node: NodeId, lock: Lock | None, writer: Writer, pool: ReadPool, plans: PlanCache) -> None:
         self.node = node
         self.lock = lock
         self.writer = writer
         self.pool = pool
         self.plans = plans
-        self.others_left = 0
-        """The number of sagas that fenced nodes still own because their rows were locked."""
+
+    async def run_in_slices(self, task: Callable[[Connection], bool]) -> None:
+        """Repeat a writer task while it reports more work."""
+        while await self.writer.run(task):
+            pass
 
     async def stop(self) -> None:
         await self.writer.stop()
         await asyncio.to_thread(self.pool.close)
-        self.lock.release()
+        if self.lock is not None:
+            self.lock.release()
 
 
 class SqlLedger:
@@ -130,14 +132,20 @@ class SqlLedger:
         """Counters since the ledger was opened. They remain readable after it is closed."""
         return self._statistics if self._access is None else self._access.writer.statistics
 
-    async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan]) -> None:
+    @property
+    def shared(self) -> bool:
+        return self._dialect.shared
+
+    async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan], lease_s: float = 10.0) -> None:
         lock = self._dialect.lock()
         await asyncio.to_thread(self._dialect.check_location, must_exist=True)
-        await asyncio.to_thread(lock.acquire)
+        if lock is not None:
+            await asyncio.to_thread(lock.acquire)
         try:
             await asyncio.to_thread(migrate.require_schema, self._dialect)
         except BaseException:
-            lock.release()
+            if lock is not None:
+                lock.release()
             raise
         access = _Access(
             node=node,
@@ -146,14 +154,16 @@ class SqlLedger:
                 self._dialect,
                 node,
                 retry_timeout_s=self._retry_timeout_s,
-                require_lock=lock.require_held,
                 batch_written=self._batch_written,
             ),
             pool=ReadPool(self._dialect, connections=self._read_connections),
             plans=PlanCache(plans),
         )
         try:
-            await self._take_over(access)
+            await access.writer.run_unfenced(
+                lambda connection: membership.register(connection, self._dialect, node, lease_s), wait_briefly=False
+            )
+            await access.run_in_slices(membership.release_orphans)
         except BaseException:
             await access.stop()
             raise
@@ -169,28 +179,10 @@ class SqlLedger:
             errors = {saga_id: reads.of_later_format(saga_id, number) for saga_id, number in found.items()}
             await self.report_unreadable(errors, Instant(time.time_ns() // 1_000))
 
-    async def _take_over(self, access: _Access) -> None:
-        """Fence older nodes once their leases have expired, and release their sagas."""
-        node = access.node
-        others = await access.writer.run_unfenced(
-            lambda connection: tasks.register_node(connection, self._dialect, node)
-        )
-        if others:
-            await _hold_for(self._dialect.quarantine_s, access.lock)
-        await access.writer.run_unfenced(lambda connection: tasks.fence_others(connection, node))
-        await self._release_others(access)
-
-    async def _release_others(self, access: _Access) -> None:
-        """Release the sagas of fenced nodes in slices. Locked rows are left for a later claim."""
-        released = tasks.SLICE
-        while released == tasks.SLICE:
-            released = await access.writer.run(lambda connection: tasks.release_others(connection, access.node))
-        access.others_left = await access.writer.run(lambda connection: tasks.count_of_others(connection, access.node))
-
     async def close(self) -> None:
         access = self._opened()
         try:
-            await access.writer.run(lambda connection: tasks.retire_node(connection, access.node))
+            await access.run_in_slices(lambda connection: membership.retire(connection, access.node))
         except NodeFencedError:
             _log.warning("node was fenced before it closed the ledger", node=access.node)
         finally:
@@ -204,7 +196,37 @@ class SqlLedger:
 
     async def heartbeat(self, now: Instant) -> None:
         access = self._opened()
-        await access.writer.run(lambda connection: tasks.heartbeat(connection, access.node, now))
+        await access.writer.run(lambda connection: membership.heartbeat(connection, access.node, now))
+
+    async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
+        access = self._opened()
+        await access.writer.run(lambda connection: membership.put_slots(connection, access.node, slots))
+
+    async def cluster(self) -> ClusterView:
+        # On the writer's connection, so that slow list queries in the read pool cannot delay a heartbeat.
+        return await self._opened().writer.run_unfenced(lambda connection: membership.view(connection, self._dialect))
+
+    async def fence(self, suspect: Member) -> bool:
+        access = self._opened()
+        return await access.writer.run_unfenced(lambda connection: membership.fence(connection, access.node, suspect))
+
+    async def release_orphans(self) -> None:
+        await self._opened().run_in_slices(membership.release_orphans)
+
+    async def clear_crashes(self, ids: Sequence[SagaId]) -> None:
+        await self._opened().writer.run(lambda connection: membership.clear_crashes(connection, ids))
+
+    async def take_over(self, saga_id: SagaId) -> StoredSaga | None:
+        access = self._opened()
+        await access.writer.run(lambda connection: membership.take_over(connection, access.node, saga_id))
+        return await self.load(saga_id)
+
+    async def due_versions(self, now: Instant) -> dict[SagaId, int]:
+        access = self._opened()
+        return await access.pool.run(lambda connection: membership.due_versions(connection, access.node, now))
+
+    async def registry_changes(self, seen: Mapping[str, Instant]) -> RegistryChanges:
+        return await self._opened().pool.run(lambda connection: reads.registry_changes(connection, seen))
 
     async def start(self, new: NewSaga) -> Started:
         verdict = await self._opened().writer.decide(new)
@@ -228,11 +250,13 @@ class SqlLedger:
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
     ) -> Sequence[StoredSaga]:
         access = self._opened()
-        if access.others_left:
-            await self._release_others(access)
+        letters: set[DeadLetterId] = set()
         ids = await access.writer.run(
-            lambda connection: tasks.claim(connection, access.node, now=now, limit=limit, held=held, room=room)
+            lambda connection: tasks.claim(
+                connection, access.node, now=now, limit=limit, held=held, room=room, on_crash_loop=letters.add
+            )
         )
+        self._notify_opened(DeadLetterReason.DRIVER_FAILED, letters)
         if not ids:
             return []
         found = await self._load(ids)
@@ -244,7 +268,7 @@ class SqlLedger:
             await access.writer.run(lambda connection: tasks.set_due_time(connection, list(unreadable), later))
             await self.report_unreadable(unreadable, now)
         loaded = (found.get(saga_id) for saga_id in ids)
-        return [stored for stored in loaded if isinstance(stored, StoredSaga)]
+        return [stored for stored in loaded if isinstance(stored, StoredSaga) and stored.owner == access.node]
 
     async def reschedule_future(self, now: Instant) -> None:
         await self._opened().writer.run(lambda connection: tasks.reschedule_future(connection, now))
@@ -389,21 +413,6 @@ class SqlLedger:
         if stored is None:
             raise WriteRefusedError(f"saga {saga_id} was not changed: the ledger has no saga with this id")
         return stored
-
-
-async def _hold_for(seconds: float, lock: Lock) -> None:
-    """Wait for `seconds`, and raise if the lock is lost meanwhile."""
-    end_s = _boot_time_s() + seconds
-    while (left_s := end_s - _boot_time_s()) > 0:
-        lock.require_held()
-        await asyncio.sleep(min(left_s, CHECK_INTERVAL_S))
-    lock.require_held()
-
-
-def _boot_time_s() -> float:
-    """Read a monotonic clock that counts suspended time, where the system has one."""
-    clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-    return time.clock_gettime(clock)
 
 
 class _DeadLetterTask:

@@ -2,6 +2,9 @@
 
 The revision is stored in `amends_version`. Ledgers up to revision 0004 used `alembic_version`, which an application in
 the same database may own. Such a ledger is therefore recognised by its columns, and adopted when it is upgraded.
+
+Migrations follow expand/contract. An expanding one only adds, so older nodes keep running and may restart. A
+contracting one must raise `amends_compatibility.oldest_revision` to the oldest revision whose nodes still work.
 """
 
 from __future__ import annotations
@@ -14,11 +17,12 @@ from alembic import command
 from alembic.config import Config
 from alembic.runtime.migration import MigrationContext
 from alembic.script import ScriptDirectory
-from sqlalchemy import inspect
+from sqlalchemy import inspect, select
 from sqlalchemy.exc import DBAPIError
 
 from amends_coordinator.ledger.sql.connection import DataRefusedError, LockWaitError, WriteConnection, startup_error
-from amends_coordinator.ledger.sql.schema import REVISION, VERSION_TABLE, metadata
+from amends_coordinator.ledger.sql.membership import fence_incompatible
+from amends_coordinator.ledger.sql.schema import REVISION, VERSION_TABLE, compatibility, metadata
 from amends_coordinator.ports.ledger import LedgerSchemaError, LedgerUnavailableError
 
 if TYPE_CHECKING:
@@ -30,14 +34,16 @@ _SHARED_VERSION_TABLE = "alembic_version"
 
 
 def upgrade_database(dialect: SqlDialect) -> None:
-    """Create or upgrade the ledger while holding its lock."""
+    """Create or upgrade the ledger. Nodes may keep using a shared one meanwhile."""
     dialect.check_location(must_exist=False)
     lock = dialect.lock()
-    lock.acquire()
+    if lock is not None:
+        lock.acquire()
     try:
         _upgrade(dialect)
     finally:
-        lock.release()
+        if lock is not None:
+            lock.release()
 
 
 def configuration() -> Config:
@@ -48,10 +54,10 @@ def configuration() -> Config:
 
 
 def require_schema(dialect: SqlDialect) -> None:
-    """Check the ledger's revision, and upgrade an older one if the dialect allows it. The caller holds the lock.
+    """Check the ledger's revision, and upgrade an older one if the dialect allows it. The caller holds any lock.
 
     Raises:
-        LedgerSchemaError: The ledger is missing, corrupt or at another revision.
+        LedgerSchemaError: The ledger is missing, corrupt or at an unsupported revision.
         LedgerUnavailableError: The database cannot be read.
     """
     engine = dialect.reader_engine(1)
@@ -66,7 +72,7 @@ def require_schema(dialect: SqlDialect) -> None:
         engine.dispose()
     if found is None:
         raise LedgerSchemaError(f"the database at {dialect.place} has no ledger in it: run `amends migrate`")
-    if found != REVISION:
+    if found < REVISION:
         if not dialect.upgrades_on_open:
             raise LedgerSchemaError(
                 f"the ledger at {dialect.place} has revision {found}, but this release needs {REVISION}: "
@@ -89,7 +95,10 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
     dialect.prepare_database(connection, create=True)
     config = configuration()
     config.attributes["connection"] = connection
-    if _revision(connection, dialect) is None:
+    found = _revision(connection, dialect)
+    if found is not None and found >= REVISION:
+        return
+    if found is None:
         tables = set(inspect(connection).get_table_names())
         if legacy := _legacy_revision(connection):
             command.stamp(config, legacy)
@@ -103,6 +112,7 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
                 "use another database, or set AMENDS_LEDGER_SCHEMA on PostgreSQL"
             )
     command.upgrade(config, "head")
+    fence_incompatible(connection, dialect)
 
 
 def _versions(connection: Connection, table: str) -> tuple[str, ...]:
@@ -111,13 +121,21 @@ def _versions(connection: Connection, table: str) -> tuple[str, ...]:
 
 def _revision(connection: Connection, dialect: SqlDialect) -> str | None:
     found = ", ".join(_versions(connection, VERSION_TABLE))
-    if found not in ("", REVISION):
+    if found not in ("", REVISION) and not (dialect.shared and _is_expansion(connection, found)):
         scripts = ScriptDirectory.from_config(configuration()).walk_revisions()
         if all(script.revision != found for script in scripts):
             raise LedgerSchemaError(
                 f"the ledger at {dialect.place} has revision {found}, which is unknown to this release: upgrade amends"
             )
     return found or None
+
+
+def _is_expansion(connection: Connection, revision: str) -> bool:
+    """Whether a later release migrated the ledger and still supports this one."""
+    if not (revision.isdecimal() and revision > REVISION and inspect(connection).has_table(compatibility.name)):
+        return False
+    oldest: str | None = connection.execute(select(compatibility)).scalar()
+    return oldest is not None and oldest <= REVISION
 
 
 def _legacy_revision(connection: Connection) -> str | None:

@@ -30,9 +30,11 @@ from amends_coordinator.ledger.sql.instants import InstantType
 if TYPE_CHECKING:
     from typing import Any
 
+    from sqlalchemy.types import TypeEngine
+
 VERSION_TABLE = "amends_version"
 
-REVISION = "0005"
+REVISION = "0006"
 """The newest revision in `migrations`."""
 
 FORMAT = 1
@@ -89,6 +91,10 @@ def _added_flag(name: str, comment: str) -> Column[Any]:
     return Column(name, Boolean(), nullable=False, server_default=false(), comment=comment)
 
 
+def _added(name: str, kind: TypeEngine[Any], default: str, comment: str) -> Column[Any]:
+    return Column(name, kind, nullable=False, server_default=default, comment=comment)
+
+
 def _count(name: str, comment: str) -> Column[Any]:
     return Column(name, Integer(), nullable=False, comment=comment)
 
@@ -113,6 +119,13 @@ def _saga_id(*, primary_key: bool = False) -> Column[Any]:
     )
 
 
+compatibility = Table(
+    "amends_compatibility",
+    metadata,
+    Column("oldest_revision", String(32), primary_key=True, comment="Older releases must not use the ledger."),
+    comment="One row. A migration that removes or redefines anything raises it.",
+)
+
 node = Table(
     "node",
     metadata,
@@ -121,6 +134,10 @@ node = Table(
     _instant("heartbeat_time", "The last heartbeat (UTC); null: none yet.", nullable=True),
     _flag("fenced", "Whether the node is fenced, so that its writes are rejected."),
     _count("format", "The newest format of saga rows that it knows."),
+    Column("revision", String(32), nullable=False, comment="The schema revision of the node's release."),
+    _added("lease_us", BigInteger(), "0", "How long its heartbeat may pause, in microseconds."),
+    _added_flag("released", "Whether it is fenced and all its sagas were released."),
+    _added("slots", Text(), "{}", "Its reserved and wanted calls per participant instance, as JSON."),
     comment="The incarnations of coordinator processes that ever held this ledger.",
 )
 
@@ -196,6 +213,7 @@ saga = Table(
     ),
     _added_flag("purged", "Whether retention has emptied it: only this row is left."),
     Column("baggage", Text(), nullable=False, server_default="", comment="The starter's W3C baggage."),
+    _added("crash_count", Integer(), "0", "How many owners in a row crashed before it made progress."),
     ForeignKeyConstraint(
         ["definition_name", "definition_version"], ["saga_definition.name", "saga_definition.version"]
     ),
@@ -347,5 +365,6 @@ participant_instance = Table(
     Column("address", String(256), nullable=False, comment="Where it is reached: host:port."),
     _count("capacity", "How many calls it takes at once; 0: it didn't say."),
     _instant("lease_end_time", "Until when it counts as there, unless it renews (UTC)."),
+    _added("services", Text(), "[]", "Its gRPC services as JSON; empty: the participant's."),
     comment="The processes of participants.",
 )

@@ -22,6 +22,7 @@ from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, I
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.ports.ledger.cluster import ClusterStore
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.records import (
     UNLIMITED_QUOTA,
@@ -112,11 +113,11 @@ class OperatorStore(Protocol):
         ...
 
 
-class Ledger(OperatorStore, Protocol):
+class Ledger(ClusterStore, OperatorStore, Protocol):
     """Durable storage of sagas, definitions, participants and nodes."""
 
-    async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan]) -> None:
-        """Lock the ledger, register this node, fence older nodes and release their sagas.
+    async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan], lease_s: float = 10.0) -> None:
+        """Register this node. Unless the ledger is shared, also lock it, fence older nodes and release their sagas.
 
         `plans` compiles a stored definition. It may be called in any thread, and its results are cached.
 
@@ -127,11 +128,7 @@ class Ledger(OperatorStore, Protocol):
         ...
 
     async def close(self) -> None:
-        """Release this node's sagas (no owner, due now) and unlock the ledger."""
-        ...
-
-    async def heartbeat(self, now: Instant) -> None:
-        """Write this node's heartbeat in its own transaction."""
+        """Release this node's sagas (no owner, due now), fence the node and unlock the ledger."""
         ...
 
     async def start(self, new: NewSaga) -> Started:
@@ -162,7 +159,8 @@ class Ledger(OperatorStore, Protocol):
         of owner increments `version`. An ended saga is due only if it has `on_compensated` steps left.
 
         Sagas beyond `room` are skipped, unless their timeout rolls them back. An unreadable saga is logged,
-        dead-lettered and postponed by a minute. Neither kind delays other sagas.
+        dead-lettered and postponed by a minute. Neither kind delays other sagas. A saga in the `CRASH_LOOP` queue is
+        dead-lettered, and only a command makes it due again.
         """
         ...
 

@@ -82,6 +82,7 @@ class StoredSaga(Struct, frozen=True, kw_only=True):
     """A stored saga. `version` counts its writes from 1, and `owner` is the node that runs it, if any.
 
     `purged` is set once retention has removed its payloads, labels and intents. See `Write` for `waits_for`.
+    `crash_count` is the number of consecutive owners that crashed before the saga made progress.
     """
 
     saga: Saga
@@ -89,6 +90,7 @@ class StoredSaga(Struct, frozen=True, kw_only=True):
     owner: NodeId | None
     purged: InputHash | None = None
     waits_for: str = ""
+    crash_count: int = 0
 
 
 class NewSaga(Struct, frozen=True, kw_only=True):
@@ -165,6 +167,7 @@ class InstanceRow:
     """A participant process, reachable at `address` until `lease_end_time`. A `capacity` of 0 means unknown.
 
     Only the single instance of a static participant has a `connection`. That instance is derived, not stored.
+    During a deploy its `services` may differ from the participant's latest list, which applies if they are empty.
     """
 
     participant: str
@@ -173,6 +176,7 @@ class InstanceRow:
     capacity: int
     lease_end_time: Instant
     connection: StaticConnection | None = None
+    services: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

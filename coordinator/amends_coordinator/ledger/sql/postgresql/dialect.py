@@ -27,7 +27,7 @@ from sqlalchemy.schema import CreateSchema
 
 from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
 from amends_coordinator.ledger.sql.instants import instant_to_text
-from amends_coordinator.ledger.sql.postgresql.advisory_lock import AdvisoryLock
+from amends_coordinator.ledger.sql.postgresql.advisory_lock import lock_for_migration
 from amends_coordinator.ledger.sql.postgresql.arrays import Arrays
 from amends_coordinator.ledger.sql.urls import without_credentials
 from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError
@@ -86,6 +86,7 @@ class PostgresqlDialect:
     """PostgreSQL through psycopg. See `open_ledger` for the arguments."""
 
     noun = "database"
+    shared = True
     prefers_partial_updates = (
         False  # An update rewrites the row and all its indexes, and each statement is a round trip.
     )
@@ -102,7 +103,6 @@ class PostgresqlDialect:
         self._lease_s = lease_s
         self._set_local = ""
         self.place = without_credentials(url) + (f" (schema {schema})" if schema else "")
-        self.quarantine_s = lease_s  # A live process can lose the connection that holds the lock.
         self.response_timeout_s = lease_s + RESPONSE_SLACK_S
 
     def interrupter(self, connection: Connection) -> Callable[[], None]:
@@ -132,11 +132,13 @@ class PostgresqlDialect:
             )
         if create:
             connection.exec_driver_sql(f"SET LOCAL statement_timeout = 0; {_MAY_IDLE}")
-            if usable is None:  # IF NOT EXISTS needs the CREATE privilege even when the schema exists.
+            lock_for_migration(connection, schema=self._schema, place=self.place)
+            # IF NOT EXISTS needs the CREATE privilege even when the schema exists.
+            if connection.execute(_SCHEMA_IS_USABLE, {"schema": self._schema}).scalar() is None:
                 connection.execute(CreateSchema(self._schema))
 
-    def lock(self) -> Lock:
-        return AdvisoryLock(self, self._begin_lock, ping_interval_s=self._lease_s / 4)
+    def lock(self) -> Lock | None:
+        return None
 
     def writer_engine(self) -> Engine:
         return self._engine(poolclass=NullPool)
@@ -221,11 +223,6 @@ class PostgresqlDialect:
         self._set_local = self._set_local or self._inspect_server(connection)
         statement = f"BEGIN ISOLATION LEVEL {mode}; {self._set_local}"
         connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
-
-    def _begin_lock(self, connection: Connection) -> str:
-        self._begin(connection, "READ COMMITTED READ ONLY")
-        connection.exec_driver_sql(_MAY_IDLE)
-        return self._schema
 
     def _inspect_server(self, connection: Connection) -> str:
         """Find the ledger's schema, and return a statement that applies the settings which this server supports."""

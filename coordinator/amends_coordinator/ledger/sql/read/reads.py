@@ -28,12 +28,13 @@ from amends_coordinator.ports.ledger import (
     UnreadableDefinitionError,
     UnreadableSagaError,
 )
+from amends_coordinator.ports.ledger.cluster import RegistryChanges
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
     from typing import TypeAlias
 
-    from sqlalchemy import Connection, RowMapping, Table
+    from sqlalchemy import ColumnElement, Connection, RowMapping, Table
 
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
@@ -258,17 +259,32 @@ def participants(connection: Connection) -> tuple[Sequence[ParticipantRow], Sequ
     )
 
 
-def _readable(connection: Connection, table: Table, value_of: Callable[[RowMapping], T]) -> list[T]:
+def registry_changes(connection: Connection, seen: Mapping[str, Instant]) -> RegistryChanges:
+    table = schema.participant
+    # Compare in SQL, because a corrupt timestamp cannot be fetched.
+    is_seen = tuple_(table.c.name, table.c.updated_time).in_(list(seen.items())) if seen else false()
+    found = connection.execute(select(table.c.name, is_seen)).all()
+    changed = [name for name, unchanged in found if not unchanged]
+    return RegistryChanges(
+        frozenset(name for name, _ in found),
+        _readable(connection, table, decode.participant, table.c.name.in_(changed)) if changed else (),
+        _readable(connection, schema.participant_instance, decode.instance),
+    )
+
+
+def _readable(
+    connection: Connection, table: Table, value_of: Callable[[RowMapping], T], *where: ColumnElement[bool]
+) -> list[T]:
     """Return a table's readable rows in key order, and log the others."""
     key = tuple(table.primary_key)
-    ordered = select(table).order_by(*key)
+    ordered = select(table).where(*where).order_by(*key)
     try:
         return _values_of(connection, ordered, table, value_of)
     except Exception as error:
         if describe_corruption(error) is None:
             raise
     found: list[T] = []
-    for row in connection.execute(select(*key).order_by(*key)).all():
+    for row in connection.execute(select(*key).where(*where).order_by(*key)).all():
         try:
             found += _values_of(connection, select(table).where(tuple_(*key) == tuple_(*row)), table, value_of)
         except Exception as error:

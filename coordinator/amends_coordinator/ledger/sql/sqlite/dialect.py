@@ -65,7 +65,7 @@ class SqliteDialect:
     """
 
     noun = "file"
-    quarantine_s = 0.0  # Only a dead process loses a file lock.
+    shared = False
     response_timeout_s = float("inf")  # There is no network, and lock waits time out.
     prefers_partial_updates = True  # SQLite updates only the indexes of the columns that a statement writes.
     upgrades_on_open = True  # The coordinator creates the file, so its users never have to run `amends migrate`.
@@ -209,9 +209,6 @@ class FileLock:
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
         self._descriptor = descriptor
-
-    def require_held(self) -> None:
-        """A live process cannot lose a file lock."""
 
     def release(self) -> None:
         if self._descriptor is not None:

@@ -1,4 +1,4 @@
-"""Writes other than decisions: nodes, claims, definitions, participants and retention.
+"""Writes other than decisions: claims, definitions, participants and retention.
 
 Each task has its own transaction and must be idempotent, because the writer repeats it after an ambiguous commit.
 """
@@ -6,12 +6,10 @@ Each task has its own transaction and must be idempotent, because the writer rep
 from __future__ import annotations
 
 import json
-import time
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import (
-    ColumnElement,
     Integer,
     Select,
     and_,
@@ -26,83 +24,26 @@ from sqlalchemy import (
     update,
 )
 
-from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
-from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ledger.claims import ClaimSelector
+from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId
+from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encode import clean
+from amends_coordinator.ledger.sql.membership import IS_SUSPECT, IS_UNOWNED
 from amends_coordinator.ledger.sql.read import reads
+from amends_coordinator.ledger.sql.write.commands import put_dead_letter
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
+from amends_coordinator.ports.ledger.cluster import CRASH_LOOP
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from sqlalchemy import Connection
 
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ports.ledger import ClaimQuota, InstanceRow, ParticipantRow
-
-
-SLICE = 500
-"""The maximum number of sagas released per transaction."""
-
-
-def register_node(connection: Connection, dialect: SqlDialect, node_id: NodeId) -> bool:
-    """Insert this node's row, and return whether other unfenced nodes exist."""
-    node = schema.node
-    started_time = Instant(time.time_ns() // 1_000)
-    row = {"node_id": node_id, "started_time": started_time, "fenced": False, "format": schema.FORMAT}
-    connection.execute(dialect.insert_new(node), row)
-    others = select(node.c.node_id).where(node.c.node_id != node_id, node.c.fenced == false()).limit(1)
-    return connection.execute(others).first() is not None
-
-
-def fence_others(connection: Connection, node_id: NodeId) -> None:
-    """Fence all other nodes. The caller must hold the ledger's lock.
-
-    Rows are locked in id order, including this node's, so two nodes that fence each other cannot deadlock.
-    """
-    node = schema.node
-    unfenced = or_(node.c.fenced == false(), node.c.node_id == node_id)
-    connection.execute(select(node.c.node_id).where(unfenced).order_by(node.c.node_id).with_for_update()).all()
-    connection.execute(update(node).where(node.c.node_id != node_id, node.c.fenced == false()).values(fenced=True))
-
-
-def release_others(connection: Connection, node_id: NodeId) -> int:
-    """Release a slice of the sagas that other nodes own, skipping locked rows. Returns the count."""
-    return _release(connection, schema.saga.c.owner != node_id, SLICE)
-
-
-def count_of_others(connection: Connection, node_id: NodeId) -> int:
-    """Count the sagas that other nodes own, including locked rows."""
-    saga = schema.saga
-    owned = select(func.count()).select_from(saga).where(text(schema.ACTIVE), saga.c.owner != node_id)
-    return connection.execute(owned).scalar_one()
-
-
-def retire_node(connection: Connection, node_id: NodeId) -> None:
-    """Release this node's sagas and fence it, so that its successor need not wait for a lease."""
-    _release(connection, schema.saga.c.owner == node_id, None)
-    connection.execute(update(schema.node).where(schema.node.c.node_id == node_id).values(fenced=True))
-
-
-def _release(connection: Connection, owned: ColumnElement[bool], limit: int | None) -> int:
-    """Make sagas claimable. They become due as of their last write, so the oldest are claimed first."""
-    saga = schema.saga
-    chosen = select(saga.c.id).where(text(schema.ACTIVE), saga.c.owner.is_not(None), owned).limit(limit)
-    ids = connection.execute(chosen.with_for_update(key_share=True, skip_locked=True)).scalars().all()
-    rows = [{"row_id": saga_id} for saga_id in ids]
-    if rows:
-        released = update(saga).where(saga.c.id == bindparam("row_id"))
-        changes = {"owner": None, "goes_first": True, "due_time": saga.c.updated_time, "version": saga.c.version + 1}
-        connection.execute(released.values(changes), rows)
-    return len(rows)
-
-
-def heartbeat(connection: Connection, node_id: NodeId, now: Instant) -> None:
-    connection.execute(update(schema.node).where(schema.node.c.node_id == node_id).values(heartbeat_time=now))
 
 
 def claim(
@@ -113,11 +54,12 @@ def claim(
     limit: int,
     held: frozenset[SagaId],
     room: ClaimQuota = UNLIMITED_QUOTA,
+    on_crash_loop: Callable[[DeadLetterId], None] = lambda _: None,
 ) -> Sequence[SagaId]:
     """Take ownership of due sagas and return their ids, in the order that `Ledger.claim` describes."""
     saga = schema.saga
     selector = ClaimSelector(limit=limit, held=held, room=room)
-    unowned: list[dict[str, str]] = []
+    unowned: list[str] = []
     for goes_first in (True, False):
         more = True
         while more and selector.wanted > 0:
@@ -127,12 +69,19 @@ def claim(
             asked = {"me": node_id, "now": now, "most": most, "saturated": sorted(selector.saturated)}
             found = connection.execute(due, asked).all()
             for saga_id, owner, waits_for, timed_out in found:
-                if selector.offer(SagaId(saga_id), "" if timed_out else waits_for) and owner is None:
-                    unowned.append({"row_id": saga_id})
+                if waits_for == CRASH_LOOP:
+                    set_due_time(connection, [saga_id], None)
+                    reason = DeadLetterReason.DRIVER_FAILED
+                    if letter := put_dead_letter(
+                        connection, saga_id, reason=reason, last_error=CRASH_LOOP_ERROR, now=now
+                    ):
+                        on_crash_loop(letter)
+                elif selector.offer(SagaId(saga_id), "" if timed_out else waits_for) and owner != node_id:
+                    unowned.append(saga_id)
             more = len(found) == most  # The next query excludes participants whose quota is now full.
     if unowned:
-        claimed = and_(saga.c.id == bindparam("row_id"), saga.c.owner.is_(None))
-        connection.execute(update(saga).where(claimed).values(owner=node_id, version=saga.c.version + 1), unowned)
+        claimed = saga.c.id.in_(unowned)
+        connection.execute(update(saga).where(claimed).values(owner=node_id, version=saga.c.version + 1))
     return list(selector.picked)
 
 
@@ -147,6 +96,7 @@ def _due(*, goes_first: bool, any_saturated: bool) -> Select[Any, Any, Any, bool
         saga.c.deadline_time <= now,
         saga.c.state == SagaState.RUNNING.value,
         saga.c.point_of_no_return_passed == false(),
+        ~IS_SUSPECT,
     )
     fits = or_(saga.c.waits_for.not_in(bindparam("saturated", expanding=True)), timed_out) if any_saturated else true()
     return (
@@ -156,7 +106,7 @@ def _due(*, goes_first: bool, any_saturated: bool) -> Select[Any, Any, Any, bool
             saga.c.goes_first == (true() if goes_first else false()),
             saga.c.due_time <= now,
             fits,
-            or_(saga.c.owner.is_(None), saga.c.owner == bindparam("me")),
+            or_(saga.c.owner == bindparam("me"), IS_UNOWNED),
             saga.c.format <= schema.FORMAT,
         )
         .order_by(saga.c.due_time, saga.c.id)
@@ -166,13 +116,14 @@ def _due(*, goes_first: bool, any_saturated: bool) -> Select[Any, Any, Any, bool
 
 
 def of_later_formats(connection: Connection) -> dict[SagaId, int]:
-    """Return the format of each active saga that this release is too old to run."""
-    saga = schema.saga
-    found = select(saga.c.id, saga.c.format).where(text(schema.ACTIVE), saga.c.format > schema.FORMAT)
+    """Return the format of each active saga that every unfenced node is too old to run."""
+    saga, node = schema.saga, schema.node
+    newest = select(func.max(node.c.format)).where(~node.c.fenced).scalar_subquery()
+    found = select(saga.c.id, saga.c.format).where(text(schema.ACTIVE), saga.c.format > newest)
     return {SagaId(saga_id): number for saga_id, number in connection.execute(found)}
 
 
-def set_due_time(connection: Connection, ids: Sequence[SagaId], due_time: Instant) -> None:
+def set_due_time(connection: Connection, ids: Sequence[SagaId], due_time: Instant | None) -> None:
     saga = schema.saga
     rows = [{"row_id": saga_id} for saga_id in ids]
     connection.execute(update(saga).where(saga.c.id == bindparam("row_id")).values(due_time=due_time), rows)
@@ -244,8 +195,9 @@ def put_participant(
         "address": clean(instance.address),
         "capacity": instance.capacity,
         "lease_end_time": instance.lease_end_time,
+        "services": json.dumps(instance.services),
     }
-    key, moved = ("participant", "instance_id"), ("address", "capacity", "lease_end_time")
+    key, moved = ("participant", "instance_id"), ("address", "capacity", "lease_end_time", "services")
     connection.execute(dialect.insert_or_update(schema.participant_instance, key=key, changed=moved), process)
 
 

@@ -13,7 +13,6 @@ Failure handling:
 * A decision whose saga row is locked is retried with its own backoff while the others proceed. After a lock timeout the
   batch is bisected, and the blocked decision is then sent alone with a short lock timeout.
 * If the database stops responding, a watchdog closes the connection.
-* If the ledger's lock is lost, nothing more is sent (see `advisory_lock`).
 * If this node is fenced, the whole batch gets `NodeFencedError`.
 """
 
@@ -87,6 +86,7 @@ class _Task:
     queued_time_s: float
     run: Callable[[Connection], object]
     needs_fence: bool
+    wait_briefly: bool = True
 
 
 class _Stop:
@@ -102,13 +102,11 @@ class Writer:
         node: NodeId,
         *,
         retry_timeout_s: float,
-        require_lock: Callable[[], None],
         batch_written: BatchWritten | None = None,
     ) -> None:
         self._batch_written = batch_written
         self._took_s = 0.0
         self._dialect = dialect
-        self._require_lock = require_lock
         self._node = node
         self._retry_timeout_s = retry_timeout_s
         self._connection = WriteConnection(dialect)
@@ -146,10 +144,10 @@ class Writer:
         self._put(_Task(future, time.monotonic(), task, needs_fence=True))
         return future
 
-    def run_unfenced(self, task: Callable[[Connection], T]) -> asyncio.Future[T]:
-        """Queue a task without the fencing check, for taking over the ledger."""
+    def run_unfenced(self, task: Callable[[Connection], T], *, wait_briefly: bool = True) -> asyncio.Future[T]:
+        """Queue a task without the fencing check, for registering and fencing."""
         future: asyncio.Future[T] = self._loop.create_future()
-        self._put(_Task(future, time.monotonic(), task, needs_fence=False))
+        self._put(_Task(future, time.monotonic(), task, needs_fence=False, wait_briefly=wait_briefly))
         return future
 
     async def stop(self) -> None:
@@ -338,7 +336,7 @@ class Writer:
         while True:
             try:
                 result = self._transact(
-                    lambda connection: self._guarded(connection, task), wait_briefly=task.needs_fence
+                    lambda connection: self._guarded(connection, task), wait_briefly=task.wait_briefly
                 )
             except LedgerUnavailableError as error:
                 self._back_off(error)
@@ -371,7 +369,6 @@ class Writer:
         return task.run(connection)
 
     def _transact(self, work: Callable[[Connection], T], *, wait_briefly: bool) -> T:
-        self._require_lock()
         began_s = self._sent_time_s = time.monotonic()
         try:
             result = self._connection.transact(work, wait_briefly=wait_briefly)

@@ -1,0 +1,56 @@
+"""The clock that all nodes of a cluster agree on."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.ports.ledger import NodeFencedError
+
+if TYPE_CHECKING:
+    from amends_coordinator.ports.clock import Clock
+
+SLEW_RATE = 0.9
+"""The speed of the clock while it is ahead of the database."""
+
+MAX_SLEW_US = 10_000_000
+"""A larger lead would take too long to lose, and nodes that start meanwhile would disagree with this one."""
+
+
+class LedgerClock:
+    """Follows the database's clock, so that a node with a wrong wall clock cannot time out another node's sagas.
+
+    Between readings it advances with the monotonic clock. Until the first reading it is the local clock.
+    """
+
+    def __init__(self, local: Clock) -> None:
+        self._local = local
+        self._anchor: tuple[int, float, int] | None = None  # a time, its monotonic time, and the lead to lose
+
+    def now(self) -> Instant:
+        return self._local.now() if self._anchor is None else _time_at(self._anchor, self._local.elapsed_s())
+
+    def elapsed_s(self) -> float:
+        return self._local.elapsed_s()
+
+    def fraction(self) -> float:
+        return self._local.fraction()
+
+    def synchronize(self, reading: Instant, began_s: float) -> None:
+        """Apply a reading that the database took at some point since the monotonic time `began_s`.
+
+        Raises:
+            NodeFencedError: The database's clock went far back. Only a new incarnation can follow it.
+        """
+        now_s = self._local.elapsed_s()
+        now = reading if self._anchor is None else max(reading, _time_at(self._anchor, now_s))
+        lead_us = max(0, now - reading - round((now_s - began_s) * 1e6))
+        if lead_us > MAX_SLEW_US:
+            raise NodeFencedError(f"the database's clock went back by {lead_us / 1e6:.0f} s, so this node restarts")
+        self._anchor = (now, now_s, lead_us)
+
+
+def _time_at(anchor: tuple[int, float, int], now_s: float) -> Instant:
+    time, time_s, lead_us = anchor
+    passed_us = (now_s - time_s) * 1e6
+    return Instant(time + round(max(passed_us * SLEW_RATE, passed_us - lead_us)))

@@ -1,0 +1,101 @@
+"""Heartbeats, failure detection and fencing.
+
+A node is one start of a coordinator and one row in the ledger. All nodes are equal and never talk to each other.
+
+1. A node writes a heartbeat at a fixed interval. It calls participants only within one lease of the start of its last
+   successful heartbeat.
+2. A node that has watched another's heartbeat stay unchanged for that node's whole lease fences it. It measures with
+   its own monotonic clock and never compares timestamps. By then the suspect has stopped calling.
+3. Every write locks the writer's node row and requires it to be unfenced, so no write commits after the fence (S7).
+4. Any node then releases the fenced node's sagas, and the sweepers claim them like other due sagas.
+5. A node that finds itself fenced drops its sagas and starts again under a new id.
+
+A database outage silences all nodes alike and must not get any of them fenced (B6). An observer therefore starts over
+after each of its own failures, and a round in which it was stalled counts only as a normal round.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from amends_coordinator.engine.cluster.clock import LedgerClock
+from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from amends_coordinator.core.model.ids import Instant, NodeId
+    from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.ports.ledger.cluster import ClusterView, Member
+
+
+class Membership:
+    """One node's heartbeat loop. `on_orphans` is called while fenced nodes may own sagas."""
+
+    def __init__(self, context: DriverContext, *, on_orphans: Callable[[], None]) -> None:
+        self._context = context
+        self._on_orphans = on_orphans
+        self._next_heartbeat_s = float("-inf")
+        self._observed_s = 0.0
+        self._silence_s: dict[tuple[NodeId, Instant | None], float] = {}
+        self.is_oldest = True
+        """Whether no older node is alive. The oldest reports the metrics that describe the whole ledger."""
+        self.on_fence: Callable[[Member], None] = lambda _: None
+        """Called for each node that this one has fenced."""
+
+    async def join(self) -> None:
+        """Set the clock. This must precede the node's first decision."""
+        if self._context.ledger.shared:
+            await self._read()
+
+    async def run(self) -> None:
+        """Run until cancelled. Raises `NodeFencedError` if this node must restart under a new id."""
+        context = self._context
+        while True:
+            try:
+                await self._heartbeat()
+                if context.ledger.shared:
+                    await self._observe()
+            except LedgerUnavailableError as error:
+                self._silence_s.clear()
+                self._next_heartbeat_s = float("-inf")
+                context.telemetry.ledger_unavailable(error)
+            await asyncio.sleep(context.settings.heartbeat_interval_s / 2)
+
+    async def _heartbeat(self) -> None:
+        context = self._context
+        began_s = context.clock.elapsed_s()
+        if began_s >= self._next_heartbeat_s:
+            await context.ledger.heartbeat(context.clock.now())
+            context.lease.renew(began_s, heartbeat=True)
+            # Every second round, even if a timer fires slightly early.
+            self._next_heartbeat_s = began_s + 0.9 * context.settings.heartbeat_interval_s
+
+    async def _read(self) -> ClusterView:
+        clock, node = self._context.clock, self._context.node
+        began_s = clock.elapsed_s()
+        view = await self._context.ledger.cluster()
+        if all(member.node_id != node for member in view.members):
+            raise NodeFencedError(f"node {node} was fenced: it must drop its sagas and restart")
+        if view.time is not None and isinstance(clock, LedgerClock):
+            clock.synchronize(view.time, began_s)
+        self.is_oldest = view.members[0].node_id == node
+        if view.has_orphans:
+            self._on_orphans()
+        return view
+
+    async def _observe(self) -> None:
+        context = self._context
+        others = [member for member in (await self._read()).members if member.node_id != context.node]
+        previous_s, self._observed_s = self._observed_s, context.clock.elapsed_s()
+        watched_s = min(self._observed_s - previous_s, context.settings.heartbeat_interval_s)
+        beats = [(member.node_id, member.heartbeat_time) for member in others]
+        self._silence_s = {beat: self._silence_s.get(beat, -watched_s) + watched_s for beat in beats}
+        for member, beat in zip(others, beats, strict=True):
+            if self._silence_s[beat] >= member.lease_s:
+                with suppress(LedgerUnavailableError):  # the suspect's row may be locked; the next round tries again
+                    if await context.ledger.fence(member):
+                        self.on_fence(member)
+                    self._on_orphans()

@@ -1,0 +1,106 @@
+"""The in-memory implementation of `ClusterStore`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.ledger.memory.store import MemoryAccess
+from amends_coordinator.ports.ledger.cluster import CRASH_QUEUES, ClusterView, Member, RegistryChanges
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
+    from amends_coordinator.ports.ledger import StoredSaga
+    from amends_coordinator.ports.ledger.cluster import SlotClaim
+
+
+class MemoryClusterStore(MemoryAccess):
+    @property
+    def shared(self) -> bool:
+        return self.store.shared
+
+    async def heartbeat(self, now: Instant) -> None:
+        self.store.nodes[await self._writing()].heartbeat = now
+
+    async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
+        self.store.nodes[await self._writing()].slots = dict(slots)
+
+    async def cluster(self) -> ClusterView:
+        await self._reading()
+        members = tuple(
+            Member(node_id=node_id, heartbeat_time=node.heartbeat, lease_s=node.lease_s, slots=node.slots)
+            for node_id, node in self.store.nodes.items()
+            if not node.fenced
+        )
+        now = None if self.store.clock is None else self.store.clock()
+        return ClusterView(members=members, has_orphans=bool(self._crashed_nodes()), time=now)
+
+    async def fence(self, suspect: Member) -> bool:
+        await self._writing()
+        node = self.store.nodes[suspect.node_id]
+        if node.fenced or node.heartbeat != suspect.heartbeat_time:
+            return False
+        self.store.fence(suspect.node_id)
+        return True
+
+    async def release_orphans(self) -> None:
+        await self._writing()
+        self._release(self._crashed_nodes(), crashed=True)
+
+    async def clear_crashes(self, ids: Sequence[SagaId]) -> None:
+        await self._writing()
+        for record in filter(None, map(self.store.records.get, ids)):
+            record.stored = replace(record.stored, crash_count=0)
+            if record.is_suspect:
+                record.waits_for = ""
+
+    async def take_over(self, saga_id: SagaId) -> StoredSaga | None:
+        node = await self._writing()
+        record = self.store.records.get(saga_id)
+        if record is None:
+            return None
+        stored = record.stored
+        in_flight = any(intent.in_flight for intent in stored.saga.intents)
+        if stored.owner != node and not record.is_suspect and (self._is_unowned(stored) or not in_flight):
+            record.stored = replace(stored, owner=node, version=stored.version + 1)
+        return self._readable(record.stored)
+
+    async def due_versions(self, now: Instant) -> dict[SagaId, int]:
+        await self._reading()
+        found = (record.stored for record in self.store.records.values() if not record.waits_for)
+        return {
+            stored.saga.id: stored.version
+            for stored in found
+            if stored.owner == self._node and stored.saga.due_time is not None and stored.saga.due_time <= now
+        }
+
+    async def registry_changes(self, seen: Mapping[str, Instant]) -> RegistryChanges:
+        await self._reading()
+        rows = self.store.participants
+        changed = [rows[name] for name in sorted(rows) if seen.get(name) != rows[name].updated_time]
+        instances = [self.store.instances[key] for key in sorted(self.store.instances)]
+        return RegistryChanges(frozenset(rows), changed, instances)
+
+    def _is_unowned(self, stored: StoredSaga) -> bool:
+        nodes = self.store.nodes
+        return stored.owner is None or (stored.owner in nodes and nodes[stored.owner].released)
+
+    def _crashed_nodes(self) -> list[NodeId]:
+        return [node_id for node_id, node in self.store.nodes.items() if node.fenced and not node.released]
+
+    def _release(self, owners: Sequence[NodeId], *, crashed: bool) -> None:
+        for record in self.store.records.values():
+            stored = record.stored
+            if stored.owner in owners and (stored.saga.due_time is not None or not stored.saga.state.ended):
+                saga = replace(stored.saga, due_time=stored.saga.updated_time)
+                record.stored = replace(stored, saga=saga, version=stored.version + 1, owner=None)
+                record.goes_first = True
+                if crashed:
+                    record.stored = replace(record.stored, crash_count=stored.crash_count + 1)
+                    queues = (name for count, name in CRASH_QUEUES.items() if record.stored.crash_count >= count)
+                    record.waits_for = next(queues, record.waits_for)
+        for owner in owners:
+            self.store.nodes[owner].fenced = self.store.nodes[owner].released = True

@@ -1,0 +1,152 @@
+"""Statements for `ClusterStore`. Each write has its own transaction and is idempotent."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import TYPE_CHECKING
+
+from sqlalchemy import case, exists, false, func, or_, select, text, true, update
+
+from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
+from amends_coordinator.core.model.states import IntentState
+from amends_coordinator.ledger.sql.instants import InstantType
+from amends_coordinator.ledger.sql.schema import ACTIVE, FORMAT, REVISION, compatibility, intent, node, saga
+from amends_coordinator.ports.ledger import LedgerSchemaError, NodeFencedError
+from amends_coordinator.ports.ledger.cluster import CRASH_QUEUES, ClusterView, Member, SlotClaim
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from sqlalchemy import ColumnElement, Connection
+
+    from amends_coordinator.ledger.sql.dialect import SqlDialect
+
+SLICE = 500
+"""The maximum number of sagas released per transaction."""
+
+IS_UNOWNED = or_(saga.c.owner.is_(None), exists().where(node.c.node_id == saga.c.owner, node.c.released))
+"""An ended saga keeps the id of its last owner, and a command can make it due after that node is gone."""
+
+IS_SUSPECT = or_(*(saga.c.waits_for == queue for queue in CRASH_QUEUES.values()))
+_DATABASE_TIME = func.clock_timestamp(type_=InstantType())
+_UNRELEASED = select(node).where(~node.c.released).order_by(node.c.started_time, node.c.node_id)
+
+
+def register(connection: Connection, dialect: SqlDialect, node_id: NodeId, lease_s: float) -> None:
+    """Insert this node's row. On an unshared ledger the caller holds the lock, so all other nodes are dead."""
+    # The row lock keeps a contracting migration from overlooking this node.
+    oldest = connection.execute(select(compatibility).with_for_update(read=True)).scalar()
+    if oldest is not None and oldest > REVISION:
+        raise LedgerSchemaError(f"the ledger at {dialect.place} needs revision {oldest} or later: upgrade amends")
+    started_time = _DATABASE_TIME if dialect.shared else Instant(time.time_ns() // 1_000)
+    row = {"node_id": node_id, "fenced": False, "format": FORMAT, "revision": REVISION}
+    connection.execute(dialect.insert_new(node).values(started_time=started_time, lease_us=round(lease_s * 1e6), **row))
+    if not dialect.shared:
+        connection.execute(update(node).where(node.c.node_id != node_id, ~node.c.fenced).values(fenced=True))
+
+
+def heartbeat(connection: Connection, node_id: NodeId, now: Instant) -> None:
+    connection.execute(update(node).where(node.c.node_id == node_id).values(heartbeat_time=now))
+
+
+def put_slots(connection: Connection, node_id: NodeId, slots: Mapping[str, SlotClaim]) -> None:
+    connection.execute(update(node).where(node.c.node_id == node_id).values(slots=json.dumps(dict(slots))))
+
+
+def view(connection: Connection, dialect: SqlDialect) -> ClusterView:
+    rows = connection.execute(_UNRELEASED).all()
+    members = tuple(
+        Member(
+            node_id=NodeId(row.node_id),
+            heartbeat_time=row.heartbeat_time,
+            lease_s=row.lease_us / 1e6,
+            slots={key: SlotClaim(*claim) for key, claim in json.loads(row.slots).items()},
+        )
+        for row in rows
+        if not row.fenced
+    )
+    now = connection.execute(select(_DATABASE_TIME)).scalar_one() if dialect.shared else None
+    return ClusterView(members=members, has_orphans=len(members) < len(rows), time=now)
+
+
+def fence(connection: Connection, node_id: NodeId, suspect: Member) -> bool:
+    """Both rows are locked in id order, so two nodes that fence each other neither deadlock nor both succeed."""
+    both = select(node.c.node_id).where(node.c.node_id.in_([node_id, suspect.node_id]), ~node.c.fenced)
+    if node_id not in connection.execute(both.order_by(node.c.node_id).with_for_update()).scalars().all():
+        raise NodeFencedError(f"node {node_id} was fenced: it must drop its sagas and restart")
+    silent = (node.c.node_id == suspect.node_id, node.c.heartbeat_time == suspect.heartbeat_time, ~node.c.fenced)
+    return connection.execute(update(node).where(*silent).values(fenced=True)).rowcount > 0
+
+
+def fence_incompatible(connection: Connection, dialect: SqlDialect) -> None:
+    """Fence the dead nodes that are too old for a migrated schema. A running one fails the migration."""
+    too_old = (~node.c.fenced, node.c.revision < select(compatibility).scalar_subquery())
+    if dialect.shared:
+        now = connection.execute(select(_DATABASE_TIME)).scalar_one()
+        for row in connection.execute(select(node).where(*too_old, node.c.lease_us > 0)).all():
+            if (row.heartbeat_time or row.started_time) + row.lease_us > now:
+                raise LedgerSchemaError(
+                    f"node {row.node_id} runs revision {row.revision}, which this migration no longer supports: "
+                    "upgrade or stop it first"
+                )
+    connection.execute(update(node).where(*too_old).values(fenced=True))
+
+
+def release_orphans(connection: Connection) -> bool:
+    """Release a slice of the sagas of fenced nodes, and return whether there may be more."""
+    owners = connection.execute(select(node.c.node_id).where(node.c.fenced, ~node.c.released)).scalars().all()
+    crashes = saga.c.crash_count + 1
+    queue = case(*((crashes >= count, name) for count, name in CRASH_QUEUES.items()), else_=saga.c.waits_for)
+    return bool(owners) and _release(connection, owners, crash_count=crashes, waits_for=queue)
+
+
+def retire(connection: Connection, node_id: NodeId) -> bool:
+    """Release a slice of this node's sagas, and return whether there may be more. The last slice fences the node."""
+    return _release(connection, [node_id])
+
+
+def _release(connection: Connection, owners: Sequence[str], **changes: object) -> bool:
+    """Released sagas become due as of their last write, so the oldest are claimed first."""
+    owned = select(saga.c.id).where(text(ACTIVE), saga.c.owner.in_(owners))
+    ids = connection.execute(owned.limit(SLICE).with_for_update(key_share=True, skip_locked=True)).scalars().all()
+    if ids:
+        changes |= {"owner": None, "goes_first": True, "due_time": saga.c.updated_time, "version": saga.c.version + 1}
+        connection.execute(update(saga).where(saga.c.id.in_(ids)).values(changes))
+    if len(ids) == SLICE:
+        return True
+    is_done = connection.execute(owned.limit(1)).first() is None  # This query also finds locked rows.
+    rows = select(node.c.node_id).where(node.c.node_id.in_(owners), ~node.c.released).with_for_update(skip_locked=True)
+    connection.execute(update(node).where(node.c.node_id.in_(rows)).values(fenced=True, released=is_done, slots="{}"))
+    return False
+
+
+def clear_crashes(connection: Connection, ids: Sequence[SagaId]) -> None:
+    queue = case((IS_SUSPECT, ""), else_=saga.c.waits_for)
+    for start in range(0, len(ids), SLICE):
+        unlocked = _lock(connection, saga.c.id.in_(ids[start : start + SLICE]))
+        connection.execute(update(saga).where(saga.c.id.in_(unlocked)).values(crash_count=0, waits_for=queue))
+
+
+def take_over(connection: Connection, node_id: NodeId, saga_id: SagaId) -> None:
+    """The row is locked in its own statement, so that the update sees the intents of the owner's last commit."""
+    movable = (saga.c.id == saga_id, saga.c.owner.is_distinct_from(node_id), saga.c.format <= FORMAT, ~IS_SUSPECT)
+    if _lock(connection, *movable):
+        in_flight = exists().where(
+            intent.c.saga_id == saga_id,
+            intent.c.state == IntentState.PENDING.value,
+            intent.c.next_attempt_time.is_(None),
+        )
+        idle = update(saga).where(saga.c.id == saga_id, or_(IS_UNOWNED, ~in_flight))
+        connection.execute(idle.values(owner=node_id, version=saga.c.version + 1))
+
+
+def due_versions(connection: Connection, node_id: NodeId, now: Instant) -> dict[SagaId, int]:
+    due = (text(ACTIVE), saga.c.goes_first.in_([true(), false()]), saga.c.due_time <= now, saga.c.waits_for == "")
+    rows = connection.execute(select(saga.c.id, saga.c.version).where(*due, saga.c.owner == node_id))
+    return {SagaId(saga_id): version for saga_id, version in rows}
+
+
+def _lock(connection: Connection, *where: ColumnElement[bool]) -> Sequence[str]:
+    chosen = select(saga.c.id).where(*where).with_for_update(key_share=True, skip_locked=True)
+    return connection.execute(chosen).scalars().all()

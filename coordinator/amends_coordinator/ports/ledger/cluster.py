@@ -1,0 +1,106 @@
+"""The part of the ledger port through which nodes coordinate. `engine.cluster.membership` describes the protocol."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
+    from amends_coordinator.ports.ledger.records import InstanceRow, ParticipantRow, StoredSaga
+
+SUSPECTED, ISOLATED, CRASH_LOOP = "(crash suspect)", "(crash suspect, isolated)", "(crash loop)"
+CRASH_QUEUES = {6: CRASH_LOOP, 4: ISOLATED, 3: SUSPECTED}
+"""The `waits_for` of a released saga by its minimum crash count, highest first. See `engine.execution.probation`."""
+
+
+class SlotClaim(NamedTuple):
+    """How many concurrent calls a node has reserved at a participant instance, and how many it needs."""
+
+    held: int
+    wanted: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Member:
+    """An unfenced node. `slots` is keyed by participant instance."""
+
+    node_id: NodeId
+    heartbeat_time: Instant | None
+    lease_s: float
+    slots: Mapping[str, SlotClaim]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterView:
+    """The unfenced nodes, oldest first.
+
+    Attributes:
+        has_orphans: Whether fenced nodes may still own sagas.
+        time: The database's clock during the read, or None if it has no clock of its own.
+    """
+
+    members: tuple[Member, ...]
+    has_orphans: bool
+    time: Instant | None
+
+
+class RegistryChanges(NamedTuple):
+    """The names of all participants, the rows of those that changed, and all instances."""
+
+    names: frozenset[str]
+    changed: Sequence[ParticipantRow]
+    instances: Sequence[InstanceRow]
+
+
+class ClusterStore(Protocol):
+    """Storage for membership and for moving sagas between nodes."""
+
+    @property
+    def shared(self) -> bool:
+        """Whether other nodes may use the ledger at the same time, so that cached rows can go stale."""
+        ...
+
+    async def heartbeat(self, now: Instant) -> None:
+        """Write this node's heartbeat in its own transaction."""
+        ...
+
+    async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
+        """Replace this node's claims on participant capacity."""
+        ...
+
+    async def cluster(self) -> ClusterView:
+        """Read the membership. Nodes poll this, so it must be cheap."""
+        ...
+
+    async def fence(self, suspect: Member) -> bool:
+        """Fence a node unless its heartbeat has changed, and return whether this call did.
+
+        Of two nodes that fence each other, one gets `NodeFencedError`.
+        """
+        ...
+
+    async def release_orphans(self) -> None:
+        """Make the sagas of fenced nodes unowned and due, and count a crash for each. Locked rows are skipped."""
+        ...
+
+    async def clear_crashes(self, ids: Sequence[SagaId]) -> None:
+        """Reset the crash counts of sagas without changing their versions. Locked rows are skipped."""
+        ...
+
+    async def take_over(self, saga_id: SagaId) -> StoredSaga | None:
+        """Try to become a saga's owner, and return the saga either way. A change of owner increments `version`.
+
+        A saga stays with its owner while an attempt is in flight. A crash suspect is left to `claim`.
+        """
+        ...
+
+    async def due_versions(self, now: Instant) -> dict[SagaId, int]:
+        """Return the versions of this node's due sagas with an empty `waits_for`, which is what a command leaves."""
+        ...
+
+    async def registry_changes(self, seen: Mapping[str, Instant]) -> RegistryChanges:
+        """Read the registry, but omit the large rows of participants whose `updated_time` is in `seen`."""
+        ...

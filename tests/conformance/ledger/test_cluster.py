@@ -1,0 +1,128 @@
+"""Several nodes on one shared ledger."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.ports.ledger import (
+    ClaimQuota,
+    InstanceRow,
+    NodeFencedError,
+    ParticipantRow,
+    SupersededError,
+)
+from amends_coordinator.ports.ledger.cluster import ISOLATED, SUSPECTED, SlotClaim
+from tests.support.ledger.rigs import MemoryRig, PostgresRig, opened
+from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
+
+PEER = "node-2"
+
+
+@pytest.fixture(params=["memory", "postgresql"])
+def rig(request):
+    is_memory = request.param == "memory"
+    return MemoryRig(shared=True) if is_memory else PostgresRig(request.getfixturevalue("postgres_ledger"))
+
+
+@pytest.fixture
+async def peer(rig, ledger):
+    peer = await opened(rig, PEER)
+    yield peer
+    await peer.close()
+
+
+async def claim(ledger, **options):
+    return await ledger.claim(now=after(10**10), limit=10, held=frozenset(), **options)
+
+
+async def test_sagas_move_only_after_their_owner_is_fenced(ledger, peer):
+    """S7, L1."""
+    await ledger.start(new(saga("a")))
+    await peer.release_orphans()
+    assert await claim(peer) == []
+    assert await peer.fence((await peer.cluster()).members[0])
+    with pytest.raises(NodeFencedError):
+        await ledger.append(write(advanced(saga("a"), "authorize", time=after(1)), 1))
+    assert (await peer.cluster()).has_orphans
+    await peer.release_orphans()
+    assert [(each.owner, each.crash_count) for each in await claim(peer)] == [(PEER, 1)]
+    view = await peer.cluster()
+    assert ([each.node_id for each in view.members], view.has_orphans) == ([PEER], False)
+
+
+async def test_a_late_heartbeat_prevents_fencing(ledger, peer):
+    for time in (after(1), after(2)):
+        suspect, _ = (await peer.cluster()).members
+        await ledger.heartbeat(time)
+        assert not await peer.fence(suspect)
+
+
+async def test_one_of_two_nodes_survives_mutual_fencing(ledger, peer):
+    first, second = (await peer.cluster()).members
+    await asyncio.gather(ledger.fence(second), peer.fence(first), return_exceptions=True)
+    assert len((await peer.cluster()).members) == 1
+
+
+async def test_simultaneous_nodes_start_and_claim_each_saga_once(rig):
+    """S9."""
+    nodes = await asyncio.gather(*(opened(rig, name) for name in "xyz"))
+    for name in "abcdef":
+        starts = (node.start(replace(new(saga(name), owner=None), start_token=str(id(node)))) for node in nodes)
+        assert sum(each.started for each in await asyncio.gather(*starts)) == 1
+    claims = await asyncio.gather(*map(claim, nodes))
+    assert sorted(each.saga.id for found in claims for each in found) == list("abcdef")
+    await asyncio.gather(*(node.close() for node in nodes))
+
+
+async def test_take_over_leaves_a_saga_with_a_call_in_flight(ledger, peer):
+    idle = replace(saga("idle"), intents=())
+    await ledger.start(new(idle))
+    await ledger.start(new(saga("busy")))
+    assert (await peer.take_over("busy")).owner == NODE
+    assert await peer.take_over("unknown") is None
+    for _ in range(2):
+        moved = await peer.take_over("idle")
+        assert (moved.owner, moved.version) == (PEER, 2)
+    with pytest.raises(SupersededError):
+        await ledger.append(write(idle, 1))
+    assert await peer.due_versions(after(10**10)) == {"idle": 2}
+
+
+async def test_ended_saga_of_a_stopped_node_is_claimed_when_it_becomes_due(rig, ledger):
+    """L1: retrying a parked `on_compensated` step leaves such a row."""
+    await (await opened(rig, "gone")).close()
+    await ledger.start(new(replace(saga("a"), state=SagaState.COMPENSATED), owner="gone"))
+    assert [each.owner for each in await claim(ledger)] == [NODE]
+
+
+async def test_repeated_crashes_isolate_a_saga_and_then_dead_letter_it(rig, ledger):
+    """L2."""
+    for name in ("bystander", "poison"):
+        await ledger.start(new(saga(name), owner=None))
+    for number, queue in enumerate(["", "", "", SUSPECTED, ISOLATED, ISOLATED]):
+        node = await opened(rig, f"crashing-{number}")
+        if queue:
+            assert len(await claim(node, room=ClaimQuota(each=9, left={queue: 0}))) == 1
+        assert [each.waits_for for each in await claim(node)] == ["", queue]
+        await node.clear_crashes(["bystander"])
+        rig.fence(f"crashing-{number}")
+        await node.close()
+        await ledger.release_orphans()
+    assert [each.saga.id for each in await claim(ledger)] == ["bystander"]
+    parked = await ledger.take_over("poison")
+    assert (parked.owner, parked.saga.due_time) == (None, None)
+    assert [letter.reason for letter in parked.saga.dead_letters] == [DeadLetterReason.DRIVER_FAILED]
+
+
+async def test_slots_and_registrations_are_visible_to_peers(ledger, peer):
+    await ledger.put_slots({"p": SlotClaim(1, 2)})
+    assert [each.slots for each in (await peer.cluster()).members] == [{"p": (1, 2)}, {}]
+    row = ParticipantRow(name="p", services=("a", "b"), descriptors=b"", created_time=after(0), updated_time=after(1))
+    instance = InstanceRow(
+        participant="p", instance_id="1", address="localhost:1", capacity=2, lease_end_time=after(9), services=("a",)
+    )
+    await ledger.put_participant(row, instance)
+    assert await peer.registry_changes({"p": after(0)}) == ({"p"}, [row], [instance])
+    assert not (await peer.registry_changes({"p": after(1)})).changed
