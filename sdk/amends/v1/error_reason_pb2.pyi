@@ -120,6 +120,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """FAILED_PRECONDITION: The saga has no effect with this name. Call `AnnounceStep` first."""
     ERROR_REASON_NOT_CLIENT_DRIVEN: _ErrorReason.ValueType  # 34
     """FAILED_PRECONDITION: The saga runs a definition. Use the id of a saga from `OpenSaga`."""
+    ERROR_REASON_SIGNAL_CONFLICT: _ErrorReason.ValueType  # 35
+    """ALREADY_EXISTS: The step already has a different signal, which stands. Example: a second approver declines."""
+    ERROR_REASON_SIGNAL_NOT_EXPECTED: _ErrorReason.ValueType  # 36
+    """FAILED_PRECONDITION: The step timed out or was skipped, or the saga no longer runs. The signal was not stored."""
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """Why a request failed. `ErrorInfo.reason` holds the value's name without the `ERROR_REASON_` prefix."""
@@ -222,4 +226,8 @@ ERROR_REASON_STEP_NOT_ANNOUNCED: ErrorReason.ValueType  # 33
 """FAILED_PRECONDITION: The saga has no effect with this name. Call `AnnounceStep` first."""
 ERROR_REASON_NOT_CLIENT_DRIVEN: ErrorReason.ValueType  # 34
 """FAILED_PRECONDITION: The saga runs a definition. Use the id of a saga from `OpenSaga`."""
+ERROR_REASON_SIGNAL_CONFLICT: ErrorReason.ValueType  # 35
+"""ALREADY_EXISTS: The step already has a different signal, which stands. Example: a second approver declines."""
+ERROR_REASON_SIGNAL_NOT_EXPECTED: ErrorReason.ValueType  # 36
+"""FAILED_PRECONDITION: The step timed out or was skipped, or the saga no longer runs. The signal was not stored."""
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015

@@ -273,10 +273,16 @@ class Step(_message.Message):
     SETTLE_DELAY_FIELD_NUMBER: _builtins.int
     AT_MOST_ONCE_FIELD_NUMBER: _builtins.int
     PARTICIPANT_INPUT_FIELD_NUMBER: _builtins.int
+    WHEN_FIELD_NUMBER: _builtins.int
+    FOR_EACH_FIELD_NUMBER: _builtins.int
+    BEST_EFFORT_FIELD_NUMBER: _builtins.int
+    UNDO_ONLY_FIELD_NUMBER: _builtins.int
+    SIGNAL_FIELD_NUMBER: _builtins.int
+    POLL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Set by the client: `[a-z][a-z0-9_]{0,63}`, unique in the definition. Required."""
     kind: Global___StepKind.ValueType
-    """The kind of step. Unset: `STEP_KIND_COMPENSATABLE`."""
+    """The kind of step. Unset: `STEP_KIND_READ_ONLY` with `signal` or `poll`, otherwise `STEP_KIND_COMPENSATABLE`."""
     participant: _builtins.str
     """The participant to call, `[a-z][a-z0-9_-]{0,63}`. Empty: the one from `participant_input`, or else the only
     participant that serves the method's service.
@@ -296,6 +302,14 @@ class Step(_message.Message):
     participants that serve the same service. `StartSaga` fails if the field names no participant. Mutually exclusive
     with `participant`. Optional.
     """
+    best_effort: _builtins.bool
+    """If the action is rejected, or has not succeeded within its retry budget, the step is marked failed and the saga
+    continues. Only for retriable and read-only steps. The budget defaults to 30 s and also covers outages.
+    """
+    undo_only: _builtins.bool
+    """The work was done before the saga began, so the step has only a compensation, which every rollback runs. The step
+    is compensatable and may depend only on other undo-only steps.
+    """
     @_builtins.property
     def after(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Earlier steps that must succeed before this one starts. Unset: every earlier step that has no dependent yet, so
@@ -306,7 +320,7 @@ class Step(_message.Message):
 
     @_builtins.property
     def action(self) -> Global___Call:
-        """The forward call. Required."""
+        """The forward call. Required, except with `undo_only` or `signal`."""
 
     @_builtins.property
     def compensation(self) -> Global___Call:
@@ -325,6 +339,24 @@ class Step(_message.Message):
         action's timeout must be shorter than its `idempotency_window`. From 1 ms to 30 days. Unset: never trust it.
         """
 
+    @_builtins.property
+    def when(self) -> Global___Condition:
+        """The step runs only if this holds once its dependencies are done. Otherwise it is skipped: it is not compensated,
+        and fields that read it stay empty. Unset: the step always runs.
+        """
+
+    @_builtins.property
+    def for_each(self) -> Global___ForEach:
+        """Runs the step once per item of a list. Not allowed on the pivot or an `on_compensated` step. Optional."""
+
+    @_builtins.property
+    def signal(self) -> Global___Signal:
+        """The step makes no call and waits for `SignalSaga`. The signal is its response. The step is read-only. Optional."""
+
+    @_builtins.property
+    def poll(self) -> Global___Poll:
+        """Repeats the action until its response reports completion. The step is read-only. Optional."""
+
     def __init__(
         self,
         *,
@@ -341,14 +373,175 @@ class Step(_message.Message):
         settle_delay: _duration_pb2.Duration | None = ...,
         at_most_once: _builtins.bool = ...,
         participant_input: _builtins.str = ...,
+        when: Global___Condition | None = ...,
+        for_each: Global___ForEach | None = ...,
+        best_effort: _builtins.bool = ...,
+        undo_only: _builtins.bool = ...,
+        signal: Global___Signal | None = ...,
+        poll: Global___Poll | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "compensation", b"compensation", "lookup", b"lookup", "settle_delay", b"settle_delay"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "compensation", b"compensation", "for_each", b"for_each", "lookup", b"lookup", "poll", b"poll", "settle_delay", b"settle_delay", "signal", b"signal", "when", b"when"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "after_none", b"after_none", "at_most_once", b"at_most_once", "compensation", b"compensation", "guarantee", b"guarantee", "kind", b"kind", "lookup", b"lookup", "name", b"name", "on_unknown", b"on_unknown", "participant", b"participant", "participant_input", b"participant_input", "settle_delay", b"settle_delay"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "after_none", b"after_none", "at_most_once", b"at_most_once", "best_effort", b"best_effort", "compensation", b"compensation", "for_each", b"for_each", "guarantee", b"guarantee", "kind", b"kind", "lookup", b"lookup", "name", b"name", "on_unknown", b"on_unknown", "participant", b"participant", "participant_input", b"participant_input", "poll", b"poll", "settle_delay", b"settle_delay", "signal", b"signal", "undo_only", b"undo_only", "when", b"when"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Step: _TypeAlias = Step  # noqa: Y015
+
+@_typing.final
+class Condition(_message.Message):
+    """A test of one field. By default the field is a bool that must be true. A step without a response has no fields set."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INPUT_FIELD_NUMBER: _builtins.int
+    STEP_RESPONSE_FIELD_NUMBER: _builtins.int
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    PRESENT_FIELD_NUMBER: _builtins.int
+    ENUM_VALUES_FIELD_NUMBER: _builtins.int
+    NEGATED_FIELD_NUMBER: _builtins.int
+    input: _builtins.str
+    """Dotted path of a field of the saga's input. Only in `Step.when`."""
+    response: _builtins.str
+    """Dotted path of a field of the response or signal under test. Not in `Step.when`."""
+    present: _builtins.bool
+    """Tests that the field is set. A field without presence must be non-empty or non-zero."""
+    negated: _builtins.bool
+    """Inverts the result."""
+    @_builtins.property
+    def step_response(self) -> Global___StepField:
+        """A field of a dependency's response. With `present`, an empty path tests whether the step has a response. Only in
+        `Step.when`.
+        """
+
+    @_builtins.property
+    def enum_values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Tests that an enum field has one of these values, given by name. Mutually exclusive with `present`."""
+
+    def __init__(
+        self,
+        *,
+        input: _builtins.str = ...,
+        step_response: Global___StepField | None = ...,
+        response: _builtins.str = ...,
+        present: _builtins.bool = ...,
+        enum_values: _abc.Iterable[_builtins.str] | None = ...,
+        negated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "response", b"response", "source", b"source", "step_response", b"step_response"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enum_values", b"enum_values", "input", b"input", "negated", b"negated", "present", b"present", "response", b"response", "source", b"source", "step_response", b"step_response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["input", "step_response", "response"]  # noqa: Y015
+    _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_source) -> _WhichOneofReturnType_source | None: ...
+
+Global___Condition: _TypeAlias = Condition  # noqa: Y015
+
+@_typing.final
+class ForEach(_message.Message):
+    """Fans a step out over a repeated field of at most 1,000 items. Item N, from 0, runs as step "{name}.{N}" with its own
+    keys and compensation, so the name has at most 60 characters. The step's own calls read their item's request and
+    response. Other steps and the output read each field as a list with one value per item.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INPUT_FIELD_NUMBER: _builtins.int
+    STEP_RESPONSE_FIELD_NUMBER: _builtins.int
+    CONCURRENCY_FIELD_NUMBER: _builtins.int
+    input: _builtins.str
+    """Dotted path of a field of the saga's input."""
+    concurrency: _builtins.int
+    """How many items run, or are compensated, at a time. From 1 to 64. Default: 8."""
+    @_builtins.property
+    def step_response(self) -> Global___StepField:
+        """A field of a dependency's response."""
+
+    def __init__(
+        self,
+        *,
+        input: _builtins.str = ...,
+        step_response: Global___StepField | None = ...,
+        concurrency: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "items", b"items", "step_response", b"step_response"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "input", b"input", "items", b"items", "step_response", b"step_response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_items: _TypeAlias = _typing.Literal["input", "step_response"]  # noqa: Y015
+    _WhichOneofArgType_items: _TypeAlias = _typing.Literal["items", b"items"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_items) -> _WhichOneofReturnType_items | None: ...
+
+Global___ForEach: _TypeAlias = ForEach  # noqa: Y015
+
+@_typing.final
+class Signal(_message.Message):
+    """A message that a step waits for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_TYPE_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    REJECTED_IF_FIELD_NUMBER: _builtins.int
+    message_type: _builtins.str
+    """Full name of the message type. Required."""
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
+        """How long to wait once the step's dependencies are done. The step is then rejected or, past the point of no return,
+        parked. From 1 ms to the saga's timeout, which is the default.
+        """
+
+    @_builtins.property
+    def rejected_if(self) -> Global___Condition:
+        """A signal that matches rejects the step. Past the point of no return this requires `best_effort`. Optional."""
+
+    def __init__(
+        self,
+        *,
+        message_type: _builtins.str = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+        rejected_if: Global___Condition | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["rejected_if", b"rejected_if", "timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_type", b"message_type", "rejected_if", b"rejected_if", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Signal: _TypeAlias = Signal  # noqa: Y015
+
+@_typing.final
+class Poll(_message.Message):
+    """Polls a long-running operation. The action's `retry.total_timeout` limits the polling and defaults to the saga's
+    timeout. The step is then rejected or, past the point of no return, parked.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNTIL_FIELD_NUMBER: _builtins.int
+    INTERVAL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def until(self) -> Global___Condition:
+        """The step succeeds with the first response that matches. Required."""
+
+    @_builtins.property
+    def interval(self) -> _duration_pb2.Duration:
+        """The delay after each other response. From 1 ms to 1 h. Default: 10 s."""
+
+    def __init__(
+        self,
+        *,
+        until: Global___Condition | None = ...,
+        interval: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["interval", b"interval", "until", b"until"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["interval", b"interval", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Poll: _TypeAlias = Poll  # noqa: Y015
 
 @_typing.final
 class Call(_message.Message):
@@ -540,6 +733,7 @@ class Binding(_message.Message):
     SAGA_FIELD_NUMBER: _builtins.int
     DEFAULT_VALUE_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    ITEM_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """Dotted path of the field to set, such as "address.city". Required."""
     input: _builtins.str
@@ -548,6 +742,8 @@ class Binding(_message.Message):
     """The saga's id or an idempotency key."""
     failure: Global___FailureField.ValueType
     """Why the saga rolls back. Only in the request of a compensation or of an `on_compensated` step."""
+    item: _builtins.str
+    """Path of a field of the current item; empty: the whole item. Only in the calls of a `for_each` step."""
     @_builtins.property
     def step_request(self) -> Global___StepField:
         """A field of the action request of a direct or transitive dependency. A compensation or lookup may also read its
@@ -574,12 +770,13 @@ class Binding(_message.Message):
         saga: Global___SagaField.ValueType = ...,
         default_value: Global___DefaultValue | None = ...,
         failure: Global___FailureField.ValueType = ...,
+        item: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["default_value", b"default_value", "failure", b"failure", "input", b"input", "saga", b"saga", "source", b"source", "step_request", b"step_request", "step_response", b"step_response"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["default_value", b"default_value", "failure", b"failure", "input", b"input", "item", b"item", "saga", b"saga", "source", b"source", "step_request", b"step_request", "step_response", b"step_response"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_value", b"default_value", "failure", b"failure", "input", b"input", "saga", b"saga", "source", b"source", "step_request", b"step_request", "step_response", b"step_response", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_value", b"default_value", "failure", b"failure", "input", b"input", "item", b"item", "saga", b"saga", "source", b"source", "step_request", b"step_request", "step_response", b"step_response", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["input", "step_request", "step_response", "saga", "default_value", "failure"]  # noqa: Y015
+    _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["input", "step_request", "step_response", "saga", "default_value", "failure", "item"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_source) -> _WhichOneofReturnType_source | None: ...
 

@@ -147,7 +147,7 @@ class Saga(_message.Message):
         STATE_RUNNING: Saga._State.ValueType  # 1
         """Steps are running. Includes a saga that waits for an operator past its point of no return."""
         STATE_COMMITTED: Saga._State.ValueType  # 2
-        """Final: every step succeeded or was resolved by an operator."""
+        """Final: every step succeeded, was skipped, was resolved by an operator, or is best-effort and failed."""
         STATE_COMPENSATING: Saga._State.ValueType  # 3
         """The saga is rolling back."""
         STATE_COMPENSATED: Saga._State.ValueType  # 4
@@ -163,7 +163,7 @@ class Saga(_message.Message):
     STATE_RUNNING: Saga.State.ValueType  # 1
     """Steps are running. Includes a saga that waits for an operator past its point of no return."""
     STATE_COMMITTED: Saga.State.ValueType  # 2
-    """Final: every step succeeded or was resolved by an operator."""
+    """Final: every step succeeded, was skipped, was resolved by an operator, or is best-effort and failed."""
     STATE_COMPENSATING: Saga.State.ValueType  # 3
     """The saga is rolling back."""
     STATE_COMPENSATED: Saga.State.ValueType  # 4
@@ -221,6 +221,7 @@ class Saga(_message.Message):
     OMITTED_DEAD_LETTER_COUNT_FIELD_NUMBER: _builtins.int
     CLIENT_DRIVEN_FIELD_NUMBER: _builtins.int
     IDLE_TIMEOUT_FIELD_NUMBER: _builtins.int
+    FAILED_STEPS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -250,7 +251,7 @@ class Saga(_message.Message):
     step_count: _builtins.int
     """The number of steps in the definition, or added by the client so far, excluding `on_compensated` steps."""
     succeeded_step_count: _builtins.int
-    """The number of steps that succeeded, were waived or were resolved, including those compensated since. 0 once
+    """The number of steps that are done, including skipped, resolved, failed best-effort and compensated ones. 0 once
     `purged`, unless the saga committed.
     """
     write_count: _builtins.int
@@ -316,6 +317,10 @@ class Saga(_message.Message):
     def idle_timeout(self) -> _duration_pb2.Duration:
         """The idle timeout of a client-driven saga."""
 
+    @_builtins.property
+    def failed_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The best-effort steps that failed. Their intents hold the errors. Omitted in lists and once `purged`."""
+
     def __init__(
         self,
         *,
@@ -349,10 +354,11 @@ class Saga(_message.Message):
         omitted_dead_letter_count: _builtins.int = ...,
         client_driven: _builtins.bool = ...,
         idle_timeout: _duration_pb2.Duration | None = ...,
+        failed_steps: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "progress_time", b"progress_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "output", b"output", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "output", b"output", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -462,6 +468,14 @@ class Intent(_message.Message):
         """An operator resolved the call."""
         STATE_DROPPED: Intent._State.ValueType  # 8
         """The call is no longer needed and needs no compensation: it was never sent or is read-only."""
+        STATE_SKIPPED: Intent._State.ValueType  # 9
+        """The step's condition was false. No call was made."""
+        STATE_FAILED: Intent._State.ValueType  # 10
+        """A best-effort step did not succeed, and the saga continued. It may have taken effect if an attempt was unknown."""
+        STATE_WAITING: Intent._State.ValueType  # 11
+        """The step waits for its signal until `next_attempt_time`, or a `for_each` step waits for its items."""
+        STATE_QUEUED: Intent._State.ValueType  # 12
+        """The step has not started: its signal arrived early, or an operator retried it."""
 
     class State(_State, metaclass=_StateEnumTypeWrapper):
         """The state of a call."""
@@ -484,6 +498,14 @@ class Intent(_message.Message):
     """An operator resolved the call."""
     STATE_DROPPED: Intent.State.ValueType  # 8
     """The call is no longer needed and needs no compensation: it was never sent or is read-only."""
+    STATE_SKIPPED: Intent.State.ValueType  # 9
+    """The step's condition was false. No call was made."""
+    STATE_FAILED: Intent.State.ValueType  # 10
+    """A best-effort step did not succeed, and the saga continued. It may have taken effect if an attempt was unknown."""
+    STATE_WAITING: Intent.State.ValueType  # 11
+    """The step waits for its signal until `next_attempt_time`, or a `for_each` step waits for its items."""
+    STATE_QUEUED: Intent.State.ValueType  # 12
+    """The step has not started: its signal arrived early, or an operator retried it."""
 
     @_typing.final
     class AttemptsLeftOutEntry(_message.Message):
@@ -534,7 +556,7 @@ class Intent(_message.Message):
     state: Global___Intent.State.ValueType
     """The current state."""
     method: _builtins.str
-    """Full name of the method, "package.Service/Method". Empty for an effect that the client performs."""
+    """Full name of the method, "package.Service/Method". Empty if the coordinator makes no call for this intent."""
     attempt_count: _builtins.int
     """The number of attempts recorded."""
     last_error: _builtins.str

@@ -695,6 +695,70 @@ class AbortSagaResponse(_message.Message):
 Global___AbortSagaResponse: _TypeAlias = AbortSagaResponse  # noqa: Y015
 
 @_typing.final
+class SignalSagaRequest(_message.Message):
+    """Request of `SignalSaga`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAGA_ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    saga_id: _builtins.str
+    """The saga's id. Required."""
+    step: _builtins.str
+    """Name of a step with `Step.signal`. Required."""
+    reason: _builtins.str
+    """A note for the audit log, at most 512 bytes. Optional."""
+    claimed_actor: _builtins.str
+    """As in `AbortSagaRequest`."""
+    @_builtins.property
+    def payload(self) -> _any_pb2.Any:
+        """The signal, of the step's `message_type`; at most 1 MiB. Required."""
+
+    def __init__(
+        self,
+        *,
+        saga_id: _builtins.str = ...,
+        step: _builtins.str = ...,
+        payload: _any_pb2.Any | None = ...,
+        reason: _builtins.str = ...,
+        claimed_actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "payload", b"payload", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignalSagaRequest: _TypeAlias = SignalSagaRequest  # noqa: Y015
+
+@_typing.final
+class SignalSagaResponse(_message.Message):
+    """Response of `SignalSaga`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAGA_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def saga(self) -> _saga_pb2.Saga:
+        """The saga after the signal was recorded, with its dead letters."""
+
+    def __init__(
+        self,
+        *,
+        saga: _saga_pb2.Saga | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignalSagaResponse: _TypeAlias = SignalSagaResponse  # noqa: Y015
+
+@_typing.final
 class OpenSagaRequest(_message.Message):
     """Request of `OpenSaga`."""
 

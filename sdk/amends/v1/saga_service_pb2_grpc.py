@@ -85,6 +85,11 @@ class SagaServiceStub(object):
                 request_serializer=amends_dot_v1_dot_saga__service__pb2.AbortSagaRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_saga__service__pb2.AbortSagaResponse.FromString,
                 _registered_method=True)
+        self.SignalSaga = channel.unary_unary(
+                '/amends.v1.SagaService/SignalSaga',
+                request_serializer=amends_dot_v1_dot_saga__service__pb2.SignalSagaRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_saga__service__pb2.SignalSagaResponse.FromString,
+                _registered_method=True)
         self.OpenSaga = channel.unary_unary(
                 '/amends.v1.SagaService/OpenSaga',
                 request_serializer=amends_dot_v1_dot_saga__service__pb2.OpenSagaRequest.SerializeToString,
@@ -198,6 +203,15 @@ class SagaServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SignalSaga(self, request, context):
+        """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
+        retry: an equal payload returns OK in any state until the saga is purged. Fails with `SIGNAL_CONFLICT` or
+        `SIGNAL_NOT_EXPECTED`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def OpenSaga(self, request, context):
         """Opens a client-driven saga, whose client adds up to 2,000 steps and then commits or aborts. Fails with
         `SAGA_ID_IN_USE` if the id belongs to a declared saga or has another `name`. Safe to retry with `request_id`.
@@ -298,6 +312,11 @@ def add_SagaServiceServicer_to_server(servicer, server):
                     servicer.AbortSaga,
                     request_deserializer=amends_dot_v1_dot_saga__service__pb2.AbortSagaRequest.FromString,
                     response_serializer=amends_dot_v1_dot_saga__service__pb2.AbortSagaResponse.SerializeToString,
+            ),
+            'SignalSaga': grpc.unary_unary_rpc_method_handler(
+                    servicer.SignalSaga,
+                    request_deserializer=amends_dot_v1_dot_saga__service__pb2.SignalSagaRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_saga__service__pb2.SignalSagaResponse.SerializeToString,
             ),
             'OpenSaga': grpc.unary_unary_rpc_method_handler(
                     servicer.OpenSaga,
@@ -601,6 +620,33 @@ class SagaService(object):
             '/amends.v1.SagaService/AbortSaga',
             amends_dot_v1_dot_saga__service__pb2.AbortSagaRequest.SerializeToString,
             amends_dot_v1_dot_saga__service__pb2.AbortSagaResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SignalSaga(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.SagaService/SignalSaga',
+            amends_dot_v1_dot_saga__service__pb2.SignalSagaRequest.SerializeToString,
+            amends_dot_v1_dot_saga__service__pb2.SignalSagaResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -48,6 +48,11 @@ class SagaServiceStub:
     or `COMPENSATION_FAILED`. Also returns OK if the saga is rolling back or has rolled back. Otherwise fails with
     `PAST_POINT_OF_NO_RETURN`. Safe to retry.
     """
+    SignalSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.SignalSagaRequest, _saga_service_pb2.SignalSagaResponse]
+    """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
+    retry: an equal payload returns OK in any state until the saga is purged. Fails with `SIGNAL_CONFLICT` or
+    `SIGNAL_NOT_EXPECTED`.
+    """
     OpenSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.OpenSagaRequest, _saga_service_pb2.OpenSagaResponse]
     """Opens a client-driven saga, whose client adds up to 2,000 steps and then commits or aborts. Fails with
     `SAGA_ID_IN_USE` if the id belongs to a declared saga or has another `name`. Safe to retry with `request_id`.
@@ -165,6 +170,17 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         """Requests a rollback. Accepted while the saga is `RUNNING` before its point of no return; it then ends `COMPENSATED`
         or `COMPENSATION_FAILED`. Also returns OK if the saga is rolling back or has rolled back. Otherwise fails with
         `PAST_POINT_OF_NO_RETURN`. Safe to retry.
+        """
+
+    @_abc_1.abstractmethod
+    def SignalSaga(
+        self,
+        request: _saga_service_pb2.SignalSagaRequest,
+        context: _aio.ServicerContext[_saga_service_pb2.SignalSagaRequest, _abc.Awaitable[_saga_service_pb2.SignalSagaResponse]],
+    ) -> _abc.Awaitable[_saga_service_pb2.SignalSagaResponse]:
+        """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
+        retry: an equal payload returns OK in any state until the saga is purged. Fails with `SIGNAL_CONFLICT` or
+        `SIGNAL_NOT_EXPECTED`.
         """
 
     @_abc_1.abstractmethod
