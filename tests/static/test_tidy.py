@@ -68,7 +68,8 @@ def is_main(path: str) -> bool:
 
 
 EMBEDS_COORDINATOR = frozenset(
-    f"sdk/amends/testing/_runtime/{name}.py" for name in ("answers", "fault_hooks", "participants", "rehearsal")
+    f"sdk/amends/testing/{name}.py"
+    for name in ("_matrix/faults", "_runtime/fault_hooks", "_runtime/participants", "_runtime/rehearsal")
 )
 """These modules embed a coordinator and are themselves imported lazily."""
 
