@@ -34,7 +34,7 @@ help: ## Show this help
 	@awk -F ':.*## ' '/^[a-z][a-z-]*:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: demo
-demo: $(VENV)/.ready ## Run four orders through the example shop and audit the results
+demo: $(VENV)/.demo-ready ## Run four orders through the example shop and audit the results
 	@$(RUN)/python -m shop.demo $(ARGS)
 
 .PHONY: test
@@ -172,6 +172,10 @@ endef
 $(VENV)/.ready: locks/dev.txt pyproject.toml tools/environment.py
 	$(check-python)
 	@$(PYTHON) tools/environment.py $(VENV) --lock locks/dev.txt --project
+
+$(VENV)/.demo-ready: locks/demo.txt pyproject.toml tools/environment.py
+	$(check-python)
+	@$(PYTHON) tools/environment.py $(VENV) --lock locks/demo.txt --project --stamp .demo-ready
 
 $(PROTO_VENV)/.ready: locks/proto.txt tools/environment.py
 	$(check-python)

@@ -21,17 +21,17 @@ def main() -> int:
     parser.add_argument("folder", help="where the environment goes, for example .venv")
     parser.add_argument("--lock", required=True, help="requirements file with hashes")
     parser.add_argument("--project", action="store_true", help="also install the project itself, editable")
+    parser.add_argument("--stamp", default=".ready", help="make's stamp file; one for each lock of an environment")
     options = parser.parse_args()
     folder = CHECKOUT / options.folder
     folder.mkdir(exist_ok=True)
     with (folder / ".lock").open("w") as guard:
         fcntl.flock(guard, fcntl.LOCK_EX)
-        return make(folder, CHECKOUT / options.lock, project=options.project)
+        return make(folder, CHECKOUT / options.lock, folder / options.stamp, project=options.project)
 
 
-def make(folder: Path, lock: Path, *, project: bool) -> int:
+def make(folder: Path, lock: Path, stamp: Path, *, project: bool) -> int:
     """Create or update the environment, and write make's stamp file."""
-    stamp = folder / ".ready"
     wanted = fingerprint(lock, project=project)
     if stamp.exists() and stamp.read_text() == wanted:
         stamp.touch()

@@ -14,9 +14,12 @@ from pathlib import Path
 CHECKOUT = Path(__file__).resolve().parent.parent
 COMMON = ("--universal", "--python-version", "3.11", "--generate-hashes", "--no-annotate", "--no-header", "--quiet")
 NAMELESS = ("--no-emit-index-url", "--no-emit-find-links")
+DEMO_EXTRAS = ("--extra=coordinator", "--extra=cli", "--extra=barrier")
 
 LOCKS = {
     "locks/dev.txt": ("pyproject.toml", "--all-extras", "--group", "dev", "--constraint", "locks/constraints.txt"),
+    # A subset of the same versions, so that `make demo` need not install the test tools and google-adk.
+    "locks/demo.txt": ("pyproject.toml", *DEMO_EXTRAS, "--group", "editable", "--constraint", "locks/dev.txt"),
     "locks/docs.txt": ("pyproject.toml", "--extra", "cli", "--group", "docs", "--constraint", "locks/constraints.txt"),
     "locks/proto.txt": ("locks/proto.in",),
     "locks/lock.txt": ("locks/lock.in",),
