@@ -54,6 +54,7 @@ nav:
   - Guides:
       - guides/defining-sagas.md
       - guides/running-sagas.md
+      - guides/function-steps.md
       - guides/participants.md
       - guides/remote-participants.md
       - guides/static-participants.md

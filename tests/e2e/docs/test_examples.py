@@ -23,7 +23,7 @@ def test_tutorial_and_readme_example(terminal):
     """S4, S9: the declined ticket is released, and a second run calls no service."""
     jobs = terminal.follow(TUTORIAL)
     terminal.copy(README)
-    assert terminal.run("python example.py") == "booked\n"
+    assert terminal.run("python example.py").startswith("held B2\nreleased B2\nCompensated(")
     assert jobs["python theatre.py &"].stop() == ""
     assert jobs["amends dev &"].stop().count("ticket-2  hold") == 1
 
