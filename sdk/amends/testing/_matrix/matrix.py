@@ -53,8 +53,7 @@ class FaultMatrix(Generic[In, Out]):
         world: WorldMaker,
         forbid: Collection[Trait] = (),
     ) -> None:
-        self.saga, self.world, self.forbid = saga, world, frozenset(forbid)
-        self.input: In = input
+        self.saga, self.input, self.world, self.forbid = saga, input, world, frozenset(forbid)
 
     def __repr__(self) -> str:
         return f"<fault matrix of {self.saga.name!r}>"

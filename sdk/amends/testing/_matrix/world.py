@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 from amends.results import Committed, Compensated, CompensationFailed
 
 if TYPE_CHECKING:
-    from google.protobuf.message import Message
-
     from amends._definition.saga import Saga
 
 End: TypeAlias = Committed[Any] | Compensated | CompensationFailed
@@ -55,6 +53,6 @@ class MatrixSpec:
     """The arguments of a `FaultMatrix`, as needed to run a case."""
 
     saga: Saga[Any, Any]
-    input: Message
+    input: object
     world: WorldMaker
     forbid: frozenset[Trait]
