@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from amends._client.client import SagaClient
     from amends._client.handle import SagaHandle
+    from amends._definition.conditions import Condition, is_one_of, is_set, not_
     from amends._definition.functions import FunctionStep, Service
     from amends._definition.methods import Call, Method, method
     from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
     from amends._definition.saga import CompensationFailurePolicy, Saga
-    from amends._definition.steps import Step
+    from amends._definition.steps import ForEach, Step
     from amends.errors import (
         AmendsError,
         ClientClosedError,
@@ -75,12 +76,14 @@ __all__ = [
     "Compensated",
     "CompensationFailed",
     "CompensationFailurePolicy",
+    "Condition",
     "CoordinatorError",
     "CoordinatorUnavailableError",
     "DefinitionError",
     "DefinitionNotFoundError",
     "DescriptorConflictError",
     "FieldFault",
+    "ForEach",
     "FunctionStep",
     "Guarantee",
     "InvalidAddressError",
@@ -122,8 +125,11 @@ __all__ = [
     "WaitTimeoutError",
     "WrongMessageError",
     "current_step",
+    "is_one_of",
+    "is_set",
     "key_uuid",
     "method",
+    "not_",
 ]
 
 HOMES = (
@@ -131,6 +137,7 @@ HOMES = (
     "_definition.options",
     "keys",
     "results",
+    "_definition.conditions",
     "_definition.methods",
     "_definition.functions",
     "_definition.steps",

@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from google.protobuf import duration_pb2
 
+from amends._definition.conditions import condition_of
 from amends._definition.descriptors import annotated_files, descriptor_of, descriptor_set, step_options
 from amends._definition.options import code_numbers
+from amends._definition.payloads import message_class
 from amends._definition.steps import StepKind
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2, saga_definition_pb2
@@ -46,7 +48,7 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
         name=saga.name,
         input_type=saga.input_type.DESCRIPTOR.full_name,
         steps=_steps(saga.steps),
-        timeout=_duration(saga.timeout),
+        timeout=duration_message(saga.timeout),
         on_compensated=_steps(saga.steps_once_compensated),
         compensation_failure_policy=saga.policy or saga_definition_pb2.COMPENSATION_FAILURE_POLICY_UNSPECIFIED,
         descriptors=descriptor_set(_files(saga)),
@@ -64,6 +66,8 @@ def _missing(saga: SagaSpec) -> Iterator[str]:
         name = saga.output_type.DESCRIPTOR.name
         yield f"its output is not bound; call output({name})(...), or remove output="
     for step in saga.steps:
+        if not step.has_action:
+            continue
         if step.lookup is None and not step_options(step.action.call.method.descriptor).lookup:
             yield from _missing_lookup(step)
         undone = step.compensation is not None or step_options(step.action.call.method.descriptor).compensation
@@ -86,21 +90,25 @@ def _missing_lookup(step: Step[Any, Any]) -> Iterator[str]:
 def _steps(steps: Sequence[Step[Any, Any]]) -> Iterator[saga_definition_pb2.Step]:
     for index, step in enumerate(steps):
         options = step.options
-        yield saga_definition_pb2.Step(
+        message = saga_definition_pb2.Step(
             name=step.name,
             kind=step.kind.value,
             after=[before.name for before in step.after],
             after_none=index > 0 and not step.after,
-            action=_call(step.action),
+            action=_call(step.action) if step.has_action else None,
             compensation=_compensation(step),
             lookup=_call(step.lookup) if step.lookup else None,
             participant=options.participant,
             participant_input=options.participant_input,
             guarantee=options.guarantee.value if options.guarantee else annotations_pb2.GUARANTEE_UNSPECIFIED,
             on_unknown=options.on_unknown.value if options.on_unknown else saga_definition_pb2.ON_UNKNOWN_UNSPECIFIED,
-            settle_delay=_duration(options.settle_delay),
+            settle_delay=duration_message(options.settle_delay),
             at_most_once=options.at_most_once,
+            when=None if options.when is None else condition_of(options.when, "when").to_proto(),
+            best_effort=options.best_effort,
         )
+        message.MergeFrom(options.form)
+        yield message
 
 
 def _compensation(step: Step[Any, Any]) -> saga_definition_pb2.Call | None:
@@ -114,10 +122,10 @@ def _call(step_call: StepCall) -> saga_definition_pb2.Call:
     message = saga_definition_pb2.Call(
         method=step_call.call.method.full_name,
         request=step_call.call.template.to_proto(),
-        timeout=_duration(options.timeout),
+        timeout=duration_message(options.timeout),
         retry=_retry(options.retry),
         by_key=options.by_key,
-        idempotency_window=_duration(options.idempotency_window),
+        idempotency_window=duration_message(options.idempotency_window),
     )
     if options.guarantee is not None:
         message.guarantee = options.guarantee.value
@@ -135,14 +143,14 @@ def _retry(retry: Retry | None) -> saga_definition_pb2.RetryPolicy | None:
     if retry is None:
         return None
     return saga_definition_pb2.RetryPolicy(
-        initial_delay=_duration(retry.initial_delay),
-        maximum_delay=_duration(retry.maximum_delay),
-        total_timeout=_duration(retry.total_timeout),
+        initial_delay=duration_message(retry.initial_delay),
+        maximum_delay=duration_message(retry.maximum_delay),
+        total_timeout=duration_message(retry.total_timeout),
         maximum_refusal_count=retry.maximum_refusal_count or 0,
     )
 
 
-def _duration(duration: timedelta | None) -> duration_pb2.Duration | None:
+def duration_message(duration: timedelta | None) -> duration_pb2.Duration | None:
     if duration is None:
         return None
     message = duration_pb2.Duration()
@@ -158,8 +166,11 @@ def _files(saga: SagaSpec) -> Iterator[FileDescriptor]:
     if saga.output_type is not None:
         yield descriptor_of(saga.output_type).file
     for step in (*saga.steps, *saga.steps_once_compensated):
-        yield from annotated_files(step.action.call.method.descriptor)
-        for step_call in (step.action, step.compensation, step.lookup):
+        if step.options.signal_class is not None:
+            yield descriptor_of(message_class(step.options.signal_class)).file
+        if step.has_action:
+            yield from annotated_files(step.action.call.method.descriptor)
+        for step_call in (step.action if step.has_action else None, step.compensation, step.lookup):
             if step_call is not None:
                 descriptor = step_call.call.method.descriptor
                 yield from (descriptor.containing_service.file, descriptor.input_type.file, descriptor.output_type.file)

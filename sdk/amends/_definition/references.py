@@ -16,7 +16,7 @@ from amends.errors import NotAValueError, UnknownFieldError
 from amends.v1 import saga_definition_pb2
 
 if TYPE_CHECKING:
-    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+    from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
 
 
 @dataclass(eq=False, slots=True)
@@ -36,12 +36,14 @@ class Source:
 
     scope: Scope
     root: str
-    """One of "input", "request", "response", "saga" and "failure"."""
+    """One of "input", "request", "response", "item", "saga" and "failure"."""
     step: str
-    """The step of a "request" or "response" source."""
+    """The step of a "request", "response" or "item" source."""
     path: tuple[str, ...]
     """Field names, or the name of one `SagaField` or `FailureField`."""
     shape: Shape
+    per_item: bool = False
+    """The value belongs to one item of a `for_each` step, so only that step's calls can read it."""
 
     def __str__(self) -> str:
         return ".".join([self.step or "saga", *([] if self.root == "saga" else [self.root]), *self.path]).lower()
@@ -64,6 +66,8 @@ class Source:
                 return saga_definition_pb2.Binding(target=target, step_request=step_field)
             case "response":
                 return saga_definition_pb2.Binding(target=target, step_response=step_field)
+            case "item":
+                return saga_definition_pb2.Binding(target=target, item=path)
             case "failure":
                 failure_field = saga_definition_pb2.FailureField.Value(f"FAILURE_FIELD_{path}")
                 return saga_definition_pb2.Binding(target=target, failure=failure_field)
@@ -186,6 +190,12 @@ class Shape:
 
     text: str
     message: Descriptor | None = None
+    enum: EnumDescriptor | None = None
+    item: Shape | None = None
+
+    def repeated(self) -> Shape:
+        """Return the shape of a list of such values."""
+        return Shape(f"repeated {self.text}", item=self)
 
     def fits(self, other: Shape) -> bool:
         """Whether a value of this shape can be copied into a field of the other one."""
@@ -207,7 +217,7 @@ def shape_of_field(field: FieldDescriptor) -> Shape:
         key, value = entry.fields_by_name["key"], entry.fields_by_name["value"]
         return Shape(f"map from {_single(key).text} to {_single(value).text}")
     single = _single(field)
-    return Shape(f"repeated {single.text}") if is_repeated(field) else single
+    return single.repeated() if is_repeated(field) else single
 
 
 def is_repeated(field: FieldDescriptor) -> bool:
@@ -220,7 +230,7 @@ def _single(field: FieldDescriptor) -> Shape:
     if field.message_type is not None:
         return shape_of_message(field.message_type)
     if field.enum_type is not None:
-        return Shape(f"enum {field.enum_type.full_name}")
+        return Shape(f"enum {field.enum_type.full_name}", enum=field.enum_type)
     if field.type in _FLOATS:
         return Shape("floating-point number")
     return Shape(_PLAIN.get(field.type, "integer"))

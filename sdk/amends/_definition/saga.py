@@ -5,19 +5,28 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass, replace
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast, overload
 
 from google.protobuf.message import Message
 
-from amends._definition.definition import SagaSpec, build_definition
+from amends._definition.conditions import condition_of, data_source, response_condition
+from amends._definition.definition import SagaSpec, build_definition, duration_message
 from amends._definition.descriptors import descriptor_of
 from amends._definition.methods import check_call
-from amends._definition.options import check_duration, check_identifier, check_type
+from amends._definition.options import Retry, check_duration, check_identifier, check_type
 from amends._definition.order import NewStep, check_name, check_order, followed_by
 from amends._definition.payloads import message_class
-from amends._definition.references import FailureReference, Scope, message_reference, saga_reference
+from amends._definition.references import (
+    FailureReference,
+    Reference,
+    Scope,
+    Source,
+    message_reference,
+    saga_reference,
+)
 from amends._definition.steps import (
     CallOptions,
+    ForEach,
     Readable,
     Step,
     StepCall,
@@ -32,11 +41,12 @@ from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from datetime import timedelta
 
+    from amends._definition.conditions import Condition
     from amends._definition.methods import Call
-    from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
+    from amends._definition.options import Codes, Guarantee, OnUnknown
 
 P = ParamSpec("P")
 In = TypeVar("In")
@@ -46,6 +56,7 @@ InMessage = TypeVar("InMessage")
 OutMessage = TypeVar("OutMessage")
 Req = TypeVar("Req")
 Res = TypeVar("Res")
+Item = TypeVar("Item")
 
 
 class CompensationFailurePolicy(Enum):
@@ -194,6 +205,7 @@ class Saga(Generic[In, Out]):
         on_unknown: OnUnknown | None = None,
         settle_delay: timedelta | None = None,
         at_most_once: bool = False,
+        when: bool | Condition | None = None,
     ) -> Step[Req, Res]:
         """Add a compensatable step. Its compensation comes from `Step.compensated_by` or the method's annotation.
 
@@ -214,6 +226,7 @@ class Saga(Generic[In, Out]):
             settle_delay: How long after the last attempt's deadline to trust an unsealed NOT_FOUND from the lookup.
                 Default: never.
             at_most_once: Do not retry the action after an unknown outcome.
+            when: A bool field or a `Condition`. If it is false, the step is skipped and fields that read it stay empty.
 
         Raises:
             DefinitionError: An argument, a reference or the step's position is invalid.
@@ -225,6 +238,7 @@ class Saga(Generic[In, Out]):
             on_unknown=on_unknown,
             settle_delay=settle_delay,
             at_most_once=at_most_once,
+            when=when,
         )
         return self._add(NewStep(self.name, name, StepKind.COMPENSATABLE), StepCall(call, call_options), after, options)
 
@@ -240,10 +254,12 @@ class Saga(Generic[In, Out]):
         idempotency_window: timedelta | None = None,
         participant: str = "",
         guarantee: Guarantee | None = None,
+        when: bool | Condition | None = None,
+        best_effort: bool = False,
     ) -> Step[Req, Res]:
-        """Add a step that has no side effects and needs no compensation. See `step` for the arguments."""
+        """Add a step that has no side effects and needs no compensation. See `retriable` for the arguments."""
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
-        options = StepOptions(participant=participant, guarantee=guarantee)
+        options = StepOptions(participant=participant, guarantee=guarantee, when=when, best_effort=best_effort)
         return self._add(NewStep(self.name, name, StepKind.READ_ONLY), StepCall(call, call_options), after, options)
 
     def pivot(  # noqa: PLR0913 - each option has a default and is given by name
@@ -259,10 +275,11 @@ class Saga(Generic[In, Out]):
         participant: str = "",
         guarantee: Guarantee | None = None,
         at_most_once: bool = False,
+        when: bool | Condition | None = None,
     ) -> Step[Req, Res]:
         """Add the point of no return, which follows every step that can be rejected. See `step` for the arguments."""
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
-        options = StepOptions(participant=participant, guarantee=guarantee, at_most_once=at_most_once)
+        options = StepOptions(participant=participant, guarantee=guarantee, at_most_once=at_most_once, when=when)
         return self._add(NewStep(self.name, name, StepKind.PIVOT), StepCall(call, call_options), after, options)
 
     def retriable(  # noqa: PLR0913 - each option has a default and is given by name
@@ -277,10 +294,16 @@ class Saga(Generic[In, Out]):
         idempotency_window: timedelta | None = None,
         participant: str = "",
         guarantee: Guarantee | None = None,
+        when: bool | Condition | None = None,
+        best_effort: bool = False,
     ) -> Step[Req, Res]:
-        """Add a step after the point of no return that is retried until it succeeds. See `step` for the arguments."""
+        """Add a step after the point of no return that is retried until it succeeds.
+
+        With `best_effort`, a rejection or a spent retry budget marks the step failed, and the saga continues. See
+        `step` for the other arguments.
+        """
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
-        options = StepOptions(participant=participant, guarantee=guarantee)
+        options = StepOptions(participant=participant, guarantee=guarantee, when=when, best_effort=best_effort)
         return self._add(NewStep(self.name, name, StepKind.RETRIABLE), StepCall(call, call_options), after, options)
 
     def on_compensated(  # noqa: PLR0913 - each option has a default and is given by name
@@ -295,6 +318,8 @@ class Saga(Generic[In, Out]):
         idempotency_window: timedelta | None = None,
         participant: str = "",
         guarantee: Guarantee | None = None,
+        when: bool | Condition | None = None,
+        best_effort: bool = False,
     ) -> Step[Req, Res]:
         """Add a step that runs after the saga is compensated, such as a notification.
 
@@ -302,13 +327,163 @@ class Saga(Generic[In, Out]):
         `after` may name only other `on_compensated` steps. See `step` for the arguments.
         """
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
-        options = StepOptions(participant=participant, guarantee=guarantee)
+        options = StepOptions(participant=participant, guarantee=guarantee, when=when, best_effort=best_effort)
         return self._add(
             NewStep(self.name, name, StepKind.RETRIABLE, begins_once_compensated=True),
             StepCall(call, call_options),
             after,
             options,
         )
+
+    def for_each(  # noqa: PLR0913 - each option has a default and is given by name
+        self,
+        name: str,
+        items: Iterable[Item],
+        call: Callable[[Item], Call[Req, Res]],
+        *,
+        concurrency: int = 8,
+        kind: Literal["compensatable", "read_only", "retriable"] = "compensatable",
+        after: Sequence[Step[Any, Any]] | None = None,
+        timeout: timedelta | None = None,
+        retry: Retry | None = None,
+        codes: Codes | None = None,
+        idempotency_window: timedelta | None = None,
+        participant: str = "",
+        guarantee: Guarantee | None = None,
+        on_unknown: OnUnknown | None = None,
+        settle_delay: timedelta | None = None,
+        at_most_once: bool = False,
+        when: bool | Condition | None = None,
+        best_effort: bool = False,
+    ) -> ForEach[Item, Req, Res]:
+        """Add a step that runs once per item. Item N runs as "{name}.{N}", with its own keys and compensation.
+
+            reserve = cart.for_each("reserve", cart.input.lines, lambda line: Reserve(sku=line.sku))
+
+        `items` is a repeated field of the input or a response, with at most 1,000 items. `concurrency`, from 1 to 64,
+        bounds both the actions and the compensations. See `step` and `retriable` for the other arguments.
+        """
+        where = f"step {name!r}"
+        source = data_source(items, f"{where}: items")
+        if source.shape.item is None:
+            raise DefinitionError(f"{where}: {source} is of type {source.shape.text}, but items must be a list")
+        if type(concurrency) is not int or not 1 <= concurrency <= 64:
+            raise DefinitionError(f"{where}: concurrency must be from 1 to 64, got {concurrency!r}")
+        if kind not in ("compensatable", "read_only", "retriable"):
+            raise DefinitionError(f'{where}: kind must be "compensatable", "read_only" or "retriable", got {kind!r}')
+        if not callable(call):
+            raise DefinitionError(f"{where}: pass a function of the item, such as `lambda line: Reserve(sku=line.sku)`")
+        item = Source(self._scope, "item", name, (), source.shape.item, per_item=True)
+        call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
+        options = StepOptions(
+            participant=participant,
+            guarantee=guarantee,
+            on_unknown=on_unknown,
+            settle_delay=settle_delay,
+            at_most_once=at_most_once,
+            when=when,
+            best_effort=best_effort,
+            form=_fan_out(source, concurrency),
+            item=item,
+        )
+        action = StepCall(call(cast("Item", Reference(item))), call_options)
+        step = self._add(NewStep(self.name, name, StepKind[kind.upper()]), action, after, options, [("items", source)])
+        return cast("ForEach[Item, Req, Res]", step)
+
+    def undo_only(
+        self,
+        name: str,
+        compensation: Call[Req, Res],
+        *,
+        timeout: timedelta | None = None,
+        retry: Retry | None = None,
+        idempotency_window: timedelta | None = None,
+        participant: str = "",
+        guarantee: Guarantee | None = None,
+        when: bool | Condition | None = None,
+    ) -> Step[None, None]:
+        """Add the compensation of work that was done before the saga began. Add it before all other steps.
+
+        Every rollback runs it, even one that precedes the first call. See `step` for the arguments.
+        """
+        if any(not step.options.form.undo_only for step in self.steps):
+            raise DefinitionError(f"the undo-only step {name!r} must be added before all other steps")
+        form = saga_definition_pb2.Step(undo_only=True)
+        options = StepOptions(participant=participant, guarantee=guarantee, when=when, form=form)
+        step = self._add(NewStep(self.name, name, StepKind.COMPENSATABLE), None, None, options)
+        try:
+            return step.compensated_by(
+                compensation, timeout=timeout, retry=retry, idempotency_window=idempotency_window
+            )
+        except DefinitionError:
+            self._steps.remove(step)
+            raise
+
+    def wait_for(
+        self,
+        name: str,
+        message: type[Res],
+        *,
+        timeout: timedelta | None = None,
+        rejected_if: Callable[[Res], bool | Condition] | None = None,
+        after: Sequence[Step[Any, Any]] | None = None,
+        when: bool | Condition | None = None,
+        best_effort: bool = False,
+    ) -> Step[None, Res]:
+        """Add a step that waits for `SagaClient.signal`. The signal is the step's `response` and may arrive early.
+
+        Args:
+            name: As in `step`.
+            message: The signal's class: a protobuf message or a dataclass.
+            timeout: How long to wait. The saga then rolls back or, past the point of no return, needs an operator.
+                Default and maximum: the saga's timeout.
+            rejected_if: Rejects the step if the signal matches, as in `lambda decision: not_(decision.approved)`.
+            after: As in `step`.
+            when: As in `step`.
+            best_effort: Continue without the signal after a timeout or rejection.
+        """
+        where = f"step {name!r}"
+        check_duration(f"{where}: timeout", timeout)
+        descriptor = descriptor_of(_message_class(f"{where}: message", message))
+        signal = saga_definition_pb2.Signal(message_type=descriptor.full_name, timeout=duration_message(timeout))
+        if rejected_if is not None:
+            signal.rejected_if.CopyFrom(response_condition(rejected_if, descriptor, f"{where}: rejected_if"))
+        form = saga_definition_pb2.Step(signal=signal)
+        options = StepOptions(when=when, best_effort=best_effort, form=form, signal_class=message)
+        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
+
+    def poll(  # noqa: PLR0913 - each option has a default and is given by name
+        self,
+        name: str,
+        call: Call[Req, Res],
+        *,
+        until: Callable[[Res], bool | Condition],
+        interval: timedelta | None = None,
+        timeout: timedelta | None = None,
+        call_timeout: timedelta | None = None,
+        after: Sequence[Step[Any, Any]] | None = None,
+        codes: Codes | None = None,
+        participant: str = "",
+        when: bool | Condition | None = None,
+        best_effort: bool = False,
+    ) -> Step[Req, Res]:
+        """Add a read-only step that repeats `call` every `interval` (default 10 s) until its response matches.
+
+            ready = vm.poll("ready", GetOperation(name=create.response.name), until=lambda operation: operation.done)
+
+        `timeout` limits the polling as in `wait_for`, and `call_timeout` limits one call. All polls have the same
+        idempotency key, so the method must not replay stored responses. See `retriable` for the other arguments.
+        """
+        where = f"step {name!r}"
+        check_call(call, where)
+        check_duration(f"{where}: interval", interval)
+        check_duration(f"{where}: timeout", timeout)
+        done = response_condition(until, call.method.descriptor.output_type, f"{where}: until")
+        form = saga_definition_pb2.Step(poll=saga_definition_pb2.Poll(until=done, interval=duration_message(interval)))
+        retry = None if timeout is None else Retry(total_timeout=timeout)
+        call_options = CallOptions(timeout=call_timeout, retry=retry, codes=codes)
+        options = StepOptions(participant=participant, when=when, best_effort=best_effort, form=form)
+        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), StepCall(call, call_options), after, options)
 
     def output(self, message: Callable[P, Out]) -> Callable[P, None]:
         """Bind the output of a committed saga: `order.output(OrderPlaced)(shipment_id=...)`.
@@ -363,21 +538,33 @@ class Saga(Generic[In, Out]):
         return self._built
 
     def _add(
-        self, new: NewStep, action: StepCall, after: Sequence[Step[Any, Any]] | None, options: StepOptions
+        self,
+        new: NewStep,
+        action: StepCall | None,
+        after: Sequence[Step[Any, Any]] | None,
+        options: StepOptions,
+        reads: Sequence[tuple[str, Source]] = (),
     ) -> Step[Any, Any]:
         where = f"step {new.name!r}"
-        check_call(action.call, where)
+        if action is not None:
+            check_call(action.call, where)
         check_name(new, self._steps)
         dependencies = followed_by(new, self._steps, after)
         if not new.begins_once_compensated:
             check_order(new, self._steps, dependencies)
-        else:
-            action.call.template.check_optional({step.name for step in self.steps}, where)
-        action.options.check(where)
+        if options.when is not None:
+            reads = [*reads, ("when", condition_of(options.when, f"{where}: when").source)]
+        elif action is not None:
+            optional = {step.name for step in self.steps if new.begins_once_compensated or step.is_optional}
+            action.call.template.check_optional(optional, where)
+        if action is not None:
+            action.options.check(where)
+            reads = [*reads, *action.call.template.sources]
         options.check(where)
         participant, participant_input = participant_of(self._scope, options.participant, where)
-        check_sources(self._scope, action.call.template.sources, where, self._readable(new, dependencies))
-        step = Step[Any, Any](
+        check_sources(self._scope, reads, where, self._readable(new, dependencies))
+        step_class = Step[Any, Any] if options.item is None else ForEach[Any, Any, Any]
+        step = step_class(
             self._scope,
             new.name,
             new.kind,
@@ -392,7 +579,7 @@ class Saga(Generic[In, Out]):
 
     def _readable(self, new: NewStep, dependencies: Sequence[Step[Any, Any]]) -> Readable:
         if not new.begins_once_compensated:
-            return Readable(steps=ancestors_of(dependencies))
+            return Readable(steps=ancestors_of(dependencies), own=new.name)
         before = frozenset(step.name for step in self.steps)
         return Readable(steps=before | ancestors_of(dependencies), failure=True)
 
@@ -404,6 +591,7 @@ class Saga(Generic[In, Out]):
             if source.root == "saga" and source.path != ("SAGA_ID",):
                 raise DefinitionError(f"{where}: {target} is filled from {source}, but an output has no key")
         check_sources(self._scope, template.sources, where, Readable(steps=frozenset(step.name for step in self.steps)))
+        template.check_optional({step.name for step in self.steps if step.is_optional}, where)
         self.output_template = template
         self._scope.changes += 1
 
@@ -412,3 +600,12 @@ def _message_class(what: str, given: object) -> type[Message]:
     if isinstance(given, Message):
         raise DefinitionError(f"{what} is a message: pass its class, {given.DESCRIPTOR.name}")
     return message_class(given, what)
+
+
+def _fan_out(items: Source, concurrency: int) -> saga_definition_pb2.Step:
+    form = saga_definition_pb2.Step(for_each=saga_definition_pb2.ForEach(concurrency=concurrency))
+    if items.root == "input":
+        form.for_each.input = ".".join(items.path)
+    else:
+        form.for_each.step_response.CopyFrom(items.binding("").step_response)
+    return form

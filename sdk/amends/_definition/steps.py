@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
+from amends._definition.descriptors import descriptor_of
 from amends._definition.methods import check_call
 from amends._definition.options import (
     Codes,
@@ -17,21 +18,26 @@ from amends._definition.options import (
     check_identifier,
     check_type,
 )
-from amends._definition.references import STRING, message_reference, source_of
+from amends._definition.payloads import message_class
+from amends._definition.references import STRING, Reference, Source, shape_of_message, source_of
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable
     from datetime import timedelta
 
     import grpc
+    from google.protobuf.descriptor import Descriptor
 
+    from amends._definition.conditions import Condition
     from amends._definition.methods import Call
-    from amends._definition.references import Scope, Source
+    from amends._definition.references import Scope
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")
+Item = TypeVar("Item")
+T = TypeVar("T")
 # Any below: callers never need the message types of other steps or of a compensation.
 AnyReq = TypeVar("AnyReq")
 AnyRes = TypeVar("AnyRes")
@@ -89,10 +95,17 @@ class StepOptions:
     on_unknown: OnUnknown | None = None
     settle_delay: timedelta | None = None
     at_most_once: bool = False
+    when: bool | Condition | None = None
+    best_effort: bool = False
+    form: saga_definition_pb2.Step = field(default_factory=saga_definition_pb2.Step)
+    """Holds the step's `for_each`, `signal`, `poll` or `undo_only` field."""
+    item: Source | None = None
+    signal_class: type | None = None
 
     def check(self, where: str) -> None:
         """Raise `DefinitionError` for an invalid option."""
         check_duration(f"{where}: settle_delay", self.settle_delay)
+        check_type(f"{where}: best_effort", self.best_effort, bool)
         for name, expected in (("guarantee", Guarantee), ("on_unknown", OnUnknown), ("at_most_once", bool)):
             check_type(f"{where}: {name}", getattr(self, name), expected)
 
@@ -103,10 +116,11 @@ class Readable:
 
     steps: frozenset[str]
     failure: bool = False
+    own: str = ""
 
 
 class Step(Generic[Req, Res]):
-    """A step, as returned by `Saga.step`, `read_only`, `pivot`, `retriable` and `on_compensated`.
+    """A step, as returned by `Saga.step` and the other methods that add one.
 
     Attributes:
         name: Unique in the saga.
@@ -116,8 +130,8 @@ class Step(Generic[Req, Res]):
     """
 
     __slots__ = (
+        "_action",
         "_scope",
-        "action",
         "after",
         "begins_once_compensated",
         "compensation",
@@ -132,13 +146,13 @@ class Step(Generic[Req, Res]):
         scope: Scope,
         name: str,
         kind: StepKind,
-        action: StepCall,
+        action: StepCall | None,
         *,
         after: tuple[Step[Any, Any], ...],
         options: StepOptions,
         begins_once_compensated: bool,
     ) -> None:
-        self._scope, self.name, self.kind, self.action, self.after = scope, name, kind, action, after
+        self._scope, self.name, self.kind, self._action, self.after = scope, name, kind, action, after
         self.options, self.begins_once_compensated = options, begins_once_compensated
         self.compensation: StepCall | None = None
         self.lookup: StepCall | None = None
@@ -147,16 +161,38 @@ class Step(Generic[Req, Res]):
         return f"<{self.kind.name.lower()} step {self.name!r} of {self._scope!r}>"
 
     @property
+    def has_action(self) -> bool:
+        """False for undo-only and `wait_for` steps."""
+        return self._action is not None
+
+    @property
+    def action(self) -> StepCall:
+        """The step's forward call. Raises `DefinitionError` if it has none."""
+        if self._action is None:
+            raise DefinitionError(f"step {self.name!r} makes no forward call")
+        return self._action
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether the saga can commit without this step's response."""
+        return self.options.when is not None or self.options.best_effort
+
+    @property
     def request(self) -> Req:
         """A reference to the action's request, for later steps, the compensation and the lookup."""
         descriptor = self.action.call.method.descriptor.input_type
-        return cast("Req", message_reference(self._scope, "request", self.name, descriptor))
+        return cast("Req", self._reference("request", descriptor))
 
     @property
     def response(self) -> Res:
-        """A reference to the action's response, for later steps and the compensation."""
-        descriptor = self.action.call.method.descriptor.output_type
-        return cast("Res", message_reference(self._scope, "response", self.name, descriptor))
+        """A reference to the action's response or the step's signal, for later steps and the compensation."""
+        signal = self.options.signal_class
+        descriptor = descriptor_of(message_class(signal)) if signal else self.action.call.method.descriptor.output_type
+        return cast("Res", self._reference("response", descriptor))
+
+    def _reference(self, root: str, descriptor: Descriptor) -> Reference:
+        per_item = self.options.item is not None
+        return Reference(Source(self._scope, root, self.name, (), shape_of_message(descriptor), per_item))
 
     def compensated_by(
         self,
@@ -197,7 +233,7 @@ class Step(Generic[Req, Res]):
             nothing_to_undo_codes=nothing_to_undo_codes,
             by_key=by_key,
         )
-        readable = Readable(steps=ancestors_of(self.after) | {self.name}, failure=True)
+        readable = Readable(steps=ancestors_of(self.after) | {self.name}, failure=True, own=self.name)
         self.compensation = self._side_call(call, options, f"the compensation of step {self.name!r}", readable)
         return self
 
@@ -237,7 +273,7 @@ class Step(Generic[Req, Res]):
         if call.method.full_name == self.action.call.method.full_name:
             raise DefinitionError(f"step {self.name!r} is looked up by its own action, which would run it twice")
         options = CallOptions(timeout=timeout, retry=retry, guarantee=guarantee)
-        readable = Readable(steps=ancestors_of(self.after) | {self.name})
+        readable = Readable(steps=ancestors_of(self.after) | {self.name}, own=self.name)
         self.lookup = self._side_call(call, options, f"the lookup of step {self.name!r}", readable)
         return self
 
@@ -258,6 +294,33 @@ class Step(Generic[Req, Res]):
         check_sources(self._scope, call.template.sources, where, readable)
         self._scope.changes += 1
         return StepCall(call, options)
+
+
+class ForEach(Step[Req, Res], Generic[Item, Req, Res]):
+    """A step that runs once per item, as returned by `Saga.for_each`.
+
+    `item`, `request` and `response` refer to one item and serve the step's compensation and lookup. Later steps read
+    `responses` or `collect`.
+    """
+
+    __slots__ = ()
+
+    @property
+    def item(self) -> Item:
+        """A reference to the current item."""
+        return cast("Item", Reference(cast("Source", self.options.item)))
+
+    @property
+    def responses(self) -> list[Res]:
+        """A reference to the list of all responses, in item order."""
+        return self.collect(lambda response: response)
+
+    def collect(self, select: Callable[[Res], T]) -> list[T]:
+        """Return a reference to one field of every response: `reserve.collect(lambda each: each.reservation_id)`."""
+        source = source_of(select(self.response))
+        if source is None or source.step != self.name or source.root == "item" or not source.per_item:
+            raise DefinitionError(f"collect() of step {self.name!r} must select a field of its argument")
+        return cast("list[T]", Reference(replace(source, shape=source.shape.repeated(), per_item=False)))
 
 
 def participant_of(scope: Scope, given: object, where: str) -> tuple[str, str]:
@@ -297,7 +360,12 @@ def check_sources(scope: Scope, sources: Iterable[tuple[str, Source]], where: st
                 f"{where}: {target} is filled from {source} of {source.scope!r}, but this is {scope!r}: "
                 "use its own references"
             )
-        if source.step and source.step not in readable.steps:
+        if source.per_item and source.step != readable.own:
+            raise DefinitionError(
+                f"{where}: {target} is filled from {source}, which belongs to one item of step {source.step!r}: use"
+                " its `responses` or collect()"
+            )
+        if source.step and not source.per_item and source.step not in readable.steps:
             raise DefinitionError(
                 f"{where}: {target} is filled from {source}, but step {source.step!r} may not have run yet; available"
                 f" steps: {', '.join(sorted(readable.steps)) or 'none'}"

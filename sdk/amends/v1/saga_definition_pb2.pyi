@@ -398,7 +398,7 @@ class Condition(_message.Message):
     STEP_RESPONSE_FIELD_NUMBER: _builtins.int
     RESPONSE_FIELD_NUMBER: _builtins.int
     PRESENT_FIELD_NUMBER: _builtins.int
-    ENUM_VALUES_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
     NEGATED_FIELD_NUMBER: _builtins.int
     input: _builtins.str
     """Dotted path of a field of the saga's input. Only in `Step.when`."""
@@ -415,8 +415,8 @@ class Condition(_message.Message):
         """
 
     @_builtins.property
-    def enum_values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Tests that an enum field has one of these values, given by name. Mutually exclusive with `present`."""
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Tests that a string field, or an enum field's name, is one of these. Mutually exclusive with `present`."""
 
     def __init__(
         self,
@@ -425,12 +425,12 @@ class Condition(_message.Message):
         step_response: Global___StepField | None = ...,
         response: _builtins.str = ...,
         present: _builtins.bool = ...,
-        enum_values: _abc.Iterable[_builtins.str] | None = ...,
+        values: _abc.Iterable[_builtins.str] | None = ...,
         negated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "response", b"response", "source", b"source", "step_response", b"step_response"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["enum_values", b"enum_values", "input", b"input", "negated", b"negated", "present", b"present", "response", b"response", "source", b"source", "step_response", b"step_response"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "negated", b"negated", "present", b"present", "response", b"response", "source", b"source", "step_response", b"step_response", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["input", "step_response", "response"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015

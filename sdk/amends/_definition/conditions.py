@@ -1,0 +1,106 @@
+"""Tests of a single field. A definition has no expression language: compute anything else in a read-only step."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import Enum
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+from amends._definition.references import STRING, Scope, Source, message_reference, source_of
+from amends.errors import DefinitionError, NotAValueError
+from amends.v1 import saga_definition_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from google.protobuf.descriptor import Descriptor
+
+T = TypeVar("T", bound=int | str | Enum)
+
+
+@dataclass(frozen=True, slots=True)
+class Condition:
+    """A test that the coordinator evaluates. `is_set`, `is_one_of` and `not_` create one."""
+
+    source: Source
+    present: bool = False
+    values: tuple[str, ...] = ()
+    negated: bool = False
+
+    def __bool__(self) -> NoReturn:
+        raise NotAValueError(
+            f"the condition on {self.source} has no value until the saga runs: negate it with not_(), and compute"
+            " `and` or `or` in a read-only step"
+        )
+
+    def to_proto(self) -> pb.Condition:
+        """Convert the condition to protobuf."""
+        message = pb.Condition(present=self.present, values=self.values, negated=self.negated)
+        path = ".".join(self.source.path)
+        if self.source.root == "input":
+            message.input = path
+        elif self.source.step:
+            message.step_response.CopyFrom(pb.StepField(step=self.source.step, path=path))
+        else:
+            message.response = path
+        return message
+
+
+def is_set(field: object) -> Condition:
+    """Test that a field is set, or non-empty if it has no presence. `is_set(step.response)` tests that a step ran."""
+    return Condition(data_source(field, "is_set"), present=True)
+
+
+def is_one_of(field: T, *values: T) -> Condition:
+    """Test that an enum or string field has one of these values."""
+    source = data_source(field, "is_one_of")
+    if not values:
+        raise DefinitionError(f"is_one_of({source}) needs at least one value")
+    return Condition(source, values=tuple(_value_name(source, value) for value in values))
+
+
+def not_(condition: bool | Condition) -> Condition:
+    """Negate a bool field or a condition."""
+    found = condition_of(condition, "not_")
+    return replace(found, negated=not found.negated)
+
+
+def condition_of(given: object, where: str) -> Condition:
+    """Convert a reference to a bool field to a condition, or raise `DefinitionError`."""
+    if isinstance(given, Condition):
+        return given
+    source = data_source(given, where)
+    if source.shape.text != "bool":
+        raise DefinitionError(f"{where}: {source} is of type {source.shape.text}: use a bool, is_set() or is_one_of()")
+    return Condition(source)
+
+
+def response_condition(test: Callable[[Any], object], response: Descriptor, where: str) -> pb.Condition:
+    """Convert a function such as `lambda operation: operation.done` to a condition on a response."""
+    if not callable(test) or source_of(test) is not None:
+        raise DefinitionError(f"{where} must be a function of the response, such as `lambda response: response.done`")
+    scope = Scope(where)
+    found = condition_of(test(message_reference(scope, "response", "", response)), where)
+    if found.source.scope is not scope or not found.source.path:
+        raise DefinitionError(f"{where} must test a field of its argument, not {found.source}")
+    return found.to_proto()
+
+
+def data_source(given: object, where: str) -> Source:
+    """Return the source of a reference into the input or a response, or raise `DefinitionError`."""
+    source = source_of(given)
+    if source is None or source.root not in ("input", "response"):
+        hint = "; write is_set(x) instead of `x is not None`" if isinstance(given, bool) else ""
+        raise DefinitionError(f"{where} needs a field of the input or of a response, got {given!r}{hint}")
+    return source
+
+
+def _value_name(source: Source, value: object) -> str:
+    enum = source.shape.enum
+    if enum is not None and isinstance(value, int) and value in enum.values_by_number:
+        return enum.values_by_number[value].name
+    if source.shape.fits(STRING) and isinstance(value, Enum):  # as a dataclass stores it
+        return value.value if isinstance(value.value, str) else value.name
+    if source.shape.fits(STRING) and isinstance(value, str):
+        return value
+    raise DefinitionError(f"is_one_of: {source} is of type {source.shape.text}, which cannot be tested for {value!r}")
