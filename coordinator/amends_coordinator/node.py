@@ -86,6 +86,7 @@ class Coordinator:
             ledger_name=settings.ledger_name,
             payload_limit_bytes=settings.payload_limit_bytes,
             connect_gate_s=settings.connect_gate_s,
+            call_streams=settings.call_streams,
             secrets=secrets,
         )
         statics = StaticParticipants(

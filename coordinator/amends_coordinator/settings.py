@@ -72,6 +72,9 @@ class Settings(BaseSettings):
     connect_gate_s: Seconds = 1.0
     """Seconds that a call waits for a ready channel before it counts as not sent."""
 
+    call_streams: bool = True
+    """Batch the calls to each `ParticipantServer` on a stream. If false, every call is a unary RPC."""
+
     abort_grace_s: Seconds = 5.0
     """Seconds that calls in flight may continue after their saga starts to roll back."""
 

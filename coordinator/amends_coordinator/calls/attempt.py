@@ -11,6 +11,8 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
+from amends._batching import StreamEndedError
+from amends_coordinator.calls.call_stream import CallStreams, unary_call
 from amends_coordinator.core.model.answer import ABORT_TRAILER, SEALED_TRAILER, WIRING_CODES, Answer, classify
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text
@@ -46,6 +48,8 @@ async def send(
     ledger_name: str,
     limit_bytes: int,
     secret: Sequence[tuple[str, str]] = (),
+    streams: CallStreams | None = None,
+    instance_id: str = "",
 ) -> Answer:
     """Make one attempt. Raises nothing except the cancellation of the calling task.
 
@@ -56,32 +60,44 @@ async def send(
         ledger_name: the scope of idempotency keys.
         limit_bytes: the maximum response size.
         secret: extra headers for this participant. Their values are redacted from errors.
+        streams: the channel's call streams. Without them the call is unary.
+        instance_id: the instance to negotiate a stream with.
     """
-    metadata = grpc.aio.Metadata(*_metadata(request, ledger_name, secret))
+    path, metadata = f"/{request.method}", _metadata(request, ledger_name, secret)
     started_s = asyncio.get_running_loop().time()
     try:
-        # No serializers: the stored bytes are sent unchanged, and the coordinator parses the response itself.
-        method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/{request.method}")
-        call = method(request.request, timeout=timeout_s, metadata=metadata)
-        response = await call
-        trailers = await call.trailing_metadata()
+        if streams is None:
+            response, trailers = await unary_call(channel, path, request.request, metadata, timeout_s)
+        else:
+            response, trailers = await streams.call(instance_id, path, request.request, metadata, timeout_s)
     except grpc.aio.AioRpcError as error:
         # A participant may relay the same status from a downstream call, so the elapsed time is checked too.
         expired = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and "Deadline Exceeded" in (error.details() or "")
         if expired and asyncio.get_running_loop().time() - started_s > timeout_s * DEADLINE_TOLERANCE:
             return timed_out(timeout_s)
         return _error_answer(error, secret)
-    except KeyError as error:  # grpcio fails to look up a status code outside the standard range
-        return _unknown("UNKNOWN", f"the participant returned the invalid gRPC status code {error.args[0]}")
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise
         return _unknown("CANCELLED", "the channel was closed")
     except Exception as error:  # noqa: BLE001 - the port never raises
-        # gRPC's errors quote the metadata, which may be secret.
-        return _unknown("", f"the call failed locally: {type(error).__name__ if secret else repr(error)}")
+        return _local_failure(error, timeout_s, secret)
     return _ok_answer(request, response, trailers, limit_bytes)
+
+
+def _local_failure(error: Exception, timeout_s: float, secret: Sequence[tuple[str, str]]) -> Answer:
+    match error:
+        case TimeoutError():
+            return timed_out(timeout_s)
+        case StreamEndedError(written=False):
+            return Answer(outcome=Outcome.NOT_SENT, message="the call stream ended before the call was written")
+        case StreamEndedError():
+            return _unknown("UNAVAILABLE", "the call stream broke, so the call may have run")
+        case KeyError():  # grpcio fails to look up a status code outside the standard range
+            return _unknown("UNKNOWN", f"the participant returned the invalid gRPC status code {error.args[0]}")
+        case _:  # gRPC's errors quote the metadata, which may be secret
+            return _unknown("", f"the call failed locally: {type(error).__name__ if secret else repr(error)}")
 
 
 def timed_out(timeout_s: float) -> Answer:

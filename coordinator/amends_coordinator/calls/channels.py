@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import grpc.aio
 
+from amends_coordinator.calls.call_stream import CallStreams
 from amends_coordinator.calls.tls import Credentials, SecretError, Secrets, open_channel, read_credentials
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import InstanceRow
 
 MAX_CHANNELS = 1_000
+FRAMING_BYTES = 64 << 10
 
 TRAILERS_LIMIT_BYTES = 1 << 20
 """Above its default of 8 KiB gRPC drops replies at random, which would turn a long rejection into an unknown outcome.
@@ -35,6 +37,19 @@ class Connection:
 
     channel: grpc.aio.Channel
     metadata: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    _streams: CallStreams | None = None
+
+    def streams(self, payload_limit_bytes: int) -> CallStreams:
+        """Return the channel's call streams."""
+        if self._streams is None:
+            self._streams = CallStreams(self.channel, receive_limit_bytes=payload_limit_bytes + FRAMING_BYTES)
+        return self._streams
+
+    async def close(self) -> None:
+        """Close the channel and cancel its calls."""
+        if self._streams is not None:
+            await self._streams.close()
+        await self.channel.close()
 
 
 def _is_loopback(target: str) -> bool:
@@ -48,7 +63,6 @@ def _is_loopback(target: str) -> bool:
 
 def channel_options(target: str, payload_limit_bytes: int) -> list[tuple[str, str | int]]:
     """Return the gRPC options for a channel to the participant at `target`."""
-    room_for_framing = 64 * 1024
     return [
         # The coordinator owns retries, so a retry policy from DNS is ignored. Transparent retries stay on: they resend
         # only calls that the server never processed, as after a GOAWAY, and only if the request fits the buffer.
@@ -65,7 +79,7 @@ def channel_options(target: str, payload_limit_bytes: int) -> list[tuple[str, st
         ("grpc.keepalive_time_ms", 3_600_000),
         ("grpc.keepalive_timeout_ms", 10_000),
         ("grpc.max_send_message_length", -1),  # The engine limits requests; a compensation may combine payloads.
-        ("grpc.max_receive_message_length", payload_limit_bytes + room_for_framing),
+        ("grpc.max_receive_message_length", payload_limit_bytes + FRAMING_BYTES),
         ("grpc.max_metadata_size", TRAILERS_LIMIT_BYTES),
         ("grpc.absolute_max_metadata_size", TRAILERS_LIMIT_BYTES),
     ]
@@ -118,7 +132,7 @@ class Channels:
         """Close all channels and cancel their calls."""
         connections = tuple(self._connections.values())
         self._connections.clear()
-        await asyncio.gather(*(connection.channel.close() for connection in connections), *self._closing)
+        await asyncio.gather(*(connection.close() for connection in connections), *self._closing)
 
     def _connection(self, instance: InstanceRow) -> Connection | None:
         """Return the connection to an instance, or None if it needs an unavailable secret."""
@@ -155,7 +169,7 @@ class Channels:
         """Bound the cache, so that channels to former addresses do not accumulate."""
         if len(self._connections) > MAX_CHANNELS:
             _, oldest = self._connections.popitem(last=False)
-            task = asyncio.create_task(oldest.channel.close(), name="close the least recently used channel")
+            task = asyncio.create_task(oldest.close(), name="close the least recently used channel")
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 

@@ -1,4 +1,4 @@
-"""Routes each attempt to a ready participant instance with free capacity and sends it as a unary call."""
+"""Routes each attempt to a ready participant instance with free capacity."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class UnaryParticipants:
-    """The participants port over unary gRPC.
+    """The participants port for unary gRPC methods.
 
     Args:
         directory: finds the instances that serve a method.
@@ -33,6 +33,7 @@ class UnaryParticipants:
         payload_limit_bytes: the maximum request or response size.
         connect_gate_s: how long a call waits for a ready channel before it counts as not sent.
         secrets: certificates and tokens for static participants.
+        call_streams: whether calls to SDK participants may be batched on streams.
     """
 
     def __init__(
@@ -44,7 +45,9 @@ class UnaryParticipants:
         payload_limit_bytes: int,
         connect_gate_s: float,
         secrets: Secrets | None = None,
+        call_streams: bool = True,
     ) -> None:
+        self._call_streams = call_streams
         self._directory = directory
         self._clock = clock
         self._ledger_name = ledger_name
@@ -83,6 +86,7 @@ class UnaryParticipants:
             timeout_us = min(request.timeout_us, latest_time - self._clock.now())
             if timeout_us < MIN_TIMEOUT_US:
                 return _not_sent("the deadline passed before the call could be sent")
+            may_stream = self._call_streams and slot.instance.connection is None
             return await send(
                 slot.connection.channel,
                 request,
@@ -90,6 +94,8 @@ class UnaryParticipants:
                 ledger_name=self._ledger_name,
                 limit_bytes=self._limit_bytes,
                 secret=slot.connection.metadata,
+                streams=slot.connection.streams(self._limit_bytes) if may_stream else None,
+                instance_id=slot.instance.instance_id,
             )
         finally:
             self._capacity.release(slot.instance)

@@ -11,14 +11,13 @@ support the frame version. A broken stream therefore never blocks a start.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from itertools import count
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, TypeAlias
 
 import grpc
 from google.protobuf.message import DecodeError
 from google.rpc import status_pb2  # type: ignore[import-untyped]  # it ships no stubs
 
+from amends._batching import FRAME_BYTES, STATUS_CODES, ClientStream, StreamEndedError
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
 from amends.v1.saga_service_pb2 import StartSagaRequest, StartSagaResponse
@@ -30,13 +29,7 @@ LARGEST_FRAME_BYTES = 2 << 20
 """The channel's message limits must be at least this, or batching is off."""
 MESSAGE_LIMITS = ("grpc.max_receive_message_length", "grpc.max_send_message_length")
 REOPEN_DELAY_S = 1.0
-MAX_BATCH_COUNT = 256
-MAX_BATCH_BYTES = 1 << 20
-HANDSHAKE_TIMEOUT_S = 10.0
-IDLE_TIMEOUT_S = 10.0
-
 DETAILS = "grpc-status-details-bin"
-_CODES: Mapping[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}
 
 
 class StartBatcher:
@@ -102,183 +95,57 @@ def allows_batching(options: Mapping[str, int]) -> bool:
     return not any(0 <= options.get(name, -1) < LARGEST_FRAME_BYTES for name in MESSAGE_LIMITS)
 
 
-class PendingStart(NamedTuple):
-    future: asyncio.Future[pb.End]
-    deadline_s: float
+_Start: TypeAlias = "tuple[bytes, Mapping[str, str]]"  # the request and its trace headers
 
 
-class QueuedStart(NamedTuple):
-    start_id: int
-    request: bytes
-    deadline_s: float
-    trace: Mapping[str, str]
-
-
-class StartStream:
+class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
     """One `OpenStarts` call. When it ends, `ended` receives whether the coordinator supports batching."""
 
     def __init__(self, stub: StartServiceStub, *, ended: Callable[[bool], None]) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._ended = ended
-        self._call = stub.OpenStarts()
-        self._ids = count(1)
-        self._capacity = 0
-        self._waiting: dict[int, PendingStart] = {}
-        self._outgoing: deque[QueuedStart] = deque()
-        self._cancelled: list[int] = []
-        self._wakeup = asyncio.Event()
-        self._last_used_s = self._loop.time()
-        self._closing = False
-        self._idle: asyncio.TimerHandle | None = None
-        self._expiry: asyncio.TimerHandle | None = None
-        self._task = asyncio.create_task(self._run(), name="start stream")
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the handshake succeeded and the stream is not closing."""
-        return self._capacity > 0
+        super().__init__(stub.OpenStarts(), name="start stream")
+        self._on_end, self._closed = ended, False
 
     def accepts(self, request: bytes) -> bool:
-        """Return whether there is capacity. Cancelled starts count until they leave the send queue."""
-        is_full = max(len(self._waiting), len(self._outgoing)) >= self._capacity
-        return not is_full and len(request) <= MAX_BATCH_BYTES
+        return self.has_room() and len(request) <= FRAME_BYTES
 
     async def start(self, request: bytes, *, timeout_s: float, trace: Mapping[str, str]) -> StartSagaResponse | None:
         """Send one start. None means that the saga is durable, but the response must be fetched with a unary call."""
-        start_id, future = next(self._ids), self._loop.create_future()
-        self._last_used_s = self._loop.time()
-        deadline_s = self._last_used_s + timeout_s
-        self._waiting[start_id] = PendingStart(future, deadline_s)
-        self._outgoing.append(QueuedStart(start_id, request, deadline_s, trace))
-        self._wakeup.set()
-        if self._expiry is None or deadline_s < self._expiry.when():
-            self._expire_at(deadline_s)
         try:
-            return _response(await future)
-        finally:
-            if self._waiting.pop(start_id, None) is not None:
-                self._cancelled.append(start_id)
-                self._wakeup.set()
+            return _response(await self.submit((request, trace), len(request), timeout_s))
+        except TimeoutError:
+            raise _error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded") from None
+        except StreamEndedError:
+            if self._closed:
+                raise grpc.aio.UsageError("the channel is closed") from None
+            raise _error(grpc.StatusCode.UNAVAILABLE, "the start stream ended") from None  # retried as a unary call
 
     async def close(self) -> None:
         """End the stream. Pending starts raise `UsageError`, like calls on a closed channel."""
-        self._fail(lambda: grpc.aio.UsageError("the channel is closed"))
-        self._call.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        self._closed = True
+        await super().close()
 
-    async def _run(self) -> None:
-        supported = True
-        try:
-            supported = await self._handshake()
-            if supported:
-                await self._exchange()
-        except grpc.aio.AioRpcError as error:
-            # gRPC also reports a proxy's HTTP 404 as UNIMPLEMENTED.
-            supported = error.code() is not grpc.StatusCode.UNIMPLEMENTED or "status: 404" in str(error.details())
-        except TimeoutError:
-            pass
-        finally:
-            self._capacity = 0
-            if self._expiry is not None:
-                self._expiry.cancel()
-            self._call.cancel()
-            self._fail(lambda: _error(grpc.StatusCode.UNAVAILABLE, "the start stream ended"))  # retried as unary calls
-            self._ended(supported)
+    def _capacity_in(self, hello: pb.OpenStartsResponse) -> int:
+        return hello.capacity if hello.frame_version == pb.FRAME_VERSION_1 else 0
 
-    async def _handshake(self) -> bool:
-        """Return whether the coordinator supports our frame version."""
-        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-            hello = await self._call.read()
-        if not isinstance(hello, pb.OpenStartsResponse):
-            return True  # an early end does not mean that batching is unsupported
-        self._capacity = hello.capacity if hello.frame_version == pb.FRAME_VERSION_1 else 0
-        return self._capacity > 0
-
-    async def _exchange(self) -> None:
-        writing = asyncio.create_task(self._write(), name="write starts")
-        self._close_if_idle()
-        try:
-            while isinstance(frame := await self._call.read(), pb.OpenStartsResponse):
-                for end in frame.ends:
-                    waiting = self._waiting.pop(end.start_id, None)
-                    if waiting is not None and not waiting.future.done():
-                        waiting.future.set_result(end)
-        finally:
-            if self._idle is not None:
-                self._idle.cancel()
-            writing.cancel()
-            await asyncio.gather(writing, return_exceptions=True)
-
-    async def _write(self) -> None:
-        try:
-            while True:
-                self._wakeup.clear()
-                while self._outgoing or self._cancelled:
-                    await self._call.write(self._frame())
-                if self._closing:
-                    await self._call.done_writing()
-                    return
-                await self._wakeup.wait()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            return  # the reader reports why the stream ended
-        except BaseException:
-            self._call.cancel()  # the stream is useless without its writer
-            raise
-
-    def _frame(self) -> pb.OpenStartsRequest:
-        frame = pb.OpenStartsRequest(cancelled_start_ids=self._cancelled)
-        self._cancelled.clear()
-        now_s, size = self._loop.time(), 0
-        while self._outgoing and len(frame.starts) < MAX_BATCH_COUNT:
-            start = self._outgoing[0]
-            size += len(start.request)
-            if size > MAX_BATCH_BYTES:
-                break
-            self._outgoing.popleft()
-            if start.start_id in self._waiting:
-                frame.starts.add(
-                    start_id=start.start_id,
-                    request=start.request,
-                    timeout_ms=max(1, int((start.deadline_s - now_s) * 1_000)),
-                    **start.trace,
-                )
+    def _encode(self, requests: list[tuple[int, float, _Start]], cancelled: list[int], now_s: float) -> object:
+        frame = pb.OpenStartsRequest(cancelled_start_ids=cancelled)
+        add = frame.starts.add
+        for start_id, deadline_s, (request, trace) in requests:
+            add(start_id=start_id, request=request, timeout_ms=max(1, int((deadline_s - now_s) * 1_000)), **trace)
         return frame
 
-    def _close_if_idle(self) -> None:
-        left_s = self._last_used_s + IDLE_TIMEOUT_S - self._loop.time()
-        if self._waiting or left_s > 0:
-            self._idle = self._loop.call_later(IDLE_TIMEOUT_S, self._close_if_idle)
-            return
-        self._capacity, self._closing = 0, True
-        self._wakeup.set()
+    def _receive(self, frame: pb.OpenStartsResponse) -> None:
+        for end in frame.ends:
+            self._resolve(end.start_id, end)
 
-    def _fail(self, error: Callable[[], Exception]) -> None:
-        waiting, self._waiting = self._waiting, {}
-        for future, _ in waiting.values():
-            if not future.done():
-                future.set_exception(error())
-
-    def _expire_at(self, deadline_s: float) -> None:
-        """Set the shared timer to the earliest deadline. Most starts finish long before theirs."""
-        if self._expiry is not None:
-            self._expiry.cancel()
-        self._expiry = self._loop.call_at(deadline_s, self._expire, deadline_s)
-
-    def _expire(self, due_s: float) -> None:
-        self._expiry = None
-        due_s = max(due_s, self._loop.time())
-        for future, deadline_s in self._waiting.values():
-            if deadline_s <= due_s and not future.done():
-                future.set_exception(_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"))
-        later_s = [deadline_s for _, deadline_s in self._waiting.values() if deadline_s > due_s]
-        if later_s:
-            self._expire_at(min(later_s))
+    def _ended(self) -> None:
+        self._on_end(self.supported)
 
 
 def _response(end: pb.End) -> StartSagaResponse | None:
     if end.status:
         status = status_pb2.Status.FromString(end.status)
-        raise _error(_CODES.get(status.code, grpc.StatusCode.UNKNOWN), status.message, details=end.status)
+        raise _error(STATUS_CODES.get(status.code, grpc.StatusCode.UNKNOWN), status.message, details=end.status)
     if not end.response:
         return None
     try:

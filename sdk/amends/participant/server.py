@@ -18,6 +18,7 @@ import grpc
 
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.aio_server import ServedCalls, StepInterceptor
+from amends.participant._dispatch.call_stream import CallStreamHandler
 from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
 from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.health import Health
@@ -42,6 +43,7 @@ class _Running:
     server: grpc.aio.Server
     port: int
     health: Health
+    streams: CallStreamHandler
     registration: Registration
     in_flight: CallsInFlight
     threads: HandlerThreads
@@ -70,6 +72,7 @@ class ParticipantServer:
             `current_step().time_remaining()`; a stuck handler keeps the process from exiting.
         interceptors: Your interceptors, outermost first. They see messages and health checks, and see a rejection as an
             abort. `current_step()` is not available in them. Their exceptions are reported like a handler's.
+        call_streams: Whether a coordinator may batch its calls on a stream. Turn it off if a proxy must see each call.
 
     Raises:
         InvalidParticipantError: An argument is invalid.
@@ -87,6 +90,7 @@ class ParticipantServer:
         stop_grace_s: float = 5.0,
         threads: int = 16,
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
+        call_streams: bool = True,
     ) -> None:
         arguments.check_name_and_coordinator(name, coordinator)
         arguments.check_hosts(host, advertise)
@@ -98,6 +102,8 @@ class ParticipantServer:
         self._threads = arguments.integer("threads", threads, 1)
         self._interceptors = arguments.items(interceptors)
         _check_interceptors(self._interceptors)
+        arguments.check_type("call_streams", call_streams, bool)
+        self._call_streams = call_streams
         self._services: dict[str, ServedService] = {}
         self._running: _Running | None = None
         self._lifecycle_lock = asyncio.Lock()
@@ -197,8 +203,10 @@ class ParticipantServer:
         calls = StepCalls(self._name, capacity=self._capacity, in_flight=in_flight)
         threads = HandlerThreads(self._threads)
         interceptors = (ErrorMaskingInterceptor(self._name), *self._interceptors) if self._interceptors else ()
-        server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=interceptors)
-        server.add_generic_rpc_handlers((ServedCalls(calls, services=self._services.values(), threads=threads),))
+        served = ServedCalls(calls, services=self._services.values(), threads=threads)
+        streams = CallStreamHandler(served.service, interceptors, lambda: calls.streaming_instance_id)
+        server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=(streams, *interceptors) if interceptors else ())
+        server.add_generic_rpc_handlers((served, streams))
         health.add_to(server)
         port = self._listen(server)
         await server.start()
@@ -209,11 +217,14 @@ class ParticipantServer:
             instance=ParticipantInstance(address=arguments.with_port(self._advertise, port), capacity=self._capacity),
         )
         log.info("participant %s listens on %s:%d: %s", self._name, self._host, port, ", ".join(self._services))
+        registration = Registration(request, coordinator=self._coordinator)
+        calls.streaming_instance_id = registration.instance_id if self._call_streams else None
         return _Running(
             server=server,
             port=port,
             health=health,
-            registration=Registration(request, coordinator=self._coordinator),
+            streams=streams,
+            registration=registration,
             in_flight=in_flight,
             threads=threads,
             stop_requested=asyncio.Event(),
@@ -231,6 +242,7 @@ class ParticipantServer:
 
     async def _stop(self, running: _Running) -> None:
         running.health.stop_serving()
+        running.streams.drain()
         await running.registration.stop_renewing()
         await running.server.stop(self._stop_grace_s)
         if not await running.in_flight.wait_idle(CLEAN_UP_S):

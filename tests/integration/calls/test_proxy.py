@@ -14,15 +14,15 @@ from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
 from amends.participant import ParticipantServer, Rejected, TryLater, current_step
-from amends_coordinator.calls.unary import UnaryParticipants
 from amends_coordinator.core.model.states import Outcome
-from amends_coordinator.system import SystemClock
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from tests.support.nginx import nginx
-from tests.support.participant.attempts import Directory, compensation
-from tests.support.participant.calls import NO_COORDINATOR, RESERVE, Inventory, SyncInventory
+from tests.support.participant.calls import NO_COORDINATOR, Inventory, SyncInventory
 from tests.support.participant.registry import Registry, serving_registry
+from tests.support.participant.transports import calling, transport
 from tests.support.waiting import eventually
+
+__all__ = ["transport"]
 
 pytestmark = pytest.mark.infrastructure
 
@@ -41,20 +41,11 @@ async def proxied(servicer, **directives):
     """Yield a function that makes one attempt through nginx with the coordinator's adapter."""
     async with participant(servicer) as server:
         with nginx(server.address, **directives) as proxy:
-            adapter = UnaryParticipants(
-                directory=Directory(("bank",), proxy.address),
-                clock=SystemClock(),
-                ledger_name="test",
-                payload_limit_bytes=1 << 20,
-                connect_gate_s=10,
-            )
-            try:
-                yield lambda **fields: adapter.call(compensation()._replace(method=RESERVE, **fields))
-            finally:
-                await adapter.close()
+            async with calling(proxy.address, server.instance_id) as call:
+                yield call
 
 
-async def test_http_404_after_the_handler_started_is_unknown():
+async def test_http_404_after_the_handler_started_is_unknown(transport):
     """S4: gRPC reports the missing error page as UNIMPLEMENTED, which would mean that nothing ran."""
     started = asyncio.Event()
 
@@ -66,19 +57,20 @@ async def test_http_404_after_the_handler_started_is_unknown():
     async with proxied(Inventory(hang), server="location = /50x.html {}", location=location) as call:
         answer = await call()
     assert started.is_set()
-    assert (answer.outcome, answer.status_code) == (Outcome.UNKNOWN, "UNKNOWN")
-    assert "404" in answer.message
+    code, cause = ("UNKNOWN", "404") if transport == "unary" else ("UNAVAILABLE", "stream broke")
+    assert (answer.outcome, answer.status_code) == (Outcome.UNKNOWN, code)
+    assert cause in answer.message
 
 
 @pytest.mark.parametrize("status", [200, 204, 302, 400, 401, 403, 404, 409, 412, 413, 429, 444, 501, 503])
-async def test_bare_http_status_is_unknown(status):
+async def test_bare_http_status_is_unknown(transport, status):
     """S4."""
     async with proxied(Inventory(), location=f"return {status};") as call:
         assert (await call()).outcome is Outcome.UNKNOWN
 
 
 @pytest.mark.parametrize("size", [10, 400_000])
-async def test_goaway_neither_loses_nor_repeats_a_call(size):
+async def test_goaway_neither_loses_nor_repeats_a_call(transport, size):
     """S1, S12: nginx sends GOAWAY after four requests. The larger size exceeds gRPC's default retry buffer."""
     seen, keys = [], [f"key-{number:02}" for number in range(30)]
 
@@ -136,7 +128,7 @@ def abort_saga(context):
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-async def test_oversized_reply_keeps_its_outcome(sync, end, outcome, reason):
+async def test_oversized_reply_keeps_its_outcome(transport, sync, end, outcome, reason):
     """S4, S12: nginx replaces a reply with over 4 KiB of headers by HTTP 502."""
     trailers = [("x-debug-bin", bytes(5_000)), *((f"x-{number}", "v" * 40) for number in range(100))]
 

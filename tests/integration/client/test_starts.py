@@ -11,7 +11,7 @@ import grpc
 import pytest
 from opentelemetry import trace
 
-from amends import ClientClosedError, CoordinatorUnavailableError, SagaClient, SagaIdInUseError
+from amends import ClientClosedError, CoordinatorUnavailableError, SagaClient, SagaIdInUseError, _batching
 from amends._client import starts
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1 import saga_service_pb2 as api
@@ -168,7 +168,7 @@ async def test_deadlines_expire_in_order(coordinator: HoldingCoordinator) -> Non
 async def test_cancelled_queued_start_is_not_sent(
     coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(starts, "MAX_BATCH_COUNT", 1)
+    monkeypatch.setattr(_batching, "FRAME_COUNT", 1)
     start_service = FakeStartService(coordinator)
     async with batching_client(coordinator, start_service) as client:
         first, second = (
@@ -258,7 +258,7 @@ async def test_omitted_response_is_fetched_by_unary_call(coordinator: HoldingCoo
 
 
 async def test_idle_stream_is_closed(coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(starts, "IDLE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(_batching, "IDLE_TIMEOUT_S", 0.05)
     monkeypatch.setattr(starts, "REOPEN_DELAY_S", 0.0)
     start_service = FakeStartService(coordinator)
     async with batching_client(coordinator, start_service) as client:

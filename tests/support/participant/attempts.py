@@ -73,6 +73,7 @@ class Directory:
 
     names: tuple[str, ...]
     address: str
+    instance_id: str = "1"
 
     def serving(self, service: str) -> Sequence[str]:
         """See the port."""
@@ -85,7 +86,13 @@ class Directory:
     def instances(self, *, service: str, participant: str) -> Sequence[InstanceRow]:
         """See the port."""
         return [
-            InstanceRow(participant=name, instance_id="1", address=self.address, capacity=0, lease_end_time=LEASE_END)
+            InstanceRow(
+                participant=name,
+                instance_id=self.instance_id,
+                address=self.address,
+                capacity=0,
+                lease_end_time=LEASE_END,
+            )
             for name in self.serving(service)
             if participant == name
         ]

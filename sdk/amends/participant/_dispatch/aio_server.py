@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 import grpc
 from google.protobuf.message import Message
 
+from amends._batching import CALL_STREAM_HEADER
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch.call import GRPC_PREFIX, Call, Executor, ReceivedRequest, ServedMethod, served_method
@@ -120,6 +121,8 @@ def _step_handler(
         call = Call(method, metadata, request, message, executor)
         verdict = await calls.answer(call)
         text, trailers = call.trailers(verdict)
+        if (offer := metadata.get(CALL_STREAM_HEADER)) and offer == calls.streaming_instance_id:
+            trailers = (*trailers, (CALL_STREAM_HEADER, offer))
         context.set_trailing_metadata(trailers)
         if not isinstance(verdict, wire.Refusal):
             if SAGA_ID in metadata:

@@ -61,6 +61,7 @@ class StepCalls:
         arguments.check_type("participant", participant, str)
         self.participant, self._capacity = participant, arguments.integer("capacity", capacity)
         self._in_flight, self._keys = in_flight, KeyMemory()
+        self.streaming_instance_id: str | None = None  # set if the server accepts call streams
 
     async def answer(self, call: Call) -> Verdict:
         """Run a call and return what to send."""

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
 import grpc
 import grpc.aio
+
+from amends.participant._dispatch.local_calls import CallDetails, LocalContext, Pairs, intercepted, pairs_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
@@ -26,14 +27,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STREAMED = "a Rehearsal does not support client-streaming calls, which cannot be steps: use a real gRPC channel"
-
-
-@dataclass(frozen=True, slots=True)
-class CallDetails(grpc.HandlerCallDetails):
-    """The call details from which a server selects a handler."""
-
-    method: str
-    invocation_metadata: Pairs
 
 
 class InProcessServer:
@@ -54,7 +47,7 @@ class InProcessServer:
         begin: Callable[[], Awaitable[None]],
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
     ) -> None:
-        self._name, self._serve, self._begin, self._interceptors = name, serve, begin, tuple(interceptors)
+        self._name, self._begin, self._select = name, begin, intercepted(serve, interceptors)
         self._running: dict[asyncio.Task[Any], None] = {}
 
     def channel(self) -> InProcessChannel:
@@ -69,7 +62,7 @@ class InProcessServer:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not a unary method")
         message = request if handler.request_deserializer is None else handler.request_deserializer(request)
         answer = await cast("Awaitable[Any]", cast("Any", handler.unary_unary)(message, context))
-        if context.set_code_name is not None:
+        if context.error_code is not None:
             raise grpc.aio.AbortError
         return cast("bytes", answer if handler.response_serializer is None else handler.response_serializer(answer))
 
@@ -104,18 +97,10 @@ class InProcessServer:
             task.exception()  # avoids "exception was never retrieved" if the caller is gone
 
     async def _handler(self, method: str, context: InProcessContext) -> Handler:
-        handler = await self._intercept(self._interceptors, CallDetails(method, context.metadata))
+        handler = await self._select(CallDetails(method, context.metadata))
         if handler is None:
             raise _error(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         return handler
-
-    async def _intercept(
-        self, interceptors: Sequence[grpc.aio.ServerInterceptor], details: grpc.HandlerCallDetails
-    ) -> Handler | None:
-        if not interceptors:
-            return self._serve(details)
-        first, *others = interceptors
-        return await first.intercept_service(partial(self._intercept, others), details)
 
 
 class InProcessChannel(grpc.aio.Channel):
@@ -264,8 +249,8 @@ def _result(task: asyncio.Task[T], context: InProcessContext) -> T:
     except grpc.aio.AioRpcError:
         raise
     except grpc.aio.AbortError:
-        code = context.set_code_name or grpc.StatusCode.UNKNOWN
-        raise _error(code, context.set_details_text, context.trailers) from None
+        code = context.error_code or grpc.StatusCode.UNKNOWN
+        raise _error(code, context.message, context.trailers) from None
     except asyncio.CancelledError:
         raise _error(grpc.StatusCode.CANCELLED, "the handler was cancelled") from None
     except ProcessDied:
@@ -278,8 +263,6 @@ def _error(code: grpc.StatusCode, details: str, trailers: Pairs = ()) -> grpc.ai
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailers), details=details)
 
 
-Pairs: TypeAlias = "tuple[tuple[str, str | bytes], ...]"
-
 PEER = "in-process"
 
 
@@ -287,73 +270,16 @@ class ProcessDied(BaseException):
     """A simulated participant crash. Not an `Exception`, so that handlers do not catch it."""
 
 
-class InProcessContext(grpc.aio.ServicerContext[Any, Any]):
+class InProcessContext(LocalContext):
     """The servicer context of an in-process call."""
 
     def __init__(self, metadata: Pairs, *, deadline_s: float | None) -> None:
-        self.metadata = metadata
-        self.trailers: Pairs = ()
+        super().__init__(metadata, deadline_s=deadline_s)
         self.messages: asyncio.Queue[bytes | None] = asyncio.Queue(maxsize=1)
-        self.set_code_name: grpc.StatusCode | None = None
-        self.set_details_text = ""
-        self._loop = asyncio.get_running_loop()  # sync handlers call time_remaining() from another thread
-        self._deadline_s = deadline_s
-
-    async def read(self) -> Any:
-        """A unary request has been read already."""
-        return grpc.aio.EOF
 
     async def write(self, message: Any) -> None:
         """Queue a message once the caller has read the previous one."""
         await self.messages.put(message)
-
-    async def send_initial_metadata(self, initial_metadata: Any) -> None:
-        """Discard the metadata."""
-
-    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> Any:
-        """End the call with an error status."""
-        self.set_code_name, self.set_details_text = code, details
-        if trailing_metadata:
-            self.trailers = pairs_of(trailing_metadata)
-        raise grpc.aio.AbortError("Locally aborted.")
-
-    async def abort_with_status(self, status: grpc.Status) -> Any:
-        """End the call with a status."""
-        await self.abort(status.code, status.details, status.trailing_metadata or ())
-
-    def set_trailing_metadata(self, trailing_metadata: Any) -> None:
-        """See gRPC."""
-        self.trailers = pairs_of(trailing_metadata)
-
-    def trailing_metadata(self) -> Any:
-        """See gRPC."""
-        return self.trailers
-
-    def invocation_metadata(self) -> Any:
-        """See gRPC."""
-        return self.metadata
-
-    def set_code(self, code: grpc.StatusCode) -> None:
-        """See gRPC."""
-        self.set_code_name = None if code is grpc.StatusCode.OK else code
-
-    def code(self) -> Any:
-        """Return the numeric code, as gRPC's context does, or None if unset."""
-        return None if self.set_code_name is None else self.set_code_name.value[0]
-
-    def set_details(self, details: str) -> None:
-        """See gRPC."""
-        self.set_details_text = details
-
-    def details(self) -> str:
-        """See gRPC."""
-        return self.set_details_text
-
-    def set_compression(self, compression: grpc.Compression) -> None:
-        """Nothing is compressed."""
-
-    def disable_next_message_compression(self) -> None:
-        """Nothing is compressed."""
 
     def peer(self) -> str:
         """See gRPC."""
@@ -370,29 +296,3 @@ class InProcessContext(grpc.aio.ServicerContext[Any, Any]):
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
         """See gRPC."""
         return {}
-
-    def time_remaining(self) -> Any:
-        """Return the seconds until the deadline, or None without one."""
-        if self._deadline_s is None:
-            return None
-        return max(0.0, self._deadline_s - self._loop.time())
-
-    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """See gRPC."""
-        task = asyncio.current_task()
-        if task is not None:
-            task.add_done_callback(lambda _: callback(self))
-
-    def cancelled(self) -> bool:
-        """See gRPC."""
-        return False
-
-    def done(self) -> bool:
-        """See gRPC."""
-        return False
-
-
-def pairs_of(metadata: Any) -> Pairs:
-    """Normalize gRPC metadata to a tuple of pairs."""
-    given: Iterable[tuple[str, str | bytes]] = metadata or ()
-    return tuple((key, value) for key, value in given)

@@ -1,0 +1,191 @@
+"""Batches the calls to one SDK participant instance on a stream.
+
+Negotiation costs no extra call. A unary call offers streaming by naming the instance's id, and that instance echoes it.
+Other servers therefore never see the stream RPC, and a method is streamed only after a unary call of it has passed any
+proxy's routes and policies. Streams open in the background, and a call is unary whenever no stream has room for it.
+
+A broken stream makes every call written to it unknown, so streams are short-lived to stay within the limits of proxies.
+The successor opens before a stream drains. If a stream breaks although its instance lives on, or reaches another
+instance through a load balancer, calls are unary for `FALLBACK_S`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import chain
+from typing import TYPE_CHECKING, TypeAlias
+
+import grpc
+
+from amends._batching import CALL_STREAM_HEADER, STATUS_CODES, ClientStream
+from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
+from amends.internal.v1alpha1.call_stream_service_pb2_grpc import CallStreamServiceStub
+from amends.internal.v1alpha1.start_service_pb2 import FRAME_VERSION_1
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+MAX_CALL_BYTES = 32 << 10
+"""A larger call gains little from batching and would delay the calls behind it."""
+MAX_STREAM_BYTES = 1_000_000
+"""nginx applies `client_max_body_size`, 1 MiB by default, to the sum of a stream's requests."""
+CALL_OVERHEAD_BYTES = 80  # an upper bound for a call's framing and its cancellation
+RENEW_AFTER_S = 30.0
+FALLBACK_S = 600.0
+
+Trailers: TypeAlias = "Iterable[tuple[str, str | bytes]]"
+Reply: TypeAlias = "tuple[bytes, Trailers]"
+_Call: TypeAlias = tuple[str, bytes, str]  # path, request, encoded metadata
+
+
+async def unary_call(
+    channel: grpc.aio.Channel, path: str, request: bytes, metadata: Sequence[tuple[str, str]], timeout_s: float
+) -> Reply:
+    """Make a unary call without serializers, so that the stored bytes are sent unchanged."""
+    method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(path)
+    call = method(request, timeout=timeout_s, metadata=grpc.aio.Metadata(*metadata))
+    return await call, await call.trailing_metadata()
+
+
+class CallStreams:
+    """Chooses the transport for the calls on one channel, and manages its streams."""
+
+    def __init__(self, channel: grpc.aio.Channel, *, receive_limit_bytes: int) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._channel, self._limit_bytes = channel, receive_limit_bytes
+        self._instance_id = ""
+        self._paths: set[str] = set()
+        self._current: CallStream | None = None
+        self._next: CallStream | None = None
+        self._streams: set[CallStream] = set()
+        self._unary_until_s = 0.0
+        self._load_balanced = self._closed = False
+
+    async def call(
+        self, instance_id: str, path: str, request: bytes, metadata: Sequence[tuple[str, str]], timeout_s: float
+    ) -> Reply:
+        """Make one call, streamed if possible. Raises `AioRpcError`, `TimeoutError` or `StreamEndedError`."""
+        if path in self._paths and len(request) < MAX_CALL_BYTES and (stream := self._stream()) is not None:
+            reply = await stream.call(path, request, metadata, timeout_s)
+            if reply is not None:
+                return reply
+        offer = (CALL_STREAM_HEADER, instance_id)
+        if instance_id.isascii() and instance_id.isprintable():
+            metadata = (*metadata, offer)
+        try:
+            response, trailers = await unary_call(self._channel, path, request, metadata, timeout_s)
+        except grpc.aio.AioRpcError as error:
+            self._negotiate(path, offer, error.trailing_metadata())
+            raise
+        self._negotiate(path, offer, trailers)
+        return response, trailers
+
+    async def close(self) -> None:
+        """End all streams and their calls."""
+        self._closed = True
+        await asyncio.gather(*(stream.close() for stream in self._streams))
+
+    def _negotiate(self, path: str, offer: tuple[str, str], trailers: Trailers | None) -> None:
+        if offer not in iter(trailers or ()):
+            return
+        if offer[1] != self._instance_id:
+            self._instance_id, self._paths = offer[1], set()
+            self._current = self._next = None  # they close when idle
+            if not self._load_balanced:
+                self._unary_until_s = 0.0  # a restart explains a broken stream
+        self._paths.add(path)
+        self._stream()
+
+    def _stream(self) -> CallStream | None:
+        """Return the stream to use, and start opening a successor when one is due."""
+        if self._next is not None and self._next.is_open:
+            if self._current is not None:
+                self._current.drain()
+            self._current, self._next = self._next, None
+        current, now_s = self._current, self._loop.time()
+        if now_s < self._unary_until_s or self._closed:
+            return None
+        if self._next is None and (current is None or current.needs_successor(now_s)):
+            self._next = CallStream(self._channel, self._instance_id, self._limit_bytes, ended=self._ended)
+            self._streams.add(self._next)
+        return current
+
+    def _ended(self, stream: CallStream) -> None:
+        self._streams.discard(stream)
+        if stream in (self._current, self._next):
+            self._paths.clear()  # the process at this address may change before the next call
+        if stream is self._current:
+            self._current = None
+        if stream is self._next:
+            self._next = None
+        misrouted = stream.error is not None and stream.error.code() is grpc.StatusCode.FAILED_PRECONDITION
+        if misrouted or (not stream.finished and stream.instance_id == self._instance_id):
+            self._unary_until_s, self._load_balanced = self._loop.time() + FALLBACK_S, misrouted
+
+
+class CallStream(ClientStream[_Call, pb.CallResult, pb.OpenCallsResponse]):
+    """One `OpenCalls` RPC."""
+
+    def __init__(
+        self, channel: grpc.aio.Channel, instance_id: str, limit_bytes: int, *, ended: Callable[[CallStream], None]
+    ) -> None:
+        self._opened_s = asyncio.get_running_loop().time()
+        call = CallStreamServiceStub(channel).OpenCalls(metadata=((CALL_STREAM_HEADER, instance_id),))
+        super().__init__(call, name="call stream")
+        self.instance_id, self._limit_bytes, self._on_end = instance_id, limit_bytes, ended
+        self._sent_bytes = 0
+
+    def needs_successor(self, now_s: float) -> bool:
+        return self._sent_bytes > MAX_STREAM_BYTES // 2 or now_s > self._opened_s + RENEW_AFTER_S
+
+    async def call(
+        self, path: str, request: bytes, metadata: Sequence[tuple[str, str]], timeout_s: float
+    ) -> Reply | None:
+        """Make one call. Return None, without waiting, if it must be a unary call."""
+        headers = _encode_headers(metadata)
+        if headers is None or not self.has_room():
+            return None
+        size_bytes = len(path) + len(request) + len(headers) + CALL_OVERHEAD_BYTES
+        if self._sent_bytes + size_bytes > MAX_STREAM_BYTES:
+            return None
+        self._sent_bytes += size_bytes
+        result = await self.submit((path, request, headers), size_bytes, timeout_s)
+        trailers = [_trailer(*pair) for pair in result.trailers.items()] if result.trailers else []
+        if result.code:
+            code = STATUS_CODES.get(result.code, grpc.StatusCode.UNKNOWN)
+            raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailers), result.message)
+        return result.response, trailers
+
+    def _capacity_in(self, hello: pb.OpenCallsResponse) -> int:
+        return hello.capacity if hello.frame_version == FRAME_VERSION_1 else 0
+
+    def _encode(self, requests: list[tuple[int, float, _Call]], cancelled: list[int], now_s: float) -> object:
+        frame = pb.OpenCallsRequest(
+            cancelled_call_ids=cancelled, elapsed_s=now_s - self._opened_s, receive_limit_bytes=self._limit_bytes
+        )
+        add = frame.calls.add
+        for call_id, deadline_s, (path, request, headers) in requests:
+            add(call_id=call_id, method=path, request=request, timeout_s=deadline_s - now_s, metadata=headers)
+        return frame
+
+    def _receive(self, frame: pb.OpenCallsResponse) -> None:
+        for result in frame.results:
+            self._resolve(result.call_id, result)
+        if frame.draining:
+            self.drain()
+
+    def _ended(self) -> None:
+        self._on_end(self)
+
+
+def _encode_headers(metadata: Sequence[tuple[str, str]]) -> str | None:
+    """Return None for binary or invalid headers, which gRPC must encode or refuse."""
+    try:
+        text = "\n".join(chain.from_iterable(metadata))
+    except TypeError:
+        return None
+    return text if text.isascii() and text.count("\n") == 2 * len(metadata) - 1 else None
+
+
+def _trailer(key: str, value: bytes) -> tuple[str, str | bytes]:
+    return key, value if key.endswith("-bin") else value.decode("utf-8", "replace")

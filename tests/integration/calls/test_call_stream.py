@@ -1,0 +1,267 @@
+"""Call streams between the coordinator's adapter and a `ParticipantServer`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+
+import grpc
+import pytest
+
+from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
+from amends.participant import ParticipantServer, current_step
+from amends.participant._dispatch.call_stream import OPEN_CALLS
+from amends_coordinator.calls import call_stream
+from amends_coordinator.core.model.states import Outcome
+from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
+from tests.support.nginx import nginx
+from tests.support.participant.attempts import listening
+from tests.support.participant.calls import NO_COORDINATOR, RESERVE, SERVICE, Inventory
+from tests.support.participant.transports import calling, frames, transport, until_streamed
+from tests.support.waiting import eventually
+
+__all__ = ["frames", "transport"]
+
+
+class Handler:
+    """Echoes the SKU and repeats it `quantity` times. A SKU that starts with "hold" waits for `release`."""
+
+    def __init__(self):
+        self.started, self.cancelled, self.headers, self.release = [], [], [], asyncio.Event()
+
+    async def __call__(self, request, context):
+        self.started.append(request.sku)
+        self.headers.append([(pair.key, pair.value) for pair in context.invocation_metadata()])
+        if request.sku.startswith("hold"):
+            try:
+                await self.release.wait()
+            except asyncio.CancelledError:
+                self.cancelled.append(request.sku)
+                raise
+        return ReserveResponse(reservation_id=request.sku * (request.quantity or 1))
+
+    async def reached(self, name):
+        await eventually(lambda: name in self.started, what=f"{name} reaches the handler")
+
+
+def sku(name, quantity=0):
+    return {"key": name[:20], "request": ReserveRequest(sku=name, quantity=quantity).SerializeToString()}
+
+
+def participant(handler, **options):
+    server = ParticipantServer("bank", coordinator=NO_COORDINATOR, **{"stop_grace_s": 0, **options})
+    server.add(Inventory(handler))
+    return server
+
+
+@asynccontextmanager
+async def streaming(frames, *, limit=1 << 20, **options):
+    handler = Handler()
+    async with (
+        participant(handler, **options) as server,
+        calling(server.address, server.instance_id, payload_limit_bytes=limit) as call,
+    ):
+        await until_streamed(call, frames)
+        yield call, handler, server
+
+
+async def test_concurrent_calls_share_frames_and_finish_in_any_order(frames):
+    async with streaming(frames) as (call, handler, _):
+        held = asyncio.create_task(call(**sku("hold")))
+        names = [f"sku-{number}" for number in range(299)]
+        answers = await asyncio.gather(*(call(**sku(name)) for name in names))
+        assert [ReserveResponse.FromString(answer.response).reservation_id for answer in answers] == names
+        assert frames == [256, 44]
+        handler.release.set()
+        assert (await held).outcome is Outcome.SUCCEEDED
+
+
+async def test_handler_sees_the_same_headers_on_both_transports(frames):
+    async with streaming(frames) as (_, handler, _):
+        unary, streamed = dict(handler.headers[0]), dict(handler.headers[-1])
+    del unary["amends-call-stream"], unary["amends-step-time"], streamed["amends-step-time"]
+    assert streamed == unary
+
+
+async def test_each_call_has_its_own_deadline_and_cancellation(frames):
+    async with streaming(frames) as (call, handler, _):
+        kept, dropped = (asyncio.create_task(call(**sku(name))) for name in ("hold-kept", "hold-dropped"))
+        late = await call(**sku("hold-late"), timeout_us=400_000)
+        assert (late.outcome, late.status_code) == (Outcome.UNKNOWN, "DEADLINE_EXCEEDED")
+        dropped.cancel()
+        await eventually(lambda: set(handler.cancelled) == {"hold-late", "hold-dropped"}, what="both are cancelled")
+        handler.release.set()
+        assert (await kept).outcome is Outcome.SUCCEEDED
+
+
+async def test_broken_stream_makes_written_calls_unknown(frames):
+    """S4."""
+    async with streaming(frames) as (call, handler, server):
+        held = asyncio.create_task(call(**sku("hold")))
+        await handler.reached("hold")
+        await server.stop()
+        assert ((await held).outcome, handler.cancelled) == (Outcome.UNKNOWN, ["hold"])
+
+
+async def test_shutdown_finishes_calls_without_waiting_for_the_grace_period(frames):
+    async with streaming(frames, stop_grace_s=60) as (call, handler, server):
+        held = asyncio.create_task(call(**sku("hold")))
+        await handler.reached("hold")
+        stopping = asyncio.create_task(server.stop())
+        assert not (await asyncio.wait([stopping], timeout=0.05))[0]
+        handler.release.set()
+        assert (await held).outcome is Outcome.SUCCEEDED
+        await asyncio.wait_for(stopping, 9)
+
+
+async def test_restarted_instance_is_streamed_again(frames):
+    def caller(server):
+        return lambda **_: streams.call(server.instance_id, f"/{RESERVE}", b"", [("x-test", "1")], 10)
+
+    async with participant(Handler()) as first, grpc.aio.insecure_channel(first.address) as channel:
+        streams, port = call_stream.CallStreams(channel, receive_limit_bytes=1 << 20), first.port
+        await until_streamed(caller(first), frames)
+        await first.stop()
+        async with participant(Handler(), port=port) as second:
+            await until_streamed(caller(second), frames)
+            await caller(second)()
+            assert frames == [1]
+            await streams.close()
+
+
+async def test_large_requests_and_new_methods_are_unary(frames):
+    async with streaming(frames) as (call, _, _):
+        answers = [await call(**sku("x" * 40_000)), await call(method=f"{SERVICE}/Release")]
+        assert ({answer.outcome for answer in answers}, frames) == ({Outcome.SUCCEEDED}, [])
+
+
+async def test_oversized_response_fails_alone(frames):
+    async with streaming(frames, limit=1_024) as (call, _, _):
+        others = (call(**sku(f"{number:04}", 250)) for number in range(200))
+        huge, *answers = await asyncio.gather(call(**sku("x", 100_000)), *others)
+    assert (huge.outcome, huge.status_code) == (Outcome.UNKNOWN, "RESOURCE_EXHAUSTED")
+    assert ({answer.outcome for answer in answers}, sum(frames)) == ({Outcome.SUCCEEDED}, 201)
+
+
+@pytest.mark.parametrize("server_streams", [False, True])
+async def test_either_side_can_turn_streams_off(frames, server_streams):
+    async with (
+        participant(Handler(), call_streams=server_streams) as server,
+        calling(server.address, server.instance_id, call_streams=not server_streams) as call,
+    ):
+        assert ({(await call()).outcome for _ in range(20)}, frames) == ({Outcome.SUCCEEDED}, [])
+
+
+async def test_other_servers_receive_only_their_own_methods():
+    heard = []
+    async with listening(heard) as address, calling(address, "1") as call:
+        assert {(await call()).outcome for _ in range(10)} == {Outcome.SUCCEEDED}
+    assert [headers["amends-step"] for headers in heard] == ["pay"] * 10
+
+
+class Guard(grpc.aio.ServerInterceptor):
+    def __init__(self):
+        self.methods = []
+
+    async def intercept_service(self, continuation, handler_call_details):
+        self.methods.append(handler_call_details.method)
+
+        async def deny(request, context):
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, context.peer()[:4])
+
+        def sync_deny(request, context):
+            context.abort(grpc.StatusCode.UNAUTHENTICATED, "who?")
+
+        behaviour = {"pass": None, "deny": deny, "sync": sync_deny}[
+            dict(handler_call_details.invocation_metadata)["idempotency-key"]
+        ]
+        return grpc.unary_unary_rpc_method_handler(behaviour) if behaviour else await continuation(handler_call_details)
+
+
+async def test_interceptors_see_every_call(transport, frames):
+    guard, handler = Guard(), Handler()
+    async with (
+        participant(handler, interceptors=[guard]) as server,
+        calling(server.address, server.instance_id) as call,
+    ):
+        answers = [await call(**sku(name)) for name in ("pass", "deny", "sync", "crash")]
+    assert [answer.status_code for answer in answers] == ["OK", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNKNOWN"]
+    assert (answers[1].message, handler.started, guard.methods) == ("ipv4", ["pass"], [f"/{RESERVE}"] * 4)
+    assert sum(frames) == (4 if transport == "stream" else 0)
+
+
+async def test_caught_abort_stands(transport):
+    async def handler(request, context):
+        assert 0 < current_step().time_remaining() < 11
+        with suppress(grpc.aio.AbortError):
+            await context.abort(grpc.StatusCode.NOT_FOUND, "gone")
+        return ReserveResponse()
+
+    async with participant(handler) as server, calling(server.address, server.instance_id) as call:
+        answer = await call()
+    assert (answer.outcome, answer.message) == (Outcome.REJECTED, "gone")
+
+
+@asynccontextmanager
+async def raw_stream(handler, *headers, instance_id=None):
+    async with participant(handler) as server, grpc.aio.insecure_channel(server.address) as channel:
+        opening = channel.stream_stream(OPEN_CALLS, response_deserializer=pb.OpenCallsResponse.FromString)
+        yield opening(metadata=(("amends-call-stream", instance_id or server.instance_id), *headers))
+
+
+def frame(*names, elapsed_s=0, timeout_s=10, metadata=""):
+    common = {"method": f"/{RESERVE}", "timeout_s": timeout_s, "metadata": metadata}
+    calls = [pb.Call(call_id=len(name), request=sku(name)["request"], **common) for name in names]
+    return pb.OpenCallsRequest(calls=calls, elapsed_s=elapsed_s, receive_limit_bytes=9_999).SerializeToString()
+
+
+async def test_stream_for_another_instance_is_refused():
+    async with raw_stream(Handler(), instance_id="other") as stream:
+        assert await stream.code() is grpc.StatusCode.FAILED_PRECONDITION
+
+
+@pytest.mark.parametrize(
+    "data", [b"\xff", frame("hold", "hold"), frame("a", timeout_s=float("nan"))], ids=["bytes", "same id", "timeout"]
+)
+async def test_invalid_frame_ends_the_stream(data):
+    async with raw_stream(Handler()) as stream:
+        await stream.read()
+        await stream.write(data)
+        assert await stream.code() is grpc.StatusCode.INVALID_ARGUMENT
+
+
+async def test_call_that_expired_in_a_buffer_never_starts():
+    async with raw_stream(handler := Handler()) as stream:
+        await stream.read()
+        for data in (frame(elapsed_s=100), frame("stale", elapsed_s=50), frame("new", elapsed_s=100)):
+            await stream.write(data)
+        await stream.read()
+    assert handler.started == ["new"]
+
+
+async def test_call_cannot_override_a_header_of_the_stream():
+    async with raw_stream(handler := Handler(), ("x-identity", "proxy")) as stream:
+        await stream.read()
+        await stream.write(frame("a", metadata="x-identity\nforged"))
+        await stream.read()
+    assert [value for key, value in handler.headers[0] if key == "x-identity"] == ["proxy"]
+
+
+@pytest.mark.infrastructure
+async def test_streams_stay_below_the_default_body_limit_of_nginx(frames):
+    async with participant(Handler()) as server:
+        with nginx(server.address) as proxy:
+            async with calling(proxy.address, server.instance_id) as call:
+                outcomes = {(await call(**sku("x" * 20_000))).outcome for _ in range(200)}
+    assert outcomes == {Outcome.SUCCEEDED}
+    assert sum(frames) > 150
+
+
+@pytest.mark.infrastructure
+async def test_proxy_that_cuts_streams_gets_unary_calls(frames):
+    async with participant(Handler()) as server:
+        with nginx(server.address, location="client_max_body_size 8k;") as proxy:
+            async with calling(proxy.address, server.instance_id) as call:
+                outcomes = [(await call()).outcome for _ in range(100)]
+    assert (outcomes.count(Outcome.UNKNOWN), outcomes.count(Outcome.SUCCEEDED)) == (1, 99)
+    assert sum(frames) < 30

@@ -1,0 +1,82 @@
+"""Runs a test over unary calls and over call streams."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from amends_coordinator.calls.call_stream import CallStream, CallStreams, unary_call
+from amends_coordinator.calls.unary import UnaryParticipants
+from amends_coordinator.system import SystemClock
+from tests.support.participant.attempts import Directory, compensation
+from tests.support.participant.calls import RESERVE
+
+TRANSPORTS = ("unary", "stream")
+
+
+def force_transport(monkeypatch, name):
+    """Skip negotiation in this process, so that even a method's first call uses the transport.
+
+    A call is still unary if the stream does not open or the call does not fit.
+    """
+    negotiated = CallStreams.call
+
+    async def unary(self, instance_id, *call):
+        return await unary_call(self._channel, *call)
+
+    async def stream(self, instance_id, path, *call):
+        offer = ("amends-call-stream", instance_id)
+        self._negotiate(path, offer, [offer])
+        while self._next is not None and not self._next.is_open:  # noqa: ASYNC110 - production never waits for this
+            await asyncio.sleep(0.001)
+        return await negotiated(self, instance_id, path, *call)
+
+    monkeypatch.setattr(CallStreams, "call", stream if name == "stream" else unary)
+
+
+@pytest.fixture(params=TRANSPORTS)
+def transport(request, monkeypatch):
+    """The name of the transport that coordinators in this process use."""
+    force_transport(monkeypatch, request.param)
+    return request.param
+
+
+@pytest.fixture
+def frames(monkeypatch):
+    """The number of calls in each call stream frame that this process writes."""
+    counts, encode = [], CallStream._encode
+
+    def counting(self, requests, *others):
+        counts.append(len(requests))
+        return encode(self, requests, *others)
+
+    monkeypatch.setattr(CallStream, "_encode", counting)
+    return counts
+
+
+@asynccontextmanager
+async def calling(address, instance_id, *, payload_limit_bytes=1 << 20, **options):
+    """Yield a function that makes one attempt with the coordinator's adapter. It takes `CallRequest` fields."""
+    adapter = UnaryParticipants(
+        directory=Directory(("bank",), address, instance_id),
+        clock=SystemClock(),
+        ledger_name="test",
+        payload_limit_bytes=payload_limit_bytes,
+        connect_gate_s=10,
+        **options,
+    )
+    try:
+        yield lambda **fields: adapter.call(compensation()._replace(**{"method": RESERVE, **fields}))
+    finally:
+        await adapter.close()
+
+
+async def until_streamed(call, frames):
+    """Repeat a call until it travels on a stream."""
+    frames.clear()
+    async with asyncio.timeout(20):
+        while not sum(frames):
+            await call(key="warm-up")
+    frames.clear()
