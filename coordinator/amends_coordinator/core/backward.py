@@ -13,6 +13,7 @@ from amends_coordinator.core import guards
 from amends_coordinator.core.budget import stalled
 from amends_coordinator.core.forward import deadline_of, retry_due_calls
 from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.effects import CancelCall, Finish
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState, StepKind
@@ -54,10 +55,7 @@ def advance_rollback(draft: Draft) -> None:
     """Announce the compensations that are ready, and end the saga if none is left to run."""
     _cancel_after_grace(draft)
     retry_due_calls(draft)
-    statuses = undo_statuses(draft)
-    if guards.no_forward_call_in_flight(draft.intents):
-        _announce_compensations(draft, statuses)
-    owed = sum(state is not UndoStatus.DONE for state in statuses.values())
+    owed = _undo_client_steps(draft, draft.plan) if isinstance(draft.plan, ClientPlan) else _undo_declared_steps(draft)
     draft.change(compensations_owed=owed)
     if owed == 0:
         draft.change(unproven=draft.saga.unproven or _rests_on_assumption(draft))
@@ -66,6 +64,41 @@ def advance_rollback(draft: Draft) -> None:
     elif not draft.pending:
         draft.move_saga(SagaMove.BLOCKED)
         draft.effect(Finish(SagaState.COMPENSATION_FAILED))
+
+
+def _undo_declared_steps(draft: Draft) -> int:
+    """Announce the compensations that are ready, and return the number of steps left to undo."""
+    statuses = undo_statuses(draft)
+    if guards.no_forward_call_in_flight(draft.pending):
+        _announce_compensations(draft, statuses)
+    return sum(state is not UndoStatus.DONE for state in statuses.values())
+
+
+def _undo_client_steps(draft: Draft, plan: ClientPlan) -> int:
+    """Like `_undo_declared_steps`, but visit only the newest blocking step and those that ran in parallel with it."""
+    owed = draft.owed_steps(lambda name: _undo_status(draft, plan.by_name[name]) is not UndoStatus.DONE)
+    if not guards.no_forward_call_in_flight(draft.pending):
+        return len(owed)
+    halted = guards.parked_blocks_older(plan.failure_policy) and any(
+        _undo_status(draft, plan.by_name[letter.step]) is UndoStatus.PARKED
+        for letter in draft.dead_letters
+        if letter.step is not None
+    )
+    blocker: StepName | None = None
+    for name in reversed(owed):
+        if blocker is not None:
+            if plan.added[name].position < plan.oldest_parallel[blocker]:
+                break
+            if plan.first_dependent.get(name, len(plan.added)) <= plan.added[blocker].position:
+                continue
+        step = plan.by_name[name]
+        state = _undo_status(draft, step)
+        if state is UndoStatus.OWED and not (halted and not _branch_started(draft, step)):
+            undo = Direction.COMPENSATION
+            draft.announce(new_intent(draft, step, undo), deadline_of(draft, step, undo))
+        if blocker is None and not _unblocks_older(draft, state):
+            blocker = name
+    return len(owed)
 
 
 def undo_statuses(draft: Draft) -> dict[StepName, UndoStatus]:
@@ -78,7 +111,7 @@ def grace_end(draft: Draft, intent: Intent) -> Instant | None:
     failure = draft.saga.failure
     if failure is None or draft.saga.state is not SagaState.COMPENSATING or not intent.in_flight:
         return None
-    if intent.direction is Direction.COMPENSATION:
+    if intent.direction is Direction.COMPENSATION or intent.by_client:
         return None
     if intent.direction is Direction.LOOKUP and intent.attempt_start_time >= failure.time:
         return None
@@ -127,7 +160,7 @@ def _stop_pending(draft: Draft, intent: Intent) -> None:
 
 def _cancel_after_grace(draft: Draft) -> None:
     """Cancel calls whose grace period has ended. Their outcome is unknown."""
-    for intent in draft.intents:
+    for intent in draft.pending:
         end_time = grace_end(draft, intent)
         if end_time is None or end_time > draft.at.now:
             continue
@@ -161,7 +194,7 @@ def _unblocks_older(draft: Draft, state: UndoStatus) -> bool:
 
 
 def _branch_started(draft: Draft, step: StepPlan) -> bool:
-    return any(draft.intent(name, Direction.COMPENSATION) is not None for name in draft.plan.descendants[step.name])
+    return any(draft.intent(name, Direction.COMPENSATION) is not None for name in draft.plan.descendants_of(step.name))
 
 
 def _rests_on_assumption(draft: Draft) -> bool:

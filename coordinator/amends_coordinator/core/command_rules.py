@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.backward import UndoStatus, advance_rollback, roll_back, undo_statuses
+from amends_coordinator.core.client_driven import restart_idle_timeout
 from amends_coordinator.core.commands import (
     Command,
     CommandRefusedError,
@@ -93,6 +94,7 @@ def decide_command(saga: Saga, command: Command) -> Decision:
             _run_now(draft)
         case Terminate():
             _terminate(draft, command)
+    restart_idle_timeout(draft)  # the client may have been waiting for the operator
     draft.mark_progress()
     return replace(draft.finished(command.at.now), effects=())
 
@@ -131,7 +133,7 @@ def _retry(draft: Draft, letter: DeadLetter, *, forced: bool) -> None:
 
 def _retry_compensation(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool) -> None:
     undone = [name for name, state in undo_statuses(draft).items() if state is UndoStatus.DONE]
-    if not guards.may_retry_compensation(undone, draft.plan.descendants[step.name]):
+    if not guards.may_retry_compensation(undone, draft.plan.descendants_of(step.name)):
         raise CommandRefusedError(
             Refusal.OUT_OF_ORDER,
             f"steps that depend on {step.name} are not compensated; settle their dead letters first, newest first",

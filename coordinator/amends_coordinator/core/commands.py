@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Refusal(FastStrEnum):
-    """Why a command was refused."""
+    """Why a command or a client's request was refused."""
 
     LETTER_NOT_FOUND = "the dead letter does not exist"
     LETTER_CLOSED = "the dead letter is already closed"
@@ -25,6 +25,12 @@ class Refusal(FastStrEnum):
     PAST_POINT_OF_NO_RETURN = "the saga is past its point of no return"
     SAGA_ENDED = "the saga has ended"
     ACTION_HAPPENED = "the participant reports that the action happened"
+    DRIVER_REPLACED = "another client drives the saga"
+    STEP_NAME_IN_USE = "the step name was used for a different request"
+    STEPS_OPEN = "a step has no outcome yet"
+    TOO_MANY_STEPS = "the saga has reached its step limit"
+    STEP_NOT_ANNOUNCED = "the saga has no such effect"
+    NOT_CLIENT_DRIVEN = "the saga runs a definition"
 
 
 class CommandRefusedError(Exception):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core import guards
+from amends_coordinator.core import client_driven, guards
 from amends_coordinator.core.backward import advance_rollback, grace_end, roll_back
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.forward import advance_forward, advance_on_compensated, waits_for_calls
@@ -20,6 +20,7 @@ from amends_coordinator.core.model.events import (
     Adopted,
     AttemptEnded,
     BindingFailed,
+    ClientRequested,
     DriverFailed,
     Event,
     Started,
@@ -67,6 +68,7 @@ def decide(saga: Saga, event: Event) -> Decision:
 
     Raises:
         IllegalTransitionError: The event is impossible in this state, which indicates a bug.
+        CommandRefusedError: The saga does not accept the client's request.
     """
     draft = Draft(saga, event.at)
     match event:
@@ -76,12 +78,16 @@ def decide(saga: Saga, event: Event) -> Decision:
                 draft.effect(IgnoreLateAnswer(event.step, event.direction, event.attempt))
                 return draft.finished(saga.due_time)
             _end_attempt(draft, intent, event.answer)
+            client_driven.restart_idle_timeout(draft)
+        case ClientRequested():
+            client_driven.apply_request(draft, event.request)
         case Started():
             _require_new(saga)
         case BindingFailed():
             _fail_binding(draft, event)
         case Adopted():
             _clamp_future_times(draft)
+            client_driven.adopt_session(draft)
             _apply_abort(draft)
             _apply_timeout(draft)
             _report_timeout(draft)
@@ -116,8 +122,13 @@ def _end_attempt(draft: Draft, intent: Intent, answer: Answer) -> None:
 
 
 def _roll_back_for(draft: Draft, failure: Failure | None) -> None:
-    if failure is not None and draft.saga.state is RUNNING:
+    if failure is not None and _starts_rollback(draft, failure):
         roll_back(draft, failure)
+
+
+def _starts_rollback(draft: Draft, failure: Failure) -> bool:
+    action = None if failure.step is None else draft.intent(failure.step, ACTION)
+    return draft.saga.state is RUNNING and not guards.client_handles_rejection(draft.saga, action)
 
 
 def _fail_binding(draft: Draft, event: BindingFailed) -> None:
@@ -136,7 +147,7 @@ def _fail_binding(draft: Draft, event: BindingFailed) -> None:
         failure = give_up_lookup(draft, draft.plan.by_name[event.step], unsent)
     else:
         draft.park(unsent, DeadLetterReason.REFUSED)
-    if failure is not None and draft.saga.state is RUNNING:
+    if failure is not None and _starts_rollback(draft, failure):
         _withdraw_attempts(draft, event.siblings)
         roll_back(draft, failure)
 
@@ -247,6 +258,8 @@ def _advance(draft: Draft) -> None:
         _apply_timeout(draft)
     if draft.plan.has_idempotency_window:
         _give_up_expired(draft)
+    if draft.saga.client is not None:
+        client_driven.apply_timeouts(draft)
     state = draft.saga.state
     if state is RUNNING:
         advance_forward(draft)
@@ -273,8 +286,12 @@ def _due_time(draft: Draft) -> Instant | None:
             return None
     elif not _timeout_reported(draft):
         times.append(saga.deadline_time)
+    if saga.client is not None and (idle_time := client_driven.idle_due_time(draft)) is not None:
+        times.append(idle_time)
     for intent in draft.pending:
-        if intent.next_attempt_time is None:
+        if intent.by_client:
+            times.append(client_driven.effect_deadline(saga, intent))
+        elif intent.next_attempt_time is None:
             times.append(_overdue_time(draft, intent))
             grace_time = grace_end(draft, intent) if state is not RUNNING else None
             if grace_time is not None:

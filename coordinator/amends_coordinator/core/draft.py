@@ -17,6 +17,7 @@ from amends_coordinator.core.model.saga import (
     Attempt,
     DeadLetter,
     Failure,
+    IndexedIntents,
     Intent,
     Saga,
 )
@@ -32,13 +33,14 @@ from amends_coordinator.core.model.states import (
 from amends_coordinator.core.transitions import IntentMove, SagaMove, move_intent, move_saga
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
     from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.client import AddedStep, ClientPlan, ClientSession
     from amends_coordinator.core.model.events import EventContext
 
 
-INFORMATIONAL = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT})
+INFORMATIONAL = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT, DeadLetterReason.LATE_REPORT})
 """Dead letters that block no call."""
 
 
@@ -71,6 +73,7 @@ class SagaChanges(TypedDict, total=False):
     unproven: bool
     compensations_owed: int
     deadline_time: Instant
+    client: ClientSession
 
 
 class Draft:
@@ -85,7 +88,13 @@ class Draft:
         self.saga = saga
         """The saga row. Its `intents` are stale until `finished`; use `intent` instead."""
         self._before = saga
-        self._intents = {(intent.step, intent.direction): intent for intent in saga.intents}
+        self._index = None if saga.client is None else IndexedIntents.of(saga.intents)
+        if self._index is None:
+            self._intents = {(intent.step, intent.direction): intent for intent in saga.intents}
+        else:
+            self._intents = dict(self._index.by_key)
+        self._owed: dict[StepName, None] | None = None
+        self._steps: tuple[AddedStep, ...] = ()
         self._changed: dict[tuple[StepName, Direction], Intent] = {}
         self._announced: dict[tuple[StepName, Direction], None] = {}
         self._letters = {letter.id: letter for letter in saga.dead_letters} if saga.dead_letters else {}
@@ -103,6 +112,8 @@ class Draft:
 
     @property
     def pending(self) -> list[Intent]:
+        if self._index is not None:
+            return self._index.pending_after(self._changed)
         return [intent for intent in self._intents.values() if intent.state is PENDING]
 
     @property
@@ -111,6 +122,24 @@ class Draft:
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
         return self._intents.get((step, direction))
+
+    def owed_steps(self, is_owed: Callable[[StepName], bool]) -> dict[StepName, None]:
+        """Return the steps that a rollback has yet to undo. Unchanged steps keep the result of the last decision."""
+        known = None if self._index is None else self._index.owed
+        if known is None:
+            self._owed = {step.name: None for step in self.plan.steps if is_owed(step.name)}
+        else:
+            self._owed = dict(known)
+            for name, _ in self._changed:
+                if not is_owed(name):
+                    self._owed.pop(name, None)
+        return self._owed
+
+    def add_step(self, plan: ClientPlan, step: AddedStep) -> None:
+        """Extend the saga's plan."""
+        self.plan = plan.extended([step])
+        self.saga = replace(self.saga, plan=self.plan)
+        self._steps += (step,)
 
     def put(self, intent: Intent, **changes: Unpack[IntentChanges]) -> Intent:
         """Add or update an intent and return the new row."""
@@ -137,12 +166,16 @@ class Draft:
         if len(attempts) > FIRST_ATTEMPTS_KEPT + LAST_ATTEMPTS_KEPT:
             attempts, left_out = _trim_attempts(attempts, left_out)
         self.put(intent, attempt=number, attempts=attempts, attempts_left_out=left_out, next_attempt_time=None)
+        if intent.by_client:
+            return
         self._announced[intent.step, intent.direction] = None
         self._effects.append(CALL_OF[intent.direction](intent.step, number, deadline_time))
 
     def close_attempt(self, intent: Intent, answer: Answer) -> Intent:
         """Record the outcome of the latest attempt."""
         *before, last = intent.attempts
+        if answer.reason and self.saga.client is not None:
+            last = replace(last, reason=answer.reason)
         attempts = (
             *before,
             replace(last, end_time=self.at.now, status_code=answer.status_code, outcome=answer.outcome),
@@ -159,7 +192,13 @@ class Draft:
         self.saga = replace(self.saga, **changes)
 
     def open_dead_letter(
-        self, step: StepName | None, direction: Direction | None, reason: DeadLetterReason, error: str
+        self,
+        step: StepName | None,
+        direction: Direction | None,
+        reason: DeadLetterReason,
+        error: str,
+        *,
+        report: bytes | None = None,
     ) -> None:
         number = len(self._letters) + 1
         where = f"{step or '-'}/{direction.value.lower() if direction else '-'}"
@@ -170,6 +209,7 @@ class Draft:
             reason=reason,
             last_error=error,
             opened_time=self.at.now,
+            report=report,
         )
         self._letters[letter.id] = letter
         self._letters_changed[letter.id] = None
@@ -207,7 +247,7 @@ class Draft:
         """Return the decision, with the saga's next due time."""
         before, saga = self._before, self.saga
         now = max(self.at.now, saga.created_time)  # list queries and durations rely on this order
-        rows_changed = self._changed or self._letters_changed or saga != before
+        rows_changed = self._changed or self._letters_changed or self._steps or saga != before
         if not rows_changed and due_time == before.due_time:
             return Decision(before, Records(), tuple(self._effects), changed=False)
         intents, letters_changed = self._intents, self._letters_changed
@@ -215,10 +255,13 @@ class Draft:
             intents=tuple(self._changed.values()),
             dead_letters=tuple([self._letters[key] for key in letters_changed]) if letters_changed else (),
             announced=tuple([intents[key] for key in self._announced]) if self._announced else (),
+            steps=self._steps,
         )
         decided = replace(
             saga,
-            intents=tuple(intents.values()),
+            intents=tuple(intents.values())
+            if self._index is None
+            else self._index.updated(records.intents, owed=self._owed),
             dead_letters=tuple(self._letters.values()) if letters_changed else saga.dead_letters,
             due_time=due_time,
             updated_time=now,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.effects import Finish
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import (
@@ -31,7 +32,9 @@ _IRREVERSIBLE = frozenset({StepKind.PIVOT, StepKind.RETRIABLE})
 def advance_forward(draft: Draft) -> None:
     """Announce the steps that are ready, and commit when all are done."""
     retry_due_calls(draft)
-    if _start_ready_steps(draft, draft.plan.steps):
+    if draft.saga.client is not None and not draft.saga.client.committing:
+        return
+    if _start_ready_steps(draft, draft.plan.commit_steps if isinstance(draft.plan, ClientPlan) else draft.plan.steps):
         draft.change(point_of_no_return_passed=True)
         draft.move_saga(SagaMove.EVERY_STEP_DONE)
         draft.effect(Finish(SagaState.COMMITTED))

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.client import ClientSession
     from amends_coordinator.core.model.events import AttemptEnded
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.plan import CallPlan, Plan, StepPlan
@@ -153,7 +154,7 @@ def may_double(step: StepPlan, intent: Intent, static_participants: frozenset[st
 
 def may_have_been_sent(intent: Intent) -> bool:
     """Whether an adopted call may have reached its participant."""
-    return intent.in_flight
+    return intent.in_flight and not intent.by_client
 
 
 def needs_compensation(intent: Intent) -> bool:
@@ -176,3 +177,34 @@ def may_retry_compensation(undone: Iterable[StepName], dependents: Iterable[Step
 def may_waive_compensation(resolution: Resolution) -> bool:
     """Whether a resolution settles a compensation. One that did not happen is still owed."""
     return resolution is not Resolution.DID_NOT_HAPPEN
+
+
+def is_current_driver(session: ClientSession, driver: int) -> bool:
+    """Whether a client may add steps and commit. A resume replaces the former driver."""
+    return driver == session.driver
+
+
+def accepts_steps(saga: Saga, now: Instant) -> bool:
+    """Whether a client-driven saga may take a new step or a commit (S6, S10)."""
+    return abort_applies(saga) and not saga.abort_requested and now < saga.deadline_time
+
+
+def has_outcome(action: Intent | None) -> bool:
+    """Whether a client's step is settled, which a commit requires (S3)."""
+    return action is not None and action.state in (IntentState.SUCCEEDED, IntentState.REJECTED, IntentState.RESOLVED)
+
+
+def client_handles_rejection(saga: Saga, action: Intent | None) -> bool:
+    """Whether a failed step had no effect and the client may continue without it."""
+    rejected = action is not None and action.state is IntentState.REJECTED
+    return rejected and saga.client is not None and not saga.client.committing
+
+
+def client_awaits_call(pending: Iterable[Intent]) -> bool:
+    """Whether the coordinator is executing a step, which suspends the idle timeout."""
+    return any(not intent.by_client for intent in pending)
+
+
+def report_is_usable(action: Intent, compensation: Intent | None) -> bool:
+    """Whether a report can still settle its effect. The request of a written compensation never changes."""
+    return compensation is None and action.state in (IntentState.PENDING, IntentState.UNKNOWN, IntentState.PARKED)

@@ -8,6 +8,8 @@ from weakref import WeakValueDictionary
 
 from cachetools import LRUCache
 
+from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_NAME
+from amends_coordinator.definitions.client_driven import ClientDefinition
 from amends_coordinator.definitions.compiled import (
     DEFAULT_LEDGER_NAME,
     CompiledDefinition,
@@ -50,6 +52,10 @@ class Catalog:
             if found is None:
                 schema = self._schema(parse_definition(stored).descriptors)
                 found = compile_definition(stored, ledger_name=self._ledger_name, schema=schema)
+                if stored.name.startswith(CLIENT_PREFIX) and stored.name != TEMPLATE_NAME:
+                    found = ClientDefinition(
+                        stored, schema, ledger_name=self._ledger_name, compile_template=self.compiled
+                    )
                 with self._lock:
                     self._cache[stored.name, stored.version] = found
             return found

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError, EncodeError
 
 from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.bindings.builders import BindingScope, BindingTarget, Builder, StepMessages
@@ -56,10 +58,37 @@ class CompiledDefinition:
             input=schema.message(definition.input_type),
             steps={step: types for (step, direction), types in self._types.items() if direction is Direction.ACTION},
         )
-        self._builders = dict(_builders(definition, self.plan, self._types, scope))
+        self._scope = scope
+        self._requests = dict(_requests(definition, self.plan, self._types))
+        self._builders = {key: Builder(request, place, scope) for key, (request, place) in self._requests.items()}
         self._output = _output_builder(definition, schema, scope)
         self._chosen = ChosenParticipants((*definition.steps, *definition.on_compensated), scope.input)
         self._named = {name: step.participant for name, step in self.plan.by_name.items() if name not in self._chosen}
+
+    def for_saga(self, saga: Saga) -> CompiledDefinition:
+        """Return the definition with the steps that were added to this version of a saga."""
+        return self
+
+    def schema_of(self, step: str) -> Schema:
+        """Return the schema that has a step's types."""
+        return self.schema
+
+    def request_template(self, step: StepName, direction: Direction) -> pb.MessageTemplate:
+        """Return how a call's request is built. The caller must not change it."""
+        return self._requests[step, direction][0]
+
+    def builder_like(
+        self, original: StepName, direction: Direction, *, step: StepName, request: pb.MessageTemplate
+    ) -> Builder:
+        """Return the builder for a copy of a step that has another name and request template."""
+        place = self._requests[original, direction][1]
+        optional = frozenset(step if name == original else name for name in place.may_lack_response)
+        scope = replace(self._scope, steps={**self._scope.steps, step: self._scope.steps[original]})
+        return Builder(request, replace(place, step=step, may_lack_response=optional), scope)
+
+    def parser_of(self, type_name: str) -> Callable[[bytes], bool]:
+        """Return a predicate that tests whether bytes parse as a type."""
+        return partial(_parses, message_class(self.schema.message(type_name)).FromString)
 
     def bind(self, saga: Saga, step: StepName, direction: Direction) -> bytes:
         """Build a call's request deterministically. Raises `BindingError` if the call or a source is missing."""
@@ -127,9 +156,12 @@ def compile_definition(
     """
     definition = parse_definition(stored)
     try:
-        return CompiledDefinition(definition, schema or Schema(definition.descriptors), ledger_name=ledger_name)
+        compiled = CompiledDefinition(definition, schema or Schema(definition.descriptors), ledger_name=ledger_name)
     except (DecodeError, KeyError, PathError, ValueError) as error:
         raise DescriptorError(f"definition {stored.name} {stored.version} can't be compiled: {error!r}") from error
+    if stored.name == TEMPLATE_NAME:
+        compiled.plan = replace(compiled.plan, source=stored)
+    return compiled
 
 
 def parse_definition(stored: StoredDefinition) -> pb.SagaDefinition:
@@ -148,7 +180,8 @@ def _parses(parse: Callable[[bytes], Message], data: bytes) -> bool:
     return True
 
 
-def _calls(step: pb.Step) -> Iterator[tuple[Direction, pb.Call]]:
+def calls_of(step: pb.Step) -> Iterator[tuple[Direction, pb.Call]]:
+    """Yield the calls that a step has."""
     yield Direction.ACTION, step.action
     if step.HasField("compensation"):
         yield Direction.COMPENSATION, step.compensation
@@ -160,23 +193,22 @@ def _call_types(
     definition: pb.SagaDefinition, schema: Schema
 ) -> Iterator[tuple[tuple[StepName, Direction], StepMessages]]:
     for step in (*definition.steps, *definition.on_compensated):
-        for direction, call in _calls(step):
+        for direction, call in calls_of(step):
             method = schema.method(call.method)
             messages = StepMessages(request=method.input_type, response=method.output_type)
             yield (StepName(step.name), direction), messages
 
 
-def _builders(
+def _requests(
     definition: pb.SagaDefinition,
     plan: Plan,
     types: dict[tuple[StepName, Direction], StepMessages],
-    scope: BindingScope,
-) -> Iterator[tuple[tuple[StepName, Direction], Builder]]:
+) -> Iterator[tuple[tuple[StepName, Direction], tuple[pb.MessageTemplate, BindingTarget]]]:
     main_steps = frozenset(step.name for step in plan.steps)
     for step in (*definition.steps, *definition.on_compensated):
         name = StepName(step.name)
         is_on_compensated = name not in main_steps
-        for direction, call in _calls(step):
+        for direction, call in calls_of(step):
             call_plan = plan.by_name[name].call(direction)
             own = frozenset({name} if call_plan.by_key or direction is Direction.LOOKUP else ())
             place = BindingTarget(
@@ -186,7 +218,7 @@ def _builders(
                 may_lack_response=main_steps if is_on_compensated else own,
                 may_lack_request=main_steps if is_on_compensated else frozenset(),
             )
-            yield (name, direction), Builder(call.request, place, scope)
+            yield (name, direction), (call.request, place)
 
 
 def _output_builder(definition: pb.SagaDefinition, schema: Schema, scope: BindingScope) -> Builder | None:

@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.engine.client_driven import ClientRunner
 from amends_coordinator.engine.cluster.membership import Membership
 from amends_coordinator.engine.cluster.retention import Retention
 from amends_coordinator.engine.cluster.sweeper import Sweeper
@@ -86,6 +87,9 @@ class Engine:
             sweeper=self._sweeper,
         )
         self._retention = Retention(self._context, on_purge=self._supervisor.evict_ended)
+        self.clients = ClientRunner(
+            self._context, ids=ids, catalog=catalog, supervisor=self._supervisor, watch_hub=self._watch_hub
+        )
         self.commands = CommandRunner(self._context, ids, nudge=self.nudge)
 
     @property

@@ -82,7 +82,7 @@ class WatchHub:
     async def wait(self, saga_id: SagaId, *, timeout_s: float) -> StoredSaga | None:
         """See `SagaRunner.wait`."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
-        with self._subscribe(saga_id, lambda saga: saga.state in WAIT_STATES) as subscription:
+        with self.subscribe(saga_id, lambda saga: saga.state in WAIT_STATES) as subscription:
             # Another node's command may have outdated the copy in memory. That matters only if the copy is returned.
             if await self._snapshot(saga_id, subscription, may_lag=True) is not None and not self._stopping:
                 with suppress(TimeoutError, StoppingError):
@@ -100,7 +100,7 @@ class WatchHub:
             raise TooManyWatchersError(self._context.settings.max_watchers)
         self._watcher_count += 1
         try:
-            with self._subscribe(saga_id, lambda _: True) as subscription:
+            with self.subscribe(saga_id, lambda _: True) as subscription:
                 stored = await self._snapshot(saga_id, subscription)
                 if stored is None:
                     raise UnknownSagaError(saga_id)
@@ -127,7 +127,8 @@ class WatchHub:
             self._fail(saga_id, StoppingError("this coordinator is stopping"))
 
     @contextmanager
-    def _subscribe(self, saga_id: SagaId, wakes: Callable[[Saga], bool]) -> Generator[Subscription]:
+    def subscribe(self, saga_id: SagaId, wakes: Callable[[Saga], bool]) -> Generator[Subscription]:
+        """Receive the versions of a saga that are written from now on."""
         subscription = Subscription(wakes)
         subscriptions = self._subscriptions.setdefault(saga_id, set())
         subscriptions.add(subscription)

@@ -24,7 +24,7 @@ from amends_coordinator.engine.registry.errors import (
 )
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 from amends_coordinator.ports.connections import NotDescribedError
-from amends_coordinator.ports.engine import SagaBusyError, StoppingError, TooManyWatchersError
+from amends_coordinator.ports.engine import SagaBusyError, StoppingError, TooManyWatchersError, UnknownSagaError
 from amends_coordinator.ports.ledger import (
     LedgerUnavailableError,
     NodeFencedError,
@@ -52,12 +52,8 @@ class ApiError(Exception):
     """Base class of the errors that servicers raise."""
 
 
-class SagaNotFoundError(ApiError):
-    """No saga has this id."""
-
-    def __init__(self, saga_id: str) -> None:
-        super().__init__(f"saga {saga_id} not found in this ledger; check the id and the coordinator's address")
-        self.saga_id = saga_id
+class SagaNotFoundError(ApiError, UnknownSagaError):
+    """A servicer found no saga with this id."""
 
 
 class DeadLetterNotFoundError(CommandRefusedError):
@@ -177,7 +173,7 @@ TABLE: Mapping[type[Exception], Rule] = {
         _Code.INVALID_ARGUMENT, ErrorReason.ERROR_REASON_INVALID_DEFINITION, lambda error: _bad_request(error.faults)
     ),
     PayloadError: Rule(_Code.INVALID_ARGUMENT, ErrorReason.ERROR_REASON_INVALID_PAYLOAD, _payload_fault),
-    SagaNotFoundError: Rule(
+    UnknownSagaError: Rule(
         _Code.NOT_FOUND,
         ErrorReason.ERROR_REASON_SAGA_NOT_FOUND,
         lambda error: _resource("amends.v1.Saga", error.saga_id, error),
@@ -246,6 +242,12 @@ REFUSALS: Mapping[Refusal, Rule] = {
     ),
     Refusal.SAGA_ENDED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_SAGA_NOT_RUNNING, _refused_command),
     Refusal.ACTION_HAPPENED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_ACTION_HAPPENED, _refused_command),
+    Refusal.DRIVER_REPLACED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_DRIVER_REPLACED, _refused_command),
+    Refusal.STEP_NAME_IN_USE: Rule(_Code.ALREADY_EXISTS, ErrorReason.ERROR_REASON_STEP_NAME_IN_USE, _refused_command),
+    Refusal.STEPS_OPEN: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_STEPS_OPEN, _refused_command),
+    Refusal.TOO_MANY_STEPS: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_TOO_MANY_STEPS, _refused_command),
+    Refusal.STEP_NOT_ANNOUNCED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_STEP_NOT_ANNOUNCED, _refused_command),
+    Refusal.NOT_CLIENT_DRIVEN: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_NOT_CLIENT_DRIVEN, _refused_command),
 }
 
 RULES = (*TABLE.values(), *REFUSALS.values(), INTERNAL_ERROR)

@@ -57,7 +57,7 @@ class KnownDefinitions:
 
     async def of(self, saga: StoredSaga) -> CompiledDefinition:
         """Return the compiled definition that a saga started with."""
-        return self.compiled(await self.get(saga.saga.plan.name, saga.saga.plan.version))
+        return self.compiled(await self.get(saga.saga.plan.name, saga.saga.plan.version)).for_saga(saga.saga)
 
     def compiled(self, stored: StoredDefinition) -> CompiledDefinition:
         """Compile a definition, or raise `UnreadableDefinitionError`."""

@@ -82,7 +82,7 @@ def write_summary(
     message.definition_name = plan.name
     message.definition_version = plan.version
     message.state = SAGA_STATES[saga.state]
-    message.step_count = len(plan.steps)
+    message.step_count = len(plan.steps) if saga.client is None else saga.client.step_count
     message.succeeded_step_count = _done_count(saga, steps_done)
     message.write_count = stored.version
     message.compensations_owed = saga.compensations_owed
@@ -92,14 +92,17 @@ def write_summary(
     message.abort_requested = saga.abort_requested
     message.node = stored.owner or ""
     message.traceparent = saga.traceparent
-    if stored.purged is None:
+    if saga.client is not None:
+        message.client_driven = True
+        message.idle_timeout.FromMicroseconds(saga.client.idle_timeout_us)
+    elif stored.purged is None:
         _write_any(message.input, definition.input_type, saga.input)
-    else:
+    if stored.purged is not None:
         message.purged = True
     if saga.labels:
         message.labels.update(saga.labels)
     if saga.failure is not None:
-        message.failure.CopyFrom(_failure(saga.failure))
+        message.failure.CopyFrom(failure_message(saga.failure))
     if saga.due_time is not None and saga.state is not SagaState.COMMITTED:
         _write_time(message.due_time, saga.due_time)
     _write_time(message.create_time, saga.created_time)
@@ -115,16 +118,16 @@ def write_summary(
 def _done_count(saga: Saga, steps_done: frozenset[StepName] | None) -> int:
     """Count finished steps. A committed saga finished all of them (S3), even if its rows were purged."""
     if saga.state is SagaState.COMMITTED:
-        return len(saga.plan.steps)
+        return len(saga.plan.steps) if saga.client is None else saga.client.step_count - saga.client.rejected_count
     names = saga.steps_done if steps_done is None else steps_done
-    return sum(step.name in names for step in saga.plan.steps) if names else 0
+    return len(names) - sum(step.name in names for step in saga.plan.on_compensated) if names else 0
 
 
 def saga_with_rows(stored: StoredSaga, definition: CompiledDefinition, *, ledger_name: str) -> saga_pb2.Saga:
     """Map a saga with its intents and dead letters."""
     message = saga_with_dead_letters(stored, definition)
     for intent in stored.saga.intents:
-        message.intents.append(_intent(stored, intent, definition, ledger_name))
+        message.intents.append(intent_message(stored, intent, definition, ledger_name))
     return show_as_bytes(message, definition)
 
 
@@ -138,6 +141,9 @@ def write_with_dead_letters(message: saga_pb2.Saga, stored: StoredSaga, definiti
     write_summary(message, stored, definition)
     for letter in stored.saga.dead_letters:
         message.dead_letters.append(_dead_letter(stored, letter))
+        if letter.report is not None and letter.step is not None:
+            type_name = definition.request_type(letter.step, Direction.COMPENSATION)
+            _write_any(message.dead_letters[-1].compensation_request, type_name, letter.report)
 
 
 def definition_message(stored: StoredDefinition) -> saga_definition_pb2.SagaDefinition:
@@ -177,7 +183,9 @@ def participant_message(announced: Announced) -> registry_service_pb2.Participan
     )
 
 
-def _intent(stored: StoredSaga, intent: Intent, definition: CompiledDefinition, ledger_name: str) -> saga_pb2.Intent:
+def intent_message(
+    stored: StoredSaga, intent: Intent, definition: CompiledDefinition, ledger_name: str
+) -> saga_pb2.Intent:
     key = idempotency_key(stored.saga.id, intent.step, intent.direction)
     message = saga_pb2.Intent(
         step=intent.step,
@@ -197,11 +205,24 @@ def _intent(stored: StoredSaga, intent: Intent, definition: CompiledDefinition, 
         resolved_by=intent.resolved_by,
         participant=intent.participant,
     )
-    if intent.attempt:  # zero attempts means that the request could not be built
+    if intent.attempt and not intent.by_client:  # zero attempts means that the request could not be built
         _write_any(message.request, definition.request_type(intent.step, intent.direction), intent.request)
     if intent.response is not None:
         _write_any(message.response, definition.response_type(intent.step, intent.direction), intent.response)
     return message
+
+
+def rejection_message(action: Intent) -> saga_pb2.Failure | None:
+    """Describe why a client's step was rejected, or return None if it was not."""
+    if action.state is not IntentState.REJECTED:
+        return None
+    return saga_pb2.Failure(
+        step=action.step,
+        reason=(action.attempts[-1].reason or action.last_code or "REJECTED") if action.attempts else "BINDING_FAILED",
+        status_code=action.last_code,
+        message=action.last_error,
+        failure_time=_time(action.updated_time),
+    )
 
 
 def _attempt(attempt: Attempt) -> saga_pb2.Attempt:
@@ -281,7 +302,7 @@ def node_message(row: NodeRow) -> operator_service_pb2.Node:
     )
 
 
-def _failure(failure: Failure) -> saga_pb2.Failure:
+def failure_message(failure: Failure) -> saga_pb2.Failure:
     return saga_pb2.Failure(
         step=failure.step or "",
         reason=failure.reason,

@@ -18,6 +18,7 @@ from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Heal
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 from amends_coordinator.grpc_api.reflection.servicer import Reflection, own_files
+from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
 from amends_coordinator.grpc_api.servicers.operator_service import OperatorService
 from amends_coordinator.grpc_api.servicers.registry_service import RegistryService
 from amends_coordinator.grpc_api.servicers.saga_service import SagaService
@@ -243,6 +244,15 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         registry=registry,
         definitions=definitions,
         starts=starts,
+        client_driven=ClientDrivenService(
+            sagas=runner.clients,
+            definitions=definitions,
+            registry=registry,
+            clock=clock,
+            ledger_name=ledger_name,
+            payload_limit_bytes=payload_limit_bytes,
+            propagators=propagators,
+        ),
         clock=clock,
         ledger_name=ledger_name,
     )

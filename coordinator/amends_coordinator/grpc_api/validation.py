@@ -159,6 +159,14 @@ class Checks:
             self.fault(path, f"must be from 0 to {WAIT_DEFAULT_S:g} s, got {seconds:g} s; call again to wait longer")
         return seconds
 
+    def timeout_us(self, path: str, timeout: Duration) -> int:
+        micros = timeout.seconds * 1_000_000 + timeout.nanos // 1_000
+        if abs(timeout.nanos) >= NANOS_PER_SECOND or timeout.seconds * timeout.nanos < 0:
+            self.fault(path, _BAD_DURATION)
+        elif not 1_000 <= micros <= 30 * 86_400 * 1_000_000:
+            self.fault(path, f"must be from 1 ms to 30 days, got {micros / 1e6:g} s")
+        return micros
+
     def address(self, path: str, address: str) -> str:
         """Allow only HOST:PORT, so that a registration can make the coordinator open nothing but a TCP connection."""
         if not address:

@@ -12,9 +12,11 @@ from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import NO_LABELS
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Mapping
+    from collections.abc import AsyncGenerator, Callable, Mapping
 
-    from amends_coordinator.core.model.ids import DeadLetterId
+    from amends_coordinator.core.model.client import ClientRequest
+    from amends_coordinator.core.model.ids import DeadLetterId, StepName
+    from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.core.model.states import Resolution
     from amends_coordinator.ports.ledger import Started, StoredSaga
 
@@ -25,6 +27,10 @@ class StoppingError(Exception):
 
 class UnknownSagaError(Exception):
     """No saga has this id. Check the id and the coordinator's address."""
+
+    def __init__(self, saga_id: str) -> None:
+        super().__init__(f"saga {saga_id} not found in this ledger; check the id and the coordinator's address")
+        self.saga_id = saga_id
 
 
 class TooManyWatchersError(Exception):
@@ -64,8 +70,44 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     baggage: str = ""
 
 
+class ClientSagas(Protocol):
+    """Runs client-driven sagas. Methods may raise a ledger error, `StoppingError` or `UnknownSagaError`."""
+
+    def new_token(self) -> str:
+        """Return a token for an `OpenSaga` request that has no id."""
+        ...
+
+    async def open(self, request: StartRequest, *, token: str, idle_timeout_us: int) -> StoredSaga:
+        """Insert a saga without steps, or return the saga that has its id."""
+        ...
+
+    async def with_step(self, saga_id: SagaId, step: StepName) -> StoredSaga:
+        """Return any version of the saga that has the step, or else the latest."""
+        ...
+
+    async def submit(self, saga_id: SagaId, request: ClientRequest) -> StoredSaga:
+        """Apply a request and return the saga once the result is durable (S11). Safe to retry.
+
+        Raises:
+            CommandRefusedError: The saga does not accept the request.
+            SagaBusyError: This node could not start a driver for the saga.
+        """
+        ...
+
+    async def submit_and_wait(
+        self, saga_id: SagaId, request: ClientRequest, *, until: Callable[[Saga], bool], timeout_s: float
+    ) -> StoredSaga:
+        """Submit a request, then wait until a condition holds, the timeout passes or the node stops."""
+        ...
+
+
 class SagaRunner(Protocol):
     """Starts and observes sagas. Ledger errors propagate. No read predates an acknowledged write."""
+
+    @property
+    def clients(self) -> ClientSagas:
+        """The runner of client-driven sagas."""
+        ...
 
     async def start(self, request: StartRequest) -> Started:
         """Start a saga and return once it is durable (S11). Cancellation does not stop the start.

@@ -239,6 +239,8 @@ def _attempt_spans(saga: Saga, intent: Intent) -> Iterator[_SpanData]:
             message = intent.last_error if final and attempt is intent.attempts[-1] else errors.get(end_time, "")
         events = [_Event(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]})] if message else []
         span_id = attempt_span_id(saga, intent.step, intent.direction, attempt.number)
-        yield _SpanData(
-            intent.method, span_id, attempt.start_time, end_time, attributes, events, error, SpanKind.CLIENT
-        )
+        name, kind = intent.method, SpanKind.CLIENT
+        if intent.by_client:
+            name, kind = "client effect", SpanKind.INTERNAL
+            attributes = {key: value for key, value in attributes.items() if not key.startswith("rpc.")}
+        yield _SpanData(name, span_id, attempt.start_time, end_time, attributes, events, error, kind)

@@ -7,9 +7,10 @@ from collections.abc import Mapping, Sequence, Set
 from msgspec import Struct
 from msgspec.structs import replace
 
+from amends_coordinator.core.model.client import AddedStep
 from amends_coordinator.core.model.effects import DIRECTION_OF, CallAction, CallCompensation, CallLookup, Effect, WakeAt
 from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
+from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction
 
 
@@ -22,6 +23,7 @@ class Records(Struct, frozen=True):
     intents: tuple[Intent, ...] = ()
     dead_letters: tuple[DeadLetter, ...] = ()
     announced: tuple[Intent, ...] = ()
+    steps: tuple[AddedStep, ...] = ()
 
 
 class Decision(Struct, frozen=True):
@@ -36,9 +38,12 @@ class Decision(Struct, frozen=True):
     def with_announced(self, announced: Sequence[Intent]) -> Decision:
         """Return a copy whose announced intents are replaced, in both the saga and the records."""
         rows = {intent.key: intent for intent in announced}
-        saga = replace(self.saga, intents=tuple([rows.get(each.key, each) for each in self.saga.intents]))
+        if isinstance(self.saga.intents, IndexedIntents):
+            saga = replace(self.saga, intents=self.saga.intents.updated(announced, owed=self.saga.intents.owed))
+        else:
+            saga = replace(self.saga, intents=tuple([rows.get(each.key, each) for each in self.saga.intents]))
         changed = tuple([rows.get(each.key, each) for each in self.records.intents])
-        return replace(self, saga=saga, records=Records(changed, self.records.dead_letters, tuple(announced)))
+        return replace(self, saga=saga, records=replace(self.records, intents=changed, announced=tuple(announced)))
 
     def followed_by(self, second: Decision) -> Decision:
         """Merge in the decision that handled a binding failure of this one. `second` wins on conflicts."""
@@ -53,6 +58,7 @@ class Decision(Struct, frozen=True):
                 intents=tuple(rows[key] for key in keys),
                 dead_letters=(*self.records.dead_letters, *second.records.dead_letters),
                 announced=tuple(rows[key] for key in announced if rows[key].in_flight),
+                steps=self.records.steps,
             ),
             effects=(*kept, *second.effects),
             changed=True,

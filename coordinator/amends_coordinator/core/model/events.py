@@ -11,6 +11,14 @@ from amends_coordinator.core.model.states import Direction
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.client import ClientRequest
+
+
+class Uptime(Struct, frozen=True):
+    """The latest interval in which this node is known to have reached the ledger."""
+
+    since: Instant
+    until: Instant
 
 
 class EventContext(Struct, frozen=True):
@@ -21,6 +29,7 @@ class EventContext(Struct, frozen=True):
         abort_grace_us: How long calls in flight may continue once a rollback starts.
         interrupted: The coordinator was paused or delayed during the attempt that this event ends.
         static_participants: The static ones among the participants whose calls may be retried.
+        ledger_uptime: None means that the ledger was always reachable.
     """
 
     now: Instant
@@ -29,6 +38,7 @@ class EventContext(Struct, frozen=True):
     abort_grace_us: int = 5_000_000
     interrupted: bool = False
     static_participants: frozenset[str] = frozenset()
+    ledger_uptime: Uptime | None = None
 
 
 class Started(Struct, frozen=True):
@@ -76,4 +86,11 @@ class DriverFailed(Struct, frozen=True):
     message: str
 
 
-Event: TypeAlias = Started | Adopted | Woken | AttemptEnded | BindingFailed | DriverFailed
+class ClientRequested(Struct, frozen=True):
+    """The client of a client-driven saga sent a request."""
+
+    at: EventContext
+    request: ClientRequest
+
+
+Event: TypeAlias = Started | Adopted | Woken | AttemptEnded | BindingFailed | DriverFailed | ClientRequested

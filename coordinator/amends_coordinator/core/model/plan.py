@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
+from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
+
+if TYPE_CHECKING:
+    from collections.abc import Set
 
 REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"})
 """Codes that gRPC libraries never generate, so they are the participant's own refusal."""
@@ -103,6 +107,12 @@ class Plan:
     timeout_us: int
     failure_policy: FailurePolicy = FailurePolicy.CONTINUE
     on_compensated: tuple[StepPlan, ...] = ()
+    source: StoredDefinition | None = field(default=None, compare=False, repr=False)
+    """Set on a step template, so that it can be compiled again without a ledger read."""
+
+    def descendants_of(self, name: StepName) -> Set[StepName]:
+        """Return the steps that must be compensated before this one."""
+        return self.descendants[name]
 
     @cached_property
     def by_name(self) -> dict[StepName, StepPlan]:

@@ -21,8 +21,9 @@ from amends_coordinator.core.model.states import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
+    from amends_coordinator.core.model.client import ClientSession
     from amends_coordinator.core.model.plan import Plan
 
 FIRST_ATTEMPTS_KEPT = 5
@@ -59,6 +60,8 @@ class Attempt(Struct, frozen=True, kw_only=True):
     end_time: Instant | None = None
     status_code: str = ""
     outcome: Outcome | None = None
+    reason: str = ""
+    """The participant's reason for a refusal. Only client-driven sagas keep it, to repeat it to the client."""
 
 
 class Intent(Struct, frozen=True, kw_only=True):
@@ -102,6 +105,11 @@ class Intent(Struct, frozen=True, kw_only=True):
         return (self.step, self.direction)
 
     @property
+    def by_client(self) -> bool:
+        """Whether this is an effect that the client performs, rather than a call."""
+        return not self.method
+
+    @property
     def attempt_start_time(self) -> Instant:
         """When the latest attempt was announced, or else when the intent was created."""
         return self.attempts[-1].start_time if self.attempts else self.created_time
@@ -117,6 +125,43 @@ class Intent(Struct, frozen=True, kw_only=True):
         return self.state is PENDING and self.next_attempt_time is not None
 
 
+class IndexedIntents(tuple[Intent, ...]):  # noqa: SLOT001 - a tuple subclass cannot have nonempty slots
+    """The intents of a long saga, with indexes that let a decision visit only the intents that it needs."""
+
+    by_key: Mapping[tuple[StepName, Direction], Intent] = MappingProxyType({})
+    positions: Mapping[tuple[StepName, Direction], int] = MappingProxyType({})
+    pending: tuple[Intent, ...] = ()
+    payload_bytes = 0
+    owed: Mapping[StepName, None] | None = None
+    """The steps that a rollback has yet to undo, in plan order, if the last decision computed them."""
+
+    @classmethod
+    def of(cls, intents: tuple[Intent, ...]) -> IndexedIntents:
+        return intents if isinstance(intents, IndexedIntents) else cls().updated(intents, owed=None)
+
+    def updated(self, changed: Iterable[Intent], *, owed: Mapping[StepName, None] | None) -> IndexedIntents:
+        """Return a copy with intents replaced or appended."""
+        rows = {intent.key: intent for intent in changed}
+        by_key = {**self.by_key, **rows}
+        new = {key: at for at, key in enumerate((key for key in rows if key not in self.by_key), start=len(self))}
+        result = IndexedIntents(by_key.values())
+        result.by_key, result.owed = by_key, owed
+        result.positions = {**self.positions, **new} if new else self.positions
+        result.pending = tuple(self.pending_after(rows))
+        replaced = [self.by_key[key] for key in rows if key not in new]
+        result.payload_bytes = self.payload_bytes + _payload_bytes(rows.values()) - _payload_bytes(replaced)
+        return result
+
+    def pending_after(self, changed: Mapping[tuple[StepName, Direction], Intent]) -> list[Intent]:
+        """Return the intents that are pending once `changed` is applied."""
+        candidates = {**{intent.key: intent for intent in self.pending}, **changed}
+        return [intent for intent in candidates.values() if intent.state is PENDING]
+
+
+def _payload_bytes(intents: Iterable[Intent]) -> int:
+    return sum(len(intent.request) + len(intent.response or b"") for intent in intents)
+
+
 class DeadLetter(Struct, frozen=True, kw_only=True):
     """A problem that needs an operator. `step` and `direction` are None if it concerns the whole saga."""
 
@@ -127,6 +172,8 @@ class DeadLetter(Struct, frozen=True, kw_only=True):
     last_error: str
     opened_time: Instant
     closed_time: Instant | None = None
+    report: bytes | None = None
+    """The compensation request of a `LATE_REPORT`."""
 
 
 class Saga(Struct, frozen=True, kw_only=True):
@@ -157,12 +204,21 @@ class Saga(Struct, frozen=True, kw_only=True):
     traceparent: str = ""
     tracestate: str = ""
     baggage: str = ""
+    client: ClientSession | None = None
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
+        if isinstance(self.intents, IndexedIntents):
+            return self.intents.by_key.get((step, direction))
         for intent in self.intents:
             if intent.step == step and intent.direction is direction:
                 return intent
         return None
+
+    @property
+    def pending(self) -> Iterable[Intent]:
+        if isinstance(self.intents, IndexedIntents):
+            return self.intents.pending
+        return [intent for intent in self.intents if intent.state is PENDING]
 
     @property
     def begun(self) -> bool:

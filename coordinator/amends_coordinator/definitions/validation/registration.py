@@ -68,12 +68,15 @@ __all__ = ["InvalidDefinitionError", "resolve"]
 DEFINITION_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 
 
-def resolve(definition: pb.SagaDefinition, *, announced: Sequence[FileDescriptorSet] = ()) -> pb.SagaDefinition:
+def resolve(
+    definition: pb.SagaDefinition, *, announced: Sequence[FileDescriptorSet] = (), steps_required: bool = True
+) -> pb.SagaDefinition:
     """Return a resolved copy of a definition, with its version and descriptors and without `create_time`.
 
     Args:
         definition: The definition as a client sent it.
         announced: Participants' descriptors, for types and methods that the definition does not carry.
+        steps_required: False for the definitions of client-driven sagas.
 
     Raises:
         InvalidDefinitionError: Lists every violation.
@@ -86,6 +89,8 @@ def resolve(definition: pb.SagaDefinition, *, announced: Sequence[FileDescriptor
     schema = _schema_for(resolved, [readable_files(files) for files in (resolved.descriptors, *announced)])
     check_files(resolved.descriptors, violations)
     check_unknown_fields(resolved, "", violations)
+    if steps_required and not resolved.steps:
+        violations.add("steps", "a saga must have 1 to 64 steps, got none")
     _Resolution(resolved, schema, violations).run()
     violations.raise_if_any()
     resolved.descriptors.CopyFrom(schema.used_files())

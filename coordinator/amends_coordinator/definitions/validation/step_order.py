@@ -54,8 +54,6 @@ class StepOrder:
 def fill_order(definition: pb.SagaDefinition, violations: ViolationList) -> StepOrder:
     """Check the steps' names and their order, and fill in `kind` and `after`."""
     count = len(definition.steps) + len(definition.on_compensated)
-    if not definition.steps:
-        violations.add("steps", "a saga must have 1 to 64 steps, got none")
     if count > MAX_STEPS:
         also = ", including on_compensated" if definition.on_compensated else ""
         violations.add("steps", f"a saga must have 1 to 64 steps{also}, got {count}")

@@ -97,7 +97,9 @@ class Sweeper:
                 await self._supervisor.probation.flush(self._context.ledger)
                 await self._sweep()
                 self.last_pass_time = self._context.clock.now()
+                self._context.uptime.record(self.last_pass_time)
             except LedgerUnavailableError as error:
+                self._context.uptime.record_failure()
                 self._context.telemetry.ledger_unavailable(error)
             await self._pause()
             if self._failure is not None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.guards import ROLLING_BACK
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.effects import (
@@ -23,18 +24,20 @@ from amends_coordinator.core.model.effects import (
     IgnoreLateAnswer,
     WakeAt,
 )
-from amends_coordinator.core.model.events import AttemptEnded, Event, EventContext, Woken
+from amends_coordinator.core.model.events import AttemptEnded, ClientRequested, Event, EventContext, Woken
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.engine.execution.pauses import PAUSE_US, PauseDetector
 from amends_coordinator.engine.execution.quotas import pending_quota_names, quota_name
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
+from amends_coordinator.engine.execution.uptime import UptimeTracker
 from amends_coordinator.ports.ledger import LedgerUnavailableError, StoredSaga, SupersededError, Write
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
+    from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.effects import Call, Effect
     from amends_coordinator.core.model.ids import NodeId, StepName
@@ -80,10 +83,16 @@ class DriverContext:
     def pauses(self) -> PauseDetector:
         return PauseDetector(self.clock)
 
+    @cached_property
+    def uptime(self) -> UptimeTracker:
+        return UptimeTracker(self.clock.now(), sweep_interval_s=self.settings.sweep_interval_s)
+
     def event_context(self, *, interrupted: bool = False) -> EventContext:
         """Return the context for an event that happens now."""
         grace_us = int(self.settings.abort_grace_s * 1e6)
-        return EventContext(self.clock.now(), self.node, self.clock.fraction(), grace_us, interrupted)
+        return EventContext(
+            self.clock.now(), self.node, self.clock.fraction(), grace_us, interrupted, ledger_uptime=self.uptime.current
+        )
 
     def emit(self, decision: Decision, *, before: SagaState) -> None:
         """Report the new dead letters and the state change of a durable decision to telemetry."""
@@ -92,6 +101,14 @@ class DriverContext:
                 self.telemetry.dead_letter_opened(decision.saga, letter)
         if decision.saga.state is not before:
             self.telemetry.saga_moved(decision.saga)
+
+
+@dataclass(frozen=True, slots=True)
+class Submission:
+    """A client's request that waits for its turn."""
+
+    request: ClientRequest
+    result: asyncio.Future[StoredSaga | None]
 
 
 class ActiveCall:
@@ -140,7 +157,7 @@ class Driver:
         self._context = context
         self._reservation = reservation
         self._on_write = on_write
-        self._events: deque[Event | None] = deque()  # None requests a reload
+        self._events: deque[Event | Submission | None] = deque()  # None requests a reload
         self._deciding = False
         self._to_call: deque[Call] = deque()
         self._calls: dict[tuple[StepName, Direction], ActiveCall] = {}
@@ -151,6 +168,8 @@ class Driver:
         self._wake_time: Instant | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._draining = False
+        self._exited = False
+        self._linger: asyncio.TimerHandle | None = None  # keeps the saga in memory for the client's next request
 
     @property
     def stored(self) -> StoredSaga:
@@ -198,6 +217,66 @@ class Driver:
         if self._running is not None and not self._deciding:
             self._spawn(self._resume(), f"saga {self._saga.id} is looked at again")
 
+    async def submit(self, request: ClientRequest) -> StoredSaga | None:
+        """Decide a client's request and return the durable saga, or None if the driver exits first.
+
+        Raises:
+            CommandRefusedError: The saga does not accept the request.
+        """
+        if self._exited:
+            return None
+        submission = Submission(request, asyncio.get_running_loop().create_future())
+        self._events.append(submission)
+        if self._running is not None and not self._deciding:
+            self._spawn(self._resume(), f"saga {self._saga.id} serves its client")
+        return await submission.result
+
+    async def _serve(self, submission: Submission) -> None:
+        result, stored = submission.result, None
+        if result.cancelled():
+            return
+        self._stop_lingering()
+        self._linger = asyncio.get_running_loop().call_later(self._context.settings.idle_unload_s, self._linger_ended)
+        try:
+            await self._decide_request(submission.request)
+            stored = self.stored
+        except CommandRefusedError as refusal:
+            if not result.done():
+                result.set_exception(refusal)
+        finally:
+            if not result.done():
+                result.set_result(stored)
+
+    async def _decide_request(self, request: ClientRequest) -> None:
+        """Without a write, nothing proves that this driver's copy is current, so the version is checked."""
+        while True:
+            version = self._version
+            try:
+                await self._decide(ClientRequested(self._context.event_context(), request))
+                if self._version != version or await self._is_current():
+                    return
+            except CommandRefusedError:
+                if self._version == version and await self._is_current():
+                    raise
+            await self._decide(None)
+            self._begin_calls()
+
+    async def _is_current(self) -> bool:
+        try:
+            return await self._context.ledger.write_counts([self._saga.id]) == {self._saga.id: self._version}
+        except LedgerUnavailableError:
+            return False
+
+    def _stop_lingering(self) -> None:
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+
+    def _linger_ended(self) -> None:
+        self._linger = None
+        if not self._deciding:
+            self._exit_if_idle()
+
     async def _decide_all(self) -> None:
         """Decide all queued events, unless another task is doing so. The caller starts the last decision's calls."""
         if self._deciding:
@@ -207,7 +286,8 @@ class Driver:
             while self._events:
                 if self._to_call:
                     self._begin_calls()
-                await self._decide(self._events.popleft())
+                event = self._events.popleft()
+                await (self._serve(event) if isinstance(event, Submission) else self._decide(event))
         finally:
             self._deciding = False
         self._exit_if_idle()
@@ -224,6 +304,8 @@ class Driver:
 
     def _is_idle(self) -> bool:
         if self._events or self._calls or self._to_call:
+            return False
+        if self._linger is not None and not self._draining and not self._reservation.blocks_others:
             return False
         if self._wake_time is None or self._draining:
             return True
@@ -242,6 +324,8 @@ class Driver:
             self._context.emit(decision, before=before)
             if isinstance(event, AttemptEnded):
                 self._emit_attempt(event)
+            if self._saga.state is not before:
+                self._stop_lingering()
             self._wake_time = None
             self._on_write(self.stored)
         for effect in decision.effects:
@@ -287,6 +371,7 @@ class Driver:
             seen_version=self._version,
             intents=records.intents,
             dead_letters=records.dead_letters,
+            steps=records.steps,
             waits_for=self._reservation.waits_for(names),
         )
         while True:
@@ -461,6 +546,11 @@ class Driver:
     async def _shut_down(self) -> None:
         """Cancel and await all child tasks, so that no call outlives its driver."""
         self._reservation.release()
+        self._exited = True
+        self._stop_lingering()
+        for event in self._events:
+            if isinstance(event, Submission) and not event.result.done():
+                event.result.set_result(None)
         if self._timer is not None:
             self._timer.cancel()
         self._running = None  # later failures go to telemetry

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.model.states import PENDING, Outcome
+from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.ports.ledger import ClaimQuota
@@ -244,7 +244,7 @@ def quota_names(saga: Saga, definition: CompiledDefinition, directory: Directory
 
 def pending_quota_names(saga: Saga) -> tuple[str, ...]:
     """Return the quota names of a saga's pending calls."""
-    names = [each.participant or service_of(each.method) for each in saga.intents if each.state is PENDING]
+    names = [each.participant or service_of(each.method) for each in saga.pending if not each.by_client]
     return tuple(dict.fromkeys(names) if len(names) > 1 else names)
 
 

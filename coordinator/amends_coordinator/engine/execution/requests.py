@@ -36,7 +36,7 @@ def decide_and_bind(
     Raises:
         PayloadError: The stored input is corrupt.
     """
-    may_be_retried = [intent for intent in saga.intents if intent.unsettled or isinstance(event, Adopted)]
+    may_be_retried = [intent for intent in saga.pending if intent.unsettled or isinstance(event, Adopted)]
     if may_be_retried:
         static = frozenset(intent.participant for intent in may_be_retried if _is_static(intent, directory))
         event = replace(event, at=replace(event.at, static_participants=static))
@@ -55,6 +55,7 @@ def _bind(
     decision: Decision, at: EventContext, definition: CompiledDefinition, directory: Directory, payload_limit_bytes: int
 ) -> Decision:
     saga, announced = decision.saga, decision.records.announced
+    definition = definition.for_saga(saga)
     bound: list[Intent] = []
     for intent in announced:
         try:
@@ -141,7 +142,7 @@ def call_request(
         traceparent=traceparent,
         tracestate=saga.tracestate,
         baggage=saga.baggage,
-        parses=definition.parser(step, direction),
+        parses=definition.for_saga(saga).parser(step, direction),
         saga_deadline_time=saga_deadline,
     )
 

@@ -103,6 +103,17 @@ class Supervisor:
         """The sagas that have a driver or are waiting for a restart."""
         return frozenset((*self._tasks, *self._restarts))
 
+    @property
+    def stopping(self) -> bool:
+        return self._stopping
+
+    def holds(self, saga_id: SagaId) -> bool:
+        """Whether the saga is in `held`."""
+        return saga_id in self._tasks or saga_id in self._restarts
+
+    def driver(self, saga_id: SagaId) -> Driver | None:
+        return self._in_memory.get(saga_id)
+
     def current(self, saga_id: SagaId) -> StoredSaga | None:
         """Return the saga from memory if no other part of this node can have written a newer version.
 
@@ -112,7 +123,9 @@ class Supervisor:
 
     def publishes(self, saga_id: SagaId) -> bool:
         """Whether every further write of the saga reaches `on_write`, which makes polling unnecessary."""
-        return saga_id in self._in_memory or saga_id in self._ended
+        if (driver := self._in_memory.get(saga_id)) is None:
+            return saga_id in self._ended
+        return not self._context.ledger.shared or driver.stored.saga.client is None  # its client may change nodes
 
     def take(
         self,
@@ -237,10 +250,10 @@ class Supervisor:
             self._on_unload()
 
     def _cache_if_final(self, stored: StoredSaga) -> None:
-        """Cache a saga for a wait that follows its start, but only if no command can change it any more."""
+        """Cache a saga for a wait that follows its start, but only if no command or report can change it."""
         saga = stored.saga
         is_final = saga.state.ended and saga.due_time is None and not saga.attention_required
-        if is_final and _payload_bytes(saga) <= MAX_CACHED_BYTES:
+        if is_final and saga.client is None and _payload_bytes(saga) <= MAX_CACHED_BYTES:
             self._ended[stored.saga.id] = stored
             if len(self._ended) > ENDED_CACHE_SIZE:
                 self._ended.popitem(last=False)

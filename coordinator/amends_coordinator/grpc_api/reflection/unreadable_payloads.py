@@ -41,11 +41,12 @@ _REVERSIBLE_PATH = re.compile(r"(?:[^A-Z_]|_[a-z])*")
 
 def show_as_bytes(saga: saga_pb2.Saga, definition: CompiledDefinition) -> saga_pb2.Saga:
     """Wrap each unconvertible payload in `BytesValue`, in place. Start and wait responses must not use this."""
-    payloads = [saga.input, saga.output]
+    payloads = [(saga.input, definition.schema), (saga.output, definition.schema)]
     for intent in saga.intents:
-        payloads += (intent.request, intent.response)
-    for payload in payloads:
-        if payload.type_url and not _can_be_shown(payload, definition.schema):
+        schema = definition.schema_of(intent.step)
+        payloads += ((intent.request, schema), (intent.response, schema))
+    for payload, schema in payloads:
+        if payload.type_url and not _can_be_shown(payload, schema):
             payload.Pack(BytesValue(value=payload.value), type_url_prefix=f"{payload.type_url}/")
     return saga
 

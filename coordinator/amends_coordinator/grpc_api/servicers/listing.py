@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, saga_summary
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
@@ -59,7 +60,7 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
     """Parse a request, recording violations in `checks`."""
     name, version = request.definition_name, request.definition_version
     if name:
-        checks.text("definition_name", name, NAME, example="order")
+        checks.text("definition_name", name.removeprefix(CLIENT_PREFIX), NAME, example="order")
     if checks.version("definition_version", version) and not name:
         checks.fault("definition_version", "requires definition_name")
     if request.participant:
@@ -154,6 +155,8 @@ async def definition_page(
     page = pb.ListSagaDefinitionsResponse()
     read_count, page_bytes = 0, 0
     async for stored, following in _newest_first(ledger, before):
+        if stored.name.startswith(CLIENT_PREFIX):
+            continue
         message = _without_descriptors(stored)
         if message is not None:
             page.definitions.append(message)

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
+    from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
     from amends_coordinator.grpc_api.servicers.starting import StartHandler
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.engine import SagaCommands, SagaRunner
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
 class SagaService:
     """See saga_service.proto for each method's contract."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword-only dependencies
         self,
         *,
         runner: SagaRunner,
@@ -55,6 +56,7 @@ class SagaService:
         registry: Registry,
         definitions: KnownDefinitions,
         starts: StartHandler,
+        client_driven: ClientDrivenService,
         clock: Clock,
         ledger_name: str,
     ) -> None:
@@ -68,6 +70,12 @@ class SagaService:
         self._clock = clock
         self._ledger_name = ledger_name
         self._resolving = asyncio.Lock()
+        self.OpenSaga = client_driven.OpenSaga
+        self.ExecuteStep = client_driven.ExecuteStep
+        self.AnnounceStep = client_driven.AnnounceStep
+        self.ReportStep = client_driven.ReportStep
+        self.CommitSaga = client_driven.CommitSaga
+        self.KeepSagaAlive = client_driven.KeepSagaAlive
 
     async def RegisterSagaDefinition(
         self, request: pb.RegisterSagaDefinitionRequest, _: Context
@@ -145,7 +153,7 @@ class SagaService:
             try:
                 async for stored in changes:
                     # Loaded once: it never changes, and a ledger outage must not end the stream.
-                    definition = definition or await self._definitions.of(stored)
+                    definition = (definition or await self._definitions.of(stored)).for_saga(stored.saga)
                     yield pb.WatchSagaResponse(saga=saga_with_rows(stored, definition, ledger_name=self._ledger_name))
             except UnknownSagaError:
                 raise SagaNotFoundError(saga_id) from None

@@ -63,7 +63,7 @@ class MemoryClusterStore(MemoryAccess):
         if record is None:
             return None
         stored = record.stored
-        in_flight = any(intent.in_flight for intent in stored.saga.intents)
+        in_flight = any(intent.in_flight and not intent.by_client for intent in stored.saga.pending)
         if stored.owner != node and not record.is_suspect and (self._is_unowned(stored) or not in_flight):
             record.stored = replace(stored, owner=node, version=stored.version + 1)
         return self._readable(record.stored)

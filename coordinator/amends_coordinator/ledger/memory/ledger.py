@@ -110,6 +110,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         record.stored = replace(stored, saga=merged(stored.saga, write), version=stored.version + 1)
         record.goes_first, record.waits_for = goes_first(write.saga), write.waits_for
         record.last_write = write
+        record.participants = record.participants.union(write.client_participants)
         return record.stored.version
 
     async def load(self, saga_id: SagaId) -> StoredSaga | None:

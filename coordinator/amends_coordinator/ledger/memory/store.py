@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId, StepName
+from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
+from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import (
     AuditEntry,
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import DeadLetterId
     from amends_coordinator.core.model.plan import Plan
-    from amends_coordinator.core.model.states import Direction
     from amends_coordinator.ports.ledger import LettersOpened
 
 
@@ -114,6 +114,8 @@ class MemoryAccess:
 
     def _readable(self, stored: StoredSaga) -> StoredSaga:
         plan = stored.saga.plan
+        if isinstance(plan, ClientPlan):
+            return stored
         return replace(stored, saga=replace(stored.saga, plan=self._plan(plan.name, plan.version)))
 
     def _plan(self, name: str, version: DefinitionVersion) -> Plan:
@@ -139,9 +141,13 @@ def _planned(make_plan: Callable[[StoredDefinition], Plan], definition: StoredDe
 def purged(record: Record) -> StoredSaga:
     saga = record.stored.saga
     failure = None if saga.failure is None else replace(saga.failure, message="")
-    letters = tuple(replace(letter, last_error="") for letter in saga.dead_letters)
+    letters = tuple(replace(letter, last_error="", report=None) for letter in saga.dead_letters)
+    plan = saga.plan
+    if isinstance(plan, ClientPlan):
+        plan = ClientPlan(plan.name, plan.version, (), plan.timeout_us, plan.failure_policy)
     left = replace(
         saga,
+        plan=plan,
         input=b"",
         output=None,
         labels=MappingProxyType({}),
@@ -161,19 +167,24 @@ def goes_first(saga: Saga) -> bool:
 def merged(old: Saga, write: Write) -> Saga:
     """Apply a write as a database would: only the listed intents and dead letters change."""
     new = write.saga
-    intents: dict[tuple[StepName, Direction], Intent] = {intent.key: intent for intent in old.intents}
-    intents.update((intent.key, intent) for intent in write.intents)
     letters: dict[DeadLetterId, DeadLetter] = {letter.id: letter for letter in old.dead_letters}
     letters.update((letter.id, letter) for letter in write.dead_letters)
     return replace(
         new,
-        plan=old.plan,
+        plan=old.plan.extended(write.steps) if write.steps and isinstance(old.plan, ClientPlan) else old.plan,
         input=old.input,
         labels=old.labels,
         created_time=old.created_time,
         traceparent=old.traceparent,
         tracestate=old.tracestate,
         baggage=old.baggage,
-        intents=tuple(intents[intent.key] for intent in new.intents if intent.key in intents),
+        intents=_merged_intents(old, write),
         dead_letters=tuple(letters[letter.id] for letter in new.dead_letters if letter.id in letters),
     )
+
+
+def _merged_intents(old: Saga, write: Write) -> tuple[Intent, ...]:
+    if old.client is not None:
+        return IndexedIntents.of(old.intents).updated(write.intents, owed=None)
+    intents = {intent.key: intent for intent in (*old.intents, *write.intents)}
+    return tuple(intents[intent.key] for intent in write.saga.intents if intent.key in intents)

@@ -12,13 +12,15 @@ from functools import cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+import msgspec
 import structlog
 from sqlalchemy import Boolean, Integer, LargeBinary, String, and_, func, literal, or_
 from sqlalchemy.exc import DataError, DBAPIError, SQLAlchemyError
 
+from amends_coordinator.core.model.client import AddedStep, ClientSession, StepRole
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
+from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,
@@ -63,6 +65,7 @@ def stored_saga(
     """Decode a saga. Raises `ValueError`, `KeyError` or `TypeError` for invalid rows."""
     if unknown := {intent["step"] for intent in intents} - plan.by_name.keys():
         raise ValueError(f"the definition has no step {', '.join(map(repr, unknown))}")
+    session, decoded = row["client_session"], tuple(map(_intent, intents))
     saga = Saga(
         id=SagaId(row["id"]),
         plan=plan,
@@ -74,7 +77,7 @@ def stored_saga(
         point_of_no_return_passed=row["point_of_no_return_passed"],
         abort_requested=row["abort_requested"],
         unproven=row["unproven"],
-        intents=tuple(map(_intent, intents)),
+        intents=decoded if session is None else IndexedIntents.of(decoded),
         dead_letters=tuple(map(dead_letter, dead_letters)),
         compensations_owed=row["compensations_owed"],
         due_time=row["due_time"],
@@ -86,6 +89,7 @@ def stored_saga(
         traceparent=row["traceparent"],
         tracestate=row["tracestate"],
         baggage=row["baggage"],
+        client=None if session is None else msgspec.json.decode(session, type=ClientSession),
     )
     owner = row["owner"]
     return StoredSaga(
@@ -95,6 +99,20 @@ def stored_saga(
         purged=InputHash(value=row["input_hash"], recipe=row["input_hash_recipe"]) if row["purged"] else None,
         waits_for=row["waits_for"],
         crash_count=row["crash_count"],
+    )
+
+
+def added_step(row: RowMapping, template: Plan) -> AddedStep:
+    return AddedStep(
+        name=StepName(row["step"]),
+        role=StepRole(row["role"]),
+        template=template,
+        position=row["position"],
+        settled=tuple(row["settled"].split()),
+        effect_timeout_us=row["effect_timeout_us"],
+        request=row["request"],
+        compensation_request=row["compensation_request"],
+        lookup_request=row["lookup_request"],
     )
 
 
@@ -151,6 +169,7 @@ def _attempt(found: dict[str, Any]) -> Attempt:  # Any: what JSON holds
         end_time=None if end is None else text_to_instant(end),
         status_code=found.get("code", ""),
         outcome=None if outcome is None else Outcome(outcome),
+        reason=found.get("reason", ""),
     )
 
 
@@ -164,6 +183,7 @@ def dead_letter(row: RowMapping) -> DeadLetter:
         last_error=row["last_error"],
         opened_time=row["opened_time"],
         closed_time=row["closed_time"],
+        report=row["report"],
     )
 
 

@@ -11,7 +11,9 @@ from json.encoder import encode_basestring_ascii as quoted
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.saga import NONE_LEFT_OUT, Attempt, DeadLetter, Intent, Saga
+import msgspec
+
+from amends_coordinator.core.model.saga import NONE_LEFT_OUT, Attempt, DeadLetter, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.schema import FORMAT
@@ -31,7 +33,7 @@ SAGA_CHANGES = (
     "state", "version", "written_by", "due_time", "point_of_no_return_passed", "abort_requested", "unproven",
     "attention_required", "compensations_owed", "output", "failure_step", "failure_reason", "failure_code",
     "failure_message", "failure_time", "updated_time", "progress_time", "ended_time", "deadline_time",
-    "goes_first", "waits_for",
+    "goes_first", "waits_for", "client_session",
 )  # fmt: skip
 """The saga columns that decisions can change."""
 
@@ -65,7 +67,22 @@ SETTLED_CHANGES = ("state", "attempts", "spent_us", "response", "last_code", "up
 """The intent columns that the response to a first attempt usually changes."""
 
 DEAD_LETTER_CHANGES = ("last_error", "closed_time")
-DEAD_LETTER_COLUMNS = ("id", "saga_id", "position", "step", "direction", "reason", "opened_time", *DEAD_LETTER_CHANGES)
+DEAD_LETTER_COLUMNS = (
+    "id",
+    "saga_id",
+    "position",
+    "step",
+    "direction",
+    "reason",
+    "opened_time",
+    "report",
+    *DEAD_LETTER_CHANGES,
+)
+
+STEP_COLUMNS = (
+    "saga_id", "step", "position", "role", "template", "settled", "effect_timeout_us", "request",
+    "compensation_request", "lookup_request",
+)  # fmt: skip
 
 LABEL_COLUMNS = ("saga_id", "key", "value", "created_time")
 
@@ -88,7 +105,7 @@ def saga_update(write: Write, written_by: str, instant: EncodeInstant) -> Row:
 
 _non_progress_fields = attrgetter(
     "state", "point_of_no_return_passed", "abort_requested", "unproven", "dead_letters", "compensations_owed", "output",
-    "failure", "ended_time", "deadline_time",
+    "failure", "ended_time", "deadline_time", "client",
 )  # fmt: skip
 
 
@@ -158,6 +175,7 @@ def _saga_changes(content: NewSaga | Write, version: int, written_by: str, insta
         instant(saga.deadline_time),
         saga.state is not SagaState.RUNNING,
         clean(content.waits_for),
+        None if saga.client is None else msgspec.json.encode(saga.client).decode(),
     )
 
 
@@ -207,6 +225,8 @@ _INITIAL_OUTCOME = (
 
 
 def _position(saga: Saga, intent: Intent) -> int:
+    if isinstance(saga.intents, IndexedIntents):
+        return saga.intents.positions[intent.key]
     for position, each in enumerate(saga.intents):
         if each is intent or (each.step == intent.step and each.direction is intent.direction):
             return position
@@ -285,11 +305,36 @@ def dead_letters(saga: Saga, chosen: Sequence[DeadLetter], instant: EncodeInstan
             None if letter.direction is None else str(letter.direction),
             str(letter.reason),
             instant(letter.opened_time),
+            letter.report,
             clean(letter.last_error),
             instant(letter.closed_time),
         )
         for letter in chosen
     ]
+
+
+def steps(write: Write) -> list[Row]:
+    """A row of `STEP_COLUMNS` for each added step."""
+    return [
+        (
+            write.saga.id,
+            step.name,
+            step.position,
+            str(step.role),
+            step.template.version,
+            " ".join(step.settled),
+            step.effect_timeout_us,
+            step.request,
+            step.compensation_request,
+            step.lookup_request,
+        )
+        for step in write.steps
+    ]
+
+
+def called_participants(write: Write, instant: EncodeInstant) -> list[Row]:
+    """A row of `PARTICIPANT_COLUMNS` for each participant that a client-driven saga is about to call."""
+    return [(write.saga.id, name, instant(write.saga.created_time)) for name in write.client_participants]
 
 
 def labels(saga: Saga, instant: EncodeInstant) -> list[Row]:
@@ -320,6 +365,8 @@ def _attempt(attempt: Attempt) -> str:
     if attempt.end_time is None:
         return start + "}"
     end = f'{start},"end":"{instant_to_text(attempt.end_time)}","code":{quoted(clean(attempt.status_code))}'
+    if attempt.reason:
+        end += f',"reason":{quoted(clean(attempt.reason))}'
     return end + "}" if attempt.outcome is None else f'{end},"outcome":"{attempt.outcome!s}"}}'
 
 

@@ -136,6 +136,7 @@ def take_over(connection: Connection, node_id: NodeId, saga_id: SagaId) -> None:
             intent.c.saga_id == saga_id,
             intent.c.state == IntentState.PENDING.value,
             intent.c.next_attempt_time.is_(None),
+            intent.c.method != "",  # no node is involved in an effect that a client performs
         )
         idle = update(saga).where(saga.c.id == saga_id, or_(IS_UNOWNED, ~in_flight))
         connection.execute(idle.values(owner=node_id, version=saga.c.version + 1))

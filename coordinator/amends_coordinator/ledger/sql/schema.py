@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0006"
+REVISION = "0007"
 """The newest revision in `migrations`."""
 
 FORMAT = 1
@@ -214,6 +214,7 @@ saga = Table(
     _added_flag("purged", "Whether retention has emptied it: only this row is left."),
     Column("baggage", Text(), nullable=False, server_default="", comment="The starter's W3C baggage."),
     _added("crash_count", Integer(), "0", "How many owners in a row crashed before it made progress."),
+    Column("client_session", Text(), nullable=True, comment="A client-driven saga's driver and idle timeout, as JSON."),
     ForeignKeyConstraint(
         ["definition_name", "definition_version"], ["saga_definition.name", "saga_definition.version"]
     ),
@@ -248,6 +249,22 @@ saga_participant = Table(
     _instant("created_time", "When the saga was started (UTC)."),
     Index("ix_saga_participant_participant", "participant", "created_time", "saga_id"),
     comment="The participants that a saga's input chose for its steps; its definition names others.",
+)
+
+saga_step = Table(
+    "saga_step",
+    metadata,
+    _saga_id(primary_key=True),
+    Column("step", String(64), primary_key=True, comment="The step's name."),
+    Column("position", Integer(), nullable=False, comment="The order in which the steps were added, from 0."),
+    Column("role", String(16), nullable=False, comment="CALL, EFFECT, COMMIT or ON_COMPENSATED."),
+    Column("template", String(64), nullable=False, comment="The version of its definition, named client::step."),
+    Column("settled", Text(), nullable=False, comment="The steps that settled since the previous one was added."),
+    Column("effect_timeout_us", BigInteger(), nullable=False, comment="An effect's timeout, in microseconds."),
+    Column("request", LargeBinary(), nullable=False, comment="The action's serialised literals."),
+    Column("compensation_request", LargeBinary(), nullable=False, comment="The compensation's serialised literals."),
+    Column("lookup_request", LargeBinary(), nullable=False, comment="The lookup's serialised literals."),
+    comment="The steps that clients added to client-driven sagas.",
 )
 
 intent = Table(
@@ -312,6 +329,7 @@ dead_letter = Table(
     _text("last_error", "What happened last."),
     _instant("opened_time", "When it was opened (UTC)."),
     _instant("closed_time", "When it was closed (UTC); null: it is open.", nullable=True),
+    Column("report", LargeBinary(), nullable=True, comment="The serialised compensation request of a LATE_REPORT."),
     Index("ix_dead_letter_saga_id", "saga_id"),
     _index_where("ix_dead_letter_open", "closed_time IS NULL", "opened_time"),
     comment="What only a person can decide.",

@@ -16,6 +16,7 @@ from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from amends_coordinator.core.model.client import AddedStep
     from amends_coordinator.ports.connections import StaticConnection
 
 
@@ -121,13 +122,14 @@ class Started(Struct, frozen=True, kw_only=True):
 
 
 class Write(Struct, frozen=True, kw_only=True):
-    """One decision about one saga. The plan, input, labels, creation time and trace context never change.
+    """One decision about one saga. The definition, input, labels, creation time and trace context never change.
 
     Attributes:
         saga: The saga after the decision.
         seen_version: The version that the decision was based on.
         intents: The intents of `saga` to add or update. Others stay as stored.
         dead_letters: The dead letters of `saga` to add or update.
+        steps: The steps that a client added with this decision.
         waits_for: The participant of the next call, or empty for none or several. Operator commands leave it empty, so
             that no quota delays them.
     """
@@ -136,7 +138,15 @@ class Write(Struct, frozen=True, kw_only=True):
     seen_version: int
     intents: tuple[Intent, ...] = ()
     dead_letters: tuple[DeadLetter, ...] = ()
+    steps: tuple[AddedStep, ...] = ()
     waits_for: str = ""
+
+    @property
+    def client_participants(self) -> list[str]:
+        """The participants to record for list filters, because a client-driven saga's definition names none."""
+        if self.saga.client is None:
+            return []
+        return sorted({intent.participant for intent in self.intents if intent.in_flight and intent.participant})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,6 +10,7 @@ import structlog
 from cachetools import LRUCache
 from sqlalchemy import Select, bindparam, false, func, literal, select, text, true, tuple_
 
+from amends_coordinator.core.model.client import TEMPLATE_NAME, ClientPlan, StepRole
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
 from amends_coordinator.core.model.saga import STEP_DONE
 from amends_coordinator.core.model.states import Direction, SagaState
@@ -70,7 +71,11 @@ def _load_chunk(connection: Connection, ids: Sequence[SagaId], plans: PlanCache)
     labels = _by_saga(connection, _LABELS, chunk)
     intents = _by_saga(connection, _INTENTS, chunk)
     letters = _by_saga(connection, _DEAD_LETTERS, chunk)
-    return {SagaId(row["id"]): _saga(connection, row, plans, labels, intents, letters) for row in rows}
+    steps = _by_saga(connection, _STEPS, chunk) if any(row["client_session"] for row in rows) else {}
+    return {
+        SagaId(row["id"]): _saga(connection, row, plans, labels, intents, letters, steps=steps.get(row["id"], ()))
+        for row in rows
+    }
 
 
 def _in_chunks(ids: Sequence[SagaId], read: Callable[[Sequence[SagaId]], LoadResults]) -> LoadResults:
@@ -113,12 +118,15 @@ def _saga(
     labels: Mapping[str, Sequence[RowMapping]],
     intents: Mapping[str, Sequence[RowMapping]],
     letters: Mapping[str, Sequence[RowMapping]],
+    *,
+    steps: Sequence[RowMapping] = (),
 ) -> StoredSaga | UnreadableSagaError:
     saga_id = row["id"]
     if row["format"] > schema.FORMAT:
         return of_later_format(saga_id, row["format"])
     try:
         plan = plans.get(connection, row["definition_name"], row["definition_version"])
+        templates = [plans.get(connection, TEMPLATE_NAME, step["template"]) for step in steps]
     except UnreadableSagaError as error:
         return error
     mine = (labels.get(saga_id, ()), intents.get(saga_id, ()), letters.get(saga_id, ()))
@@ -126,6 +134,9 @@ def _saga(
         check_types(schema.saga, (row,))
         for table, rows in zip((schema.saga_label, schema.intent, schema.dead_letter), mine, strict=True):
             check_types(table, rows)
+        if isinstance(plan, ClientPlan):
+            check_types(schema.saga_step, steps)
+            plan = plan.extended(map(decode.added_step, steps, templates))
         return decode.stored_saga(
             row,
             plan=plan,
@@ -317,12 +328,21 @@ _STEPS_DONE = (
         schema.intent.c.saga_id.in_(bindparam("ids", expanding=True)),
         schema.intent.c.direction == Direction.ACTION.value,
         schema.intent.c.state.in_([state.value for state in STEP_DONE]),
+        # Summaries have no added steps, so the caller cannot exclude these.
+        ~select(schema.saga_step.c.step)
+        .where(
+            schema.saga_step.c.saga_id == schema.intent.c.saga_id,
+            schema.saga_step.c.step == schema.intent.c.step,
+            schema.saga_step.c.role == StepRole.ON_COMPENSATED.value,
+        )
+        .exists(),
     )
     .order_by(schema.intent.c.saga_id)
 )
 _LABELS = _of_sagas(schema.saga_label, "key").with_only_columns(
     schema.saga_label.c.saga_id, schema.saga_label.c.key, schema.saga_label.c.value
 )
+_STEPS = _of_sagas(schema.saga_step, "position")
 _INTENTS = _of_sagas(schema.intent, "position")
 _DEAD_LETTERS = _of_sagas(schema.dead_letter, "position")
 

@@ -74,6 +74,7 @@ class DecisionRows(NamedTuple):
     dead_letters: Sequence[Row]
     labels: Sequence[Row] = ()
     participants: Sequence[Row] = ()
+    steps: Sequence[Row] = ()
     progress_only: bool = False
 
 
@@ -105,6 +106,8 @@ def encode_decision(
         saga=(encode.saga_progress if progress_only else encode.saga_update)(content, written_by, instant),
         intents=encode.intents(saga, content.intents, instant, stored=None if before is None else before.intents),
         dead_letters=encode.dead_letters(saga, content.dead_letters, instant),
+        participants=encode.called_participants(content, instant),
+        steps=encode.steps(content),
         progress_only=progress_only,
     )
 
@@ -152,6 +155,8 @@ class Transaction:
         self._statements.update_saga.run(self._connection, [rows.saga for rows in passed if not rows.progress_only])
         self._statements.update_progress.run(self._connection, [rows.saga for rows in passed if rows.progress_only])
         self._put_intents(passed)
+        self._statements.insert_step.run(self._connection, [row for rows in passed for row in rows.steps])
+        self._statements.insert_participant.run(self._connection, [row for rows in passed for row in rows.participants])
         self._statements.put_dead_letter.run(self._connection, [row for rows in passed for row in rows.dead_letters])
 
     def _locked_elsewhere(self, ids: Sequence[str]) -> set[str]:
@@ -230,6 +235,7 @@ class Statements:
         self.put_dead_letter = many.insert_or_update(
             schema.dead_letter, encode.DEAD_LETTER_COLUMNS, key=("id",), changed=encode.DEAD_LETTER_CHANGES
         )
+        self.insert_step = many.insert_new(schema.saga_step, encode.STEP_COLUMNS)
         self.insert_label = many.insert_new(schema.saga_label, encode.LABEL_COLUMNS)
         self.insert_participant = many.insert_new(schema.saga_participant, encode.PARTICIPANT_COLUMNS)
         saga, node = schema.saga, schema.node

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.ports.ledger import Write
 
 if TYPE_CHECKING:
@@ -73,6 +74,8 @@ class LastWrites:
 
 def _payload_bytes(saga: Saga) -> int:
     total = len(saga.input)
+    if isinstance(saga.intents, IndexedIntents):
+        return total + saga.intents.payload_bytes
     for intent in saga.intents:
         total += len(intent.request)
         if intent.response is not None:

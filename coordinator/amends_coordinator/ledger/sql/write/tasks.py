@@ -228,10 +228,10 @@ def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
     ids = connection.execute(over).scalars().all()
     if not ids:
         return 0
-    for table in (schema.intent, schema.saga_label, schema.saga_participant):
+    for table in (schema.intent, schema.saga_step, schema.saga_label, schema.saga_participant):
         connection.execute(delete(table).where(table.c.saga_id.in_(ids)))
     letters = schema.dead_letter
-    connection.execute(update(letters).where(letters.c.saga_id.in_(ids)).values(last_error=""))
+    connection.execute(update(letters).where(letters.c.saga_id.in_(ids)).values(last_error="", report=None))
     row: dict[str, object] = {
         "purged": True,
         "input": b"",

@@ -1,0 +1,258 @@
+"""Decides the requests and timeouts of client-driven sagas.
+
+A client adds steps to the saga's `ClientPlan`. The ordinary rules then retry, look up and compensate them, except that
+a rejected step does not start a rollback. An effect that the client performs is an action without a method: its only
+attempt stays in flight, across coordinator restarts, until the client reports it or its timeout expires.
+
+Every request is idempotent, so the engine may submit one again when it cannot tell whether it was written.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.backward import roll_back
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.forward import deadline_of
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.client import (
+    MAX_STEPS,
+    AddStep,
+    ClientPlan,
+    Commit,
+    KeepAlive,
+    Report,
+    Resume,
+    StepRole,
+)
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.saga import Failure
+from amends_coordinator.core.model.states import (
+    ACTION,
+    RUNNING,
+    DeadLetterReason,
+    Direction,
+    IntentState,
+    Outcome,
+    Resolution,
+    SagaState,
+)
+from amends_coordinator.core.settle import action_of, new_intent, settle_unknown
+from amends_coordinator.core.transitions import IllegalTransitionError, IntentMove, SagaMove
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.client import AddedStep, ClientRequest, ClientSession
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.saga import Intent, Saga
+
+IDLE_TIMEOUT = "IDLE_TIMEOUT"
+IDLE_RECHECK_US = 250_000
+"""How often an expired idle timeout is checked while the ledger is not known to have been reachable."""
+
+
+def apply_request(draft: Draft, request: ClientRequest) -> None:
+    """Apply a client's request, or raise `CommandRefusedError`."""
+    session = _session(draft)
+    if not isinstance(request, Resume | Report) and not guards.is_current_driver(session, request.driver):
+        raise CommandRefusedError(
+            Refusal.DRIVER_REPLACED,
+            f"driver {request.driver} does not drive saga {draft.saga.id}; another client has opened or resumed it",
+        )
+    match request:
+        case Resume():
+            if request.token != session.token and not draft.saga.state.ended:
+                draft.change(client=replace(session, driver=session.driver + 1, token=request.token))
+        case AddStep():
+            _add_step(draft, request.step)
+        case Report():
+            _report(draft, request)
+        case Commit():
+            _commit(draft, request.steps)
+        case KeepAlive():
+            pass
+    restart_idle_timeout(draft)
+
+
+def announced_effect(saga: Saga, name: StepName) -> StepPlan:
+    """Return the step of an effect, or raise `CommandRefusedError`."""
+    action = saga.intent(name, ACTION)
+    if action is None or not action.by_client:
+        raise CommandRefusedError(
+            Refusal.STEP_NOT_ANNOUNCED, f"saga {saga.id} has no effect named {name}; call AnnounceStep first"
+        )
+    return saga.plan.by_name[name]
+
+
+def restart_idle_timeout(draft: Draft) -> None:
+    """Count the idle timeout from now, if the saga has one."""
+    session = draft.saga.client
+    if session is not None and guards.abort_applies(draft.saga):
+        draft.change(client=replace(session, active_time=draft.at.now, node=draft.at.node))
+
+
+def adopt_session(draft: Draft) -> None:
+    """Restart the idle timeout on a new node, or if the clock was set back. A reload by the same node keeps it."""
+    session = draft.saga.client
+    if session is not None and (session.node != draft.at.node or session.active_time > draft.at.now):
+        restart_idle_timeout(draft)
+
+
+def apply_timeouts(draft: Draft) -> None:
+    """Roll back if the client is idle, and give up effects that were not reported in time."""
+    deadline_time, uptime = _idle_deadline(draft), draft.at.ledger_uptime
+    confirmed_time = draft.at.now if uptime is None else min(draft.at.now, uptime.until)
+    if deadline_time is not None and confirmed_time >= deadline_time:
+        message = f"the client sent no request for {_session(draft).idle_timeout_us / 1e6:g} s"
+        roll_back(draft, Failure(step=None, reason=IDLE_TIMEOUT, status_code="", message=message, time=draft.at.now))
+    for intent in draft.pending:
+        if intent.by_client and draft.at.now >= effect_deadline(draft.saga, intent):
+            _give_up_effect(draft, intent, "the client did not report the effect within its timeout")
+
+
+def idle_due_time(draft: Draft) -> Instant | None:
+    """Return when to check the idle timeout, or None if it is not running."""
+    deadline_time = _idle_deadline(draft)
+    if deadline_time is None or deadline_time > draft.at.now:
+        return deadline_time
+    return Instant(draft.at.now + IDLE_RECHECK_US)
+
+
+def effect_deadline(saga: Saga, action: Intent) -> Instant:
+    """Return the time after which the client must not work on an effect."""
+    return Instant(action.attempt_start_time + saga.plan.by_name[action.step].action.timeout_us)
+
+
+def _idle_deadline(draft: Draft) -> Instant | None:
+    if not guards.abort_applies(draft.saga) or guards.client_awaits_call(draft.pending):
+        return None
+    session, uptime = _session(draft), draft.at.ledger_uptime
+    since = session.active_time if uptime is None else max(session.active_time, uptime.since)
+    return Instant(since + session.idle_timeout_us)
+
+
+def _add_step(draft: Draft, step: AddedStep) -> None:
+    known = _plan(draft).added.get(step.name)
+    if known is None or step.role is StepRole.EFFECT:
+        _require_open(draft)
+    if known is not None:
+        if _identity(known) != _identity(step):
+            raise _name_in_use(draft, step.name)
+        return
+    if len(_plan(draft).added) >= MAX_STEPS:
+        raise CommandRefusedError(
+            Refusal.TOO_MANY_STEPS,
+            f"saga {draft.saga.id} has reached the limit of {MAX_STEPS} steps; commit or abort it",
+        )
+    if step.role is StepRole.EFFECT and not step.effect_timeout_us:
+        step = replace(step, effect_timeout_us=_session(draft).idle_timeout_us)
+    _append(draft, step)
+    if step.role is not StepRole.ON_COMPENSATED:
+        added = draft.plan.by_name[step.name]
+        draft.announce(new_intent(draft, added, ACTION), deadline_of(draft, added, ACTION))
+
+
+def _append(draft: Draft, step: AddedStep) -> None:
+    plan, session = _plan(draft), _session(draft)
+    settled = tuple(name for name in plan.frontier if guards.has_outcome(draft.intent(name, ACTION)))
+    draft.add_step(plan, replace(step, position=len(plan.added), settled=settled))
+    draft.change(client=replace(session, step_count=len(draft.plan.steps)))
+
+
+def _identity(step: AddedStep) -> tuple[object, ...]:
+    """What a repeated step must match. Timeouts and descriptors may change when the client is redeployed."""
+    plan = step.template.by_name[step.template_step]
+    request = step.compensation_request if step.role is StepRole.EFFECT else step.request
+    return step.name, step.role, plan.action.method, plan.participant, request
+
+
+def _commit(draft: Draft, steps: tuple[AddedStep, ...]) -> None:
+    plan = _plan(draft)
+    accepted = [_identity(plan.added[step.name]) for step in plan.commit_steps]
+    if _session(draft).committing and accepted == [_identity(step) for step in steps]:
+        return
+    _require_open(draft)
+    if unsettled := [name for name in plan.frontier if not guards.has_outcome(draft.intent(name, ACTION))]:
+        raise CommandRefusedError(
+            Refusal.STEPS_OPEN,
+            f"saga {draft.saga.id} cannot commit until these steps have an outcome: {', '.join(unsettled)}",
+        )
+    for step in steps:
+        if step.name in plan.added:
+            raise _name_in_use(draft, step.name)
+        _append(draft, step)
+    rejected_count = sum(action.state is IntentState.REJECTED for action in draft.actions)
+    session = replace(_session(draft), committing=True, rejected_count=rejected_count)
+    draft.change(client=session, point_of_no_return_passed=True)
+
+
+def _report(draft: Draft, report: Report) -> None:
+    action = action_of(draft, announced_effect(draft.saga, report.step))
+    if report.outcome is Outcome.UNKNOWN:
+        if action.in_flight:
+            _give_up_effect(draft, action, report.message or "the client cannot tell whether the effect happened")
+    elif guards.report_is_usable(action, draft.intent(report.step, Direction.COMPENSATION)):
+        happened = report.outcome is Outcome.SUCCEEDED
+        if action.in_flight:
+            answer = Answer(outcome=report.outcome, status_code="OK" if happened else "", message=report.message)
+            action = draft.close_attempt(action, answer)
+        move = IntentMove.ANSWERED_OK if happened else IntentMove.REJECT
+        draft.move(action, move, response=report.compensation_request, unsettled=False, last_error=report.message)
+        if draft.saga.state is SagaState.COMPENSATION_FAILED:
+            draft.move_saga(SagaMove.RESUMED)
+    elif _is_new_report(draft, action, report):
+        claim = "did not happen" if report.compensation_request is None else "happened"
+        message = f"the client reported that the effect {claim} after it was treated as {action.state}; check it"
+        draft.open_dead_letter(
+            report.step, ACTION, DeadLetterReason.LATE_REPORT, message, report=report.compensation_request
+        )
+
+
+def _is_new_report(draft: Draft, action: Intent, report: Report) -> bool:
+    """Whether a report differs from the recorded outcome and from earlier late reports."""
+    request = report.compensation_request
+    if request == action.response and (request is not None or action.resolution is not Resolution.HAPPENED):
+        return False
+    late = (DeadLetterReason.LATE_REPORT, report.step, request)
+    return all((letter.reason, letter.step, letter.report) != late for letter in draft.dead_letters)
+
+
+def _give_up_effect(draft: Draft, action: Intent, message: str) -> None:
+    closed = draft.close_attempt(action, Answer(outcome=Outcome.UNKNOWN, message=message))
+    failure = settle_unknown(draft, draft.plan.by_name[action.step], draft.put(closed, unsettled=True))
+    if failure is not None and draft.saga.state is RUNNING:
+        roll_back(draft, failure)
+
+
+def _require_open(draft: Draft) -> None:
+    saga = draft.saga
+    if guards.accepts_steps(saga, draft.at.now):
+        return
+    if saga.failure is not None:
+        cause = f"it failed with {saga.failure.reason}"
+    else:
+        cause = "its commit was accepted" if saga.point_of_no_return_passed else "it timed out"
+    raise CommandRefusedError(Refusal.SAGA_ENDED, f"saga {saga.id} is no longer open, because {cause}")
+
+
+def _name_in_use(draft: Draft, name: StepName) -> CommandRefusedError:
+    return CommandRefusedError(
+        Refusal.STEP_NAME_IN_USE,
+        f"saga {draft.saga.id} already has a step {name} with a different method or request; use a new step name",
+    )
+
+
+def _session(draft: Draft) -> ClientSession:
+    if draft.saga.client is None:
+        raise IllegalTransitionError(f"saga {draft.saga.id} has no client session")
+    return draft.saga.client
+
+
+def _plan(draft: Draft) -> ClientPlan:
+    if not isinstance(draft.plan, ClientPlan):
+        raise IllegalTransitionError(f"saga {draft.saga.id} has a fixed plan")
+    return draft.plan

@@ -1,0 +1,207 @@
+"""The session, steps and requests of a client-driven saga."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import TYPE_CHECKING, TypeAlias
+
+from msgspec import Struct
+
+from amends_coordinator.core.model.ids import Instant, NodeId, StepName
+from amends_coordinator.core.model.plan import Plan, StepPlan
+from amends_coordinator.core.model.states import FastStrEnum, Outcome, StepKind
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Set
+
+CLIENT_PREFIX = "client:"
+"""Starts the names of the definitions that the coordinator stores for client-driven sagas."""
+
+TEMPLATE_NAME = f"{CLIENT_PREFIX}:step"
+"""The definition name of all step templates."""
+
+TEMPLATE_STEP = StepName("step")
+"""The step's name in a template that serves steps of any name."""
+
+MAX_STEPS = 2_000
+"""Keeps a compensated saga, without its payloads, within one default gRPC message. Commit steps do not count."""
+
+
+class ClientSession(Struct, frozen=True, kw_only=True):
+    """The part of the saga row that only client-driven sagas have.
+
+    Attributes:
+        driver: The number of the client that may add steps.
+        token: Identifies the `OpenSaga` request that received this number.
+        active_time: When the idle timeout last restarted, by the clock of `node`.
+        committing: A commit was accepted, so the client is no longer needed.
+        step_count: Excludes `on_compensated` steps. Lists and purged sagas have no steps to count.
+        rejected_count: The number of steps that were rejected before the commit.
+    """
+
+    driver: int = 1
+    token: str
+    idle_timeout_us: int
+    active_time: Instant
+    node: NodeId
+    committing: bool = False
+    step_count: int = 0
+    rejected_count: int = 0
+
+
+class StepRole(FastStrEnum):
+    """How a client added a step."""
+
+    CALL = "CALL"
+    EFFECT = "EFFECT"
+    COMMIT = "COMMIT"
+    ON_COMPENSATED = "ON_COMPENSATED"
+
+
+class AddedStep(Struct, frozen=True, kw_only=True):
+    """A step that a client added. It never changes.
+
+    Attributes:
+        template: A stored definition with the step's methods and options but no payloads. Sagas share templates.
+        settled: The steps that settled since the previous step was added. This step and all later ones depend on them,
+            so the dependencies of n steps take n names.
+        request: The literal fields of the action's request. The next two attributes are those of the other calls.
+    """
+
+    name: StepName
+    role: StepRole
+    template: Plan
+    position: int = 0
+    settled: tuple[StepName, ...] = ()
+    effect_timeout_us: int = 0
+    request: bytes = b""
+    compensation_request: bytes = b""
+    lookup_request: bytes = b""
+
+    @property
+    def template_step(self) -> StepName:
+        """The step's name in its template. The steps of a commit keep their names, because they read each other."""
+        return self.name if self.role is StepRole.COMMIT else TEMPLATE_STEP
+
+    def to_plan(self) -> StepPlan:
+        """Instantiate the template. An effect is an action without a method, whose response is the report."""
+        step = replace(self.template.by_name[self.template_step], name=self.name)
+        if self.role is StepRole.CALL:
+            return replace(step, response_read=True)
+        if self.role is not StepRole.EFFECT or step.compensation is None:
+            return step
+        needs_report = not step.compensation.by_key
+        return replace(
+            step,
+            action=replace(step.action, method="", timeout_us=self.effect_timeout_us, idempotency_window_us=0),
+            compensation=replace(step.compensation, needs_response=needs_report),
+            lookup=None,
+            at_most_once=True,
+            response_read=needs_report,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClientPlan(Plan):
+    """A plan that grows. Its indexes are extended, not rebuilt, so that adding a step does not visit earlier ones.
+
+    Attributes:
+        frontier: The calls and effects that no step depends on yet, oldest first. It includes all unsettled ones.
+        first_dependent: For each other call or effect, the position from which all steps depend on it.
+        oldest_parallel: For each step, the position of the oldest step that it does not depend on.
+    """
+
+    added: Mapping[StepName, AddedStep] = field(default_factory=dict[StepName, AddedStep], hash=False)
+    commit_steps: tuple[StepPlan, ...] = ()
+    frontier: tuple[StepName, ...] = ()
+    first_dependent: Mapping[StepName, int] = field(default_factory=dict[StepName, int], compare=False)
+    oldest_parallel: Mapping[StepName, int] = field(default_factory=dict[StepName, int], compare=False)
+    index: dict[StepName, StepPlan] = field(default_factory=dict[StepName, StepPlan], compare=False)
+
+    @cached_property
+    def by_name(self) -> dict[StepName, StepPlan]:
+        return self.index
+
+    @cached_property
+    def has_idempotency_window(self) -> bool:
+        return True  # checking the pending calls is cheaper than checking every step
+
+    @cached_property
+    def forward_only(self) -> frozenset[StepName]:
+        steps = (*self.commit_steps, *self.on_compensated)
+        return frozenset(step.name for step in steps if step.kind is StepKind.RETRIABLE)
+
+    def descendants_of(self, name: StepName) -> Set[StepName]:
+        first = self.first_dependent.get(name, len(self.added))
+        return {step.name for step in self.steps if self.added[step.name].position >= first}
+
+    def extended(self, new: Iterable[AddedStep]) -> ClientPlan:
+        """Return the plan with more steps, given in the order of their positions."""
+        added, index, frontier = dict(self.added), dict(self.index), dict.fromkeys(self.frontier)
+        first_dependent, oldest_parallel = dict(self.first_dependent), dict(self.oldest_parallel)
+        on_compensated = list(self.on_compensated)
+        steps: list[StepPlan] = []
+        for each in new:
+            step = each.to_plan()
+            if each.role is StepRole.ON_COMPENSATED:
+                step = replace(step, after=tuple(last.name for last in on_compensated[-1:]))
+                on_compensated.append(step)
+            else:
+                steps.append(step)
+            added[each.name], index[each.name] = each, step
+            for name in each.settled:
+                del frontier[name]
+                first_dependent[name] = each.position
+            oldest_parallel[each.name] = added[next(iter(frontier), each.name)].position
+            if each.role in (StepRole.CALL, StepRole.EFFECT):
+                frontier[each.name] = None
+        return replace(
+            self,
+            steps=self.steps + tuple(steps),
+            commit_steps=self.commit_steps + tuple(s for s in steps if added[s.name].role is StepRole.COMMIT),
+            on_compensated=tuple(on_compensated),
+            added=added,
+            frontier=tuple(frontier),
+            first_dependent=first_dependent,
+            oldest_parallel=oldest_parallel,
+            index=index,
+        )
+
+
+class Resume(Struct, frozen=True):
+    """Replace the driver, unless the request with this token has already done so."""
+
+    token: str
+
+
+class KeepAlive(Struct, frozen=True):
+    """Restart the idle timeout."""
+
+    driver: int
+
+
+class AddStep(Struct, frozen=True):
+    """Execute a call, announce an effect, or register an `on_compensated` step."""
+
+    driver: int
+    step: AddedStep
+
+
+class Report(Struct, frozen=True):
+    """Report an effect as `SUCCEEDED` (with its compensation's request), `REJECTED` or `UNKNOWN`."""
+
+    step: StepName
+    outcome: Outcome
+    compensation_request: bytes | None = None
+    message: str = ""
+
+
+class Commit(Struct, frozen=True):
+    """Pass the point of no return and hand the remaining steps to the coordinator."""
+
+    driver: int
+    steps: tuple[AddedStep, ...] = ()
+
+
+ClientRequest: TypeAlias = Resume | KeepAlive | AddStep | Report | Commit

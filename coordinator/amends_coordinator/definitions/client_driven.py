@@ -1,0 +1,230 @@
+"""Stores and runs the steps of client-driven sagas as ordinary definitions.
+
+The saga itself names a definition without steps, which holds its timeout and failure policy. Each added step names a
+template: a definition that passed the usual validation, and whose literals were then removed. Sagas share templates.
+The literals stay with the saga, so retention removes them.
+"""
+
+from __future__ import annotations
+
+import copy
+import re
+from typing import TYPE_CHECKING
+
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
+from msgspec.structs import replace
+
+from amends.v1 import annotations_pb2
+from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.core.model.client import (
+    CLIENT_PREFIX,
+    TEMPLATE_NAME,
+    TEMPLATE_STEP,
+    AddedStep,
+    ClientPlan,
+    StepRole,
+)
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.states import ACTION, Direction
+from amends_coordinator.definitions.compiled import CompiledDefinition, calls_of
+from amends_coordinator.definitions.errors import InvalidDefinitionError, PayloadError, Violation, quote
+from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.validation.registration import resolve, version_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from google.protobuf.any_pb2 import Any as AnyMessage
+    from google.protobuf.descriptor_pb2 import FileDescriptorSet
+
+    from amends_coordinator.core.model.plan import StoredDefinition
+    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.definitions.protobuf.schema import Schema
+
+_LITERALS = {ACTION: "request", Direction.COMPENSATION: "compensation_request", Direction.LOOKUP: "lookup_request"}
+"""The attribute of `AddedStep` that holds each call's literals."""
+
+
+def empty_definition(name: str) -> pb.SagaDefinition:
+    """Return an unresolved definition without steps."""
+    return pb.SagaDefinition(name=name, input_type=Empty.DESCRIPTOR.full_name)
+
+
+def resolve_header(header: pb.SagaDefinition) -> pb.SagaDefinition:
+    """Resolve the definition of a client-driven saga, or raise `InvalidDefinitionError`."""
+    return _renamed(resolve(header, steps_required=False), f"{CLIENT_PREFIX}{header.name}")
+
+
+class RequestedSteps:
+    """The steps of one request, as an unresolved definition."""
+
+    def __init__(self, role: StepRole, steps: Sequence[pb.Step], descriptors: FileDescriptorSet) -> None:
+        self._role = role
+        self._names = [StepName(step.name) for step in steps]
+        self._definition = empty_definition("template")
+        self._definition.descriptors.CopyFrom(descriptors)
+        self._steps = self._definition.on_compensated if role is StepRole.ON_COMPENSATED else self._definition.steps
+        self._steps.extend(steps)
+        if role is not StepRole.COMMIT:
+            self._steps[0].name = TEMPLATE_STEP
+            for call in _all_calls(self._definition):
+                _rename_sources(call.request, self._names[0], TEMPLATE_STEP)
+
+    def shape(self) -> bytes:
+        """Return everything that determines the template. Of the literals, that is only which fields are set."""
+        shape = copy.deepcopy(self._definition)
+        for step in (*shape.steps, *shape.on_compensated):
+            for direction, call in calls_of(step):
+                if call.request.HasField("literals"):
+                    literals = call.request.literals
+                    literals.value = b"" if direction is ACTION else _field_numbers(literals.value)
+        return self._role.encode() + shape.SerializeToString(deterministic=True)
+
+    def template(self, announced: Sequence[FileDescriptorSet]) -> pb.SagaDefinition:
+        """Resolve the template, or raise `InvalidDefinitionError` with the field paths of the request."""
+        try:
+            if self._role is StepRole.EFFECT:
+                resolved = _resolve_effect(self._definition, announced)
+            else:
+                resolved = resolve(self._definition, announced=announced, steps_required=False)
+        except InvalidDefinitionError as error:
+            faults = (Violation(self._request_path(each.path), each.description) for each in error.faults)
+            raise InvalidDefinitionError(tuple(dict.fromkeys(faults))) from None
+        for call in _all_calls(resolved):
+            call.request.ClearField("literals")
+            call.request.SetInParent()
+        return _renamed(resolved, TEMPLATE_NAME)
+
+    def instantiate(self, template: CompiledDefinition) -> Iterator[AddedStep]:
+        """Yield the steps with their literals, or raise `PayloadError`."""
+        for index, (name, step) in enumerate(zip(self._names, self._steps, strict=True)):
+            literals = {
+                _LITERALS[direction]: canonical_request(
+                    template,
+                    (StepName(step.name), direction),
+                    call.request.literals,
+                    path=self._request_path(f"steps[{index}].{direction.lower()}.request.literals"),
+                )
+                for direction, call in calls_of(step)
+                if call.request.HasField("literals")
+            }
+            yield replace(AddedStep(name=name, role=self._role, template=template.plan), **literals)
+
+    def _request_path(self, path: str) -> str:
+        found = re.fullmatch(r"(?:steps|on_compensated)\[0\]\.(.+)", path)
+        if found is None or self._role is StepRole.COMMIT:
+            return path
+        if self._role is StepRole.EFFECT:
+            return re.sub(r"^action", "compensation", found[1])
+        return {"action.method": "method", "action.request.literals": "request"}.get(found[1], f"options.{found[1]}")
+
+
+def canonical_request(
+    definition: CompiledDefinition, call: tuple[StepName, Direction], payload: AnyMessage, *, path: str
+) -> bytes:
+    """Reserialize a call's request so that equal requests have equal bytes. Raises `PayloadError` if it is invalid."""
+    wanted = definition.request_type(*call)
+    if payload.TypeName() != wanted:
+        raise PayloadError(f"expected a {wanted}, got {quote(payload.type_url)}", path=path)
+    try:
+        message = message_class(definition.schema_of(call[0]).message(wanted)).FromString(payload.value)
+    except DecodeError as error:
+        raise PayloadError(f"the bytes don't parse as {wanted}; send a message of that type", path=path) from error
+    return message.SerializePartialToString(deterministic=True)
+
+
+def _resolve_effect(requested: pb.SagaDefinition, announced: Sequence[FileDescriptorSet]) -> pb.SagaDefinition:
+    """Validate an effect's compensation. Validation needs an action, so the compensation's method stands in."""
+    definition, given = copy.deepcopy(requested), requested.steps[0].compensation
+    step = definition.steps[0]
+    step.action.method, step.action.guarantee = given.method, annotations_pb2.GUARANTEE_NONE
+    step.action.request.literals.CopyFrom(given.request.literals)
+    if not given.request.HasField("literals"):
+        step.action.ClearField("request")
+    resolved = resolve(definition, announced=announced)
+    resolved.steps[0].compensation.request.CopyFrom(given.request)  # drops the by-name bindings to the stand-in
+    return resolved
+
+
+def _renamed(resolved: pb.SagaDefinition, name: str) -> pb.SagaDefinition:
+    resolved.name = name
+    resolved.version = version_of(resolved)
+    return resolved
+
+
+def _all_calls(definition: pb.SagaDefinition) -> list[pb.Call]:
+    return [call for step in (*definition.steps, *definition.on_compensated) for _, call in calls_of(step)]
+
+
+def _field_numbers(data: bytes) -> bytes:
+    try:
+        fields = UnknownFieldSet(Empty.FromString(data))
+    except DecodeError:
+        return b"invalid"
+    return repr(sorted({fields[index].field_number for index in range(len(fields))})).encode()
+
+
+def _rename_sources(template: pb.MessageTemplate, old: str, new: str) -> None:
+    for binding in template.bindings:
+        for source in (binding.step_request, binding.step_response):
+            if source.step == old:
+                source.step = new
+
+
+class ClientDefinition(CompiledDefinition):
+    """The definition of client-driven sagas. `for_saga` returns a view that knows one saga's steps."""
+
+    def __init__(
+        self,
+        stored: StoredDefinition,
+        schema: Schema,
+        *,
+        ledger_name: str,
+        compile_template: Callable[[StoredDefinition], CompiledDefinition],
+    ) -> None:
+        super().__init__(pb.SagaDefinition.FromString(stored.content), schema, ledger_name=ledger_name)
+        self._compile = compile_template
+        self._client_plan = ClientPlan(self.name, self.version, (), self.plan.timeout_us, self.plan.failure_policy)
+        self.plan = self._client_plan
+
+    def for_saga(self, saga: Saga) -> CompiledDefinition:
+        assert isinstance(saga.plan, ClientPlan)
+        view = copy.copy(self)
+        view.plan = view._client_plan = saga.plan  # noqa: SLF001 - a copy of this object
+        return view
+
+    def bind(self, saga: Saga, step: StepName, direction: Direction) -> bytes:
+        added, action = self._client_plan.added[step], saga.intent(step, ACTION)
+        if action is not None and action.by_client and action.response is not None:
+            return action.response
+        template, name = self._template(step)
+        request = copy.deepcopy(template.request_template(name, direction))
+        request.literals.value = getattr(added, _LITERALS[direction])
+        _rename_sources(request, name, step)
+        return template.builder_like(name, direction, step=step, request=request).build(saga)
+
+    def participant(self, saga: Saga, step: StepName) -> str:
+        return saga.plan.by_name[step].participant
+
+    def schema_of(self, step: str) -> Schema:
+        return self._template(StepName(step))[0].schema
+
+    def request_type(self, step: StepName, direction: Direction) -> str:
+        template, name = self._template(step)
+        return template.request_type(name, direction)
+
+    def response_type(self, step: StepName, direction: Direction) -> str:
+        template, name = self._template(step)
+        if direction is ACTION and self._client_plan.added[step].role is StepRole.EFFECT:
+            return template.request_type(name, Direction.COMPENSATION)
+        return template.response_type(name, direction)
+
+    def parser(self, step: StepName, direction: Direction) -> Callable[[bytes], bool]:
+        return self._template(step)[0].parser_of(self.response_type(step, direction))
+
+    def _template(self, step: StepName) -> tuple[CompiledDefinition, StepName]:
+        added = self._client_plan.added[step]
+        assert added.template.source is not None
+        return self._compile(added.template.source), added.template_step

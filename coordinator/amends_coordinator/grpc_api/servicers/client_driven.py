@@ -1,0 +1,298 @@
+"""The client-driven methods of `amends.v1.SagaService`."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from functools import partial
+from typing import TYPE_CHECKING
+
+from cachetools import LRUCache
+from msgspec.structs import replace
+
+from amends.v1 import saga_definition_pb2 as definition_pb
+from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.core.client_driven import announced_effect, effect_deadline
+from amends_coordinator.core.guards import has_outcome
+from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
+from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
+from amends_coordinator.core.model.plan import StoredDefinition
+from amends_coordinator.core.model.states import ACTION, Direction, Outcome
+from amends_coordinator.core.text import clean_text
+from amends_coordinator.definitions.client_driven import (
+    RequestedSteps,
+    canonical_request,
+    empty_definition,
+    resolve_header,
+)
+from amends_coordinator.definitions.compiled import calls_of
+from amends_coordinator.definitions.errors import InvalidDefinitionError
+from amends_coordinator.definitions.validation.step_order import STEP_NAME
+from amends_coordinator.engine.watch import WAIT_STATES
+from amends_coordinator.grpc_api import mapping
+from amends_coordinator.grpc_api.errors import SagaIdInUseError
+from amends_coordinator.grpc_api.trace_context import trace_context
+from amends_coordinator.grpc_api.validation import NAME, Checks
+from amends_coordinator.ports.engine import StartRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from google.protobuf.descriptor_pb2 import FileDescriptorSet
+
+    from amends.v1 import saga_pb2
+    from amends_coordinator.core.model.client import AddedStep
+    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.engine.registry.registry import Registry
+    from amends_coordinator.grpc_api.handlers import Context
+    from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
+    from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.engine import ClientSagas
+    from amends_coordinator.ports.ledger import StoredSaga
+
+DEFAULT_NAME = "saga"
+REQUEST_ID_LIMIT_BYTES = 64
+CACHED_TEMPLATES = 1_000
+
+_COMMIT_KINDS = (definition_pb.STEP_KIND_PIVOT, definition_pb.STEP_KIND_RETRIABLE)
+_STEP_FIELDS = frozenset({
+    "name", "kind", "after", "after_none", "action", "compensation", "lookup", "participant", "guarantee", "on_unknown",
+    "settle_delay", "at_most_once",
+})  # fmt: skip
+"""The fields of `Step` that apply without a definition."""
+
+
+class TemplateCache:
+    """Resolves and stores each template once. Entries expire when a participant's descriptors change."""
+
+    def __init__(self, *, definitions: KnownDefinitions, registry: Registry, clock: Clock) -> None:
+        self._definitions = definitions
+        self._registry = registry
+        self._clock = clock
+        self._announced: tuple[FileDescriptorSet, ...] = ()
+        self._cache: LRUCache[bytes, StoredDefinition] = LRUCache(CACHED_TEMPLATES)
+        self._resolving = asyncio.Lock()
+
+    async def header(self, request: pb.OpenSagaRequest) -> StoredDefinition:
+        """Return the definition for a new saga."""
+        header = empty_definition(request.name or DEFAULT_NAME)
+        header.compensation_failure_policy = request.compensation_failure_policy
+        if request.HasField("timeout"):
+            header.timeout.CopyFrom(request.timeout)
+        return await self._stored(header.SerializeToString(), partial(resolve_header, header))
+
+    async def steps(self, requested: RequestedSteps) -> tuple[AddedStep, ...]:
+        """Validate steps and return them once their template is durable."""
+        try:
+            return await self._steps(requested)
+        except InvalidDefinitionError:
+            await self._registry.refresh()  # the participant may just have registered at another node
+            return await self._steps(requested)
+
+    async def _steps(self, requested: RequestedSteps) -> tuple[AddedStep, ...]:
+        announced = tuple(self._registry.schemas().values())
+        if announced != self._announced:  # unchanged sets are identical objects, which compare at once
+            self._cache = LRUCache(CACHED_TEMPLATES)
+        self._announced = announced
+        stored = await self._stored(requested.shape(), partial(requested.template, announced))
+        return tuple(requested.instantiate(self._definitions.compiled(stored)))
+
+    async def _stored(self, shape: bytes, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
+        cache, key = self._cache, hashlib.sha256(shape).digest()
+        if key not in cache:
+            async with self._resolving:
+                if key not in cache:
+                    candidate = await asyncio.to_thread(self._resolved, resolve)
+                    cache[key] = await self._definitions.register(candidate, make_default=False)
+        return cache[key]
+
+    def _resolved(self, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
+        resolved = resolve()
+        candidate = StoredDefinition(
+            name=resolved.name,
+            version=DefinitionVersion(resolved.version),
+            content=resolved.SerializeToString(deterministic=True),
+            created_time=self._clock.now(),
+        )
+        self._definitions.compiled(candidate)
+        return candidate
+
+
+class ClientDrivenService:
+    """See saga_service.proto for each method's contract."""
+
+    def __init__(
+        self,
+        *,
+        sagas: ClientSagas,
+        definitions: KnownDefinitions,
+        registry: Registry,
+        clock: Clock,
+        ledger_name: str,
+        payload_limit_bytes: int,
+        propagators: frozenset[str],
+    ) -> None:
+        self._sagas = sagas
+        self._definitions = definitions
+        self._templates = TemplateCache(definitions=definitions, registry=registry, clock=clock)
+        self._clock = clock
+        self._ledger_name = ledger_name
+        self._limit_bytes = payload_limit_bytes
+        self._propagators = propagators
+
+    async def OpenSaga(self, request: pb.OpenSagaRequest, context: Context) -> pb.OpenSagaResponse:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id) if request.saga_id or request.resume else None
+        idle_timeout_us = checks.timeout_us("idle_timeout", request.idle_timeout)
+        labels = checks.labels("labels", request.labels)
+        checks.text("name", request.name or DEFAULT_NAME, NAME, example="checkout")
+        checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)
+        checks.raise_if_any()
+        trace = trace_context(context.invocation_metadata()).restricted_to(self._propagators)
+        start = StartRequest(
+            saga_id=saga_id,
+            definition=await self._templates.header(request),
+            input=b"",
+            labels=labels,
+            traceparent=trace.traceparent,
+            tracestate=trace.tracestate,
+            baggage=trace.baggage,
+        )
+        token = request.request_id or self._sagas.new_token()
+        stored = await self._sagas.open(start, token=token, idle_timeout_us=idle_timeout_us)
+        session = stored.saga.client
+        if session is None or (request.name and stored.saga.plan.name != start.definition.name):
+            raise SagaIdInUseError(stored.saga.id, "definition" if session is None else "name")
+        if request.resume and session.token != token:
+            stored = await self._sagas.submit(stored.saga.id, Resume(token))
+            session = stored.saga.client or session
+        return pb.OpenSagaResponse(
+            saga=mapping.saga_with_rows(stored, await self._definitions.of(stored), ledger_name=self._ledger_name),
+            driver=session.driver if request.resume or session.token == token else 0,
+        )
+
+    async def ExecuteStep(self, request: pb.ExecuteStepRequest, _: Context) -> pb.ExecuteStepResponse:
+        checks, step = Checks(), request.options
+        saga_id, name = _driven_saga(checks, request.saga_id, request.driver), _step_name(checks, request.step)
+        self._check_step(checks, step, "options.", readable=name)
+        if step.kind in _COMMIT_KINDS and not request.on_compensated:
+            checks.fault("options.kind", "must be compensatable or read-only; pass other steps to CommitSaga")
+        if not request.HasField("request"):
+            checks.fault("request", "is required: an Any of the method's request type")
+        checks.size("request", len(request.request.value), limit_bytes=self._limit_bytes)
+        wait_s = checks.wait_seconds("wait_timeout", request.wait_timeout if request.HasField("wait_timeout") else None)
+        checks.raise_if_any()
+        step.name, step.action.method = name, request.method
+        step.action.request.literals.CopyFrom(request.request)
+        role = StepRole.ON_COMPENSATED if request.on_compensated else StepRole.CALL
+        (added,) = await self._templates.steps(RequestedSteps(role, [step], request.descriptors))
+        if request.on_compensated:
+            stored = await self._sagas.submit(saga_id, AddStep(request.driver, added))
+            return pb.ExecuteStepResponse(saga_failure=_saga_failure(stored.saga))
+        stored = await self._sagas.submit_and_wait(
+            saga_id,
+            AddStep(request.driver, added),
+            until=lambda saga: saga.failure is not None or has_outcome(saga.intent(name, ACTION)),
+            timeout_s=wait_s,
+        )
+        return pb.ExecuteStepResponse(
+            intent=await self._intent(stored, name),
+            rejection=mapping.rejection_message(_action(stored.saga, name)),
+            saga_failure=_saga_failure(stored.saga),
+        )
+
+    async def AnnounceStep(self, request: pb.AnnounceStepRequest, _: Context) -> pb.AnnounceStepResponse:
+        checks = Checks()
+        saga_id, name = _driven_saga(checks, request.saga_id, request.driver), _step_name(checks, request.step)
+        step = definition_pb.Step(name=name, compensation=request.compensation, participant=request.participant)
+        self._check_step(checks, step, "", readable="")
+        has_timeout = request.HasField("effect_timeout")
+        timeout_us = checks.timeout_us("effect_timeout", request.effect_timeout) if has_timeout else 0
+        checks.raise_if_any()
+        (added,) = await self._templates.steps(RequestedSteps(StepRole.EFFECT, [step], request.descriptors))
+        added = replace(added, effect_timeout_us=timeout_us)
+        stored = await self._sagas.submit(saga_id, AddStep(request.driver, added))
+        response = pb.AnnounceStepResponse(intent=await self._intent(stored, name))
+        remaining_us = effect_deadline(stored.saga, _action(stored.saga, name)) - self._clock.now()
+        response.remaining_timeout.FromMicroseconds(max(0, remaining_us))
+        return response
+
+    async def ReportStep(self, request: pb.ReportStepRequest, _: Context) -> pb.ReportStepResponse:
+        checks, happened = Checks(), request.HasField("compensation_request")
+        saga_id, name = checks.saga_id("saga_id", request.saga_id), _step_name(checks, request.step)
+        checks.size("compensation_request", len(request.compensation_request.value), limit_bytes=self._limit_bytes)
+        if happened and request.outcome_unknown:
+            checks.fault("outcome_unknown", "is not allowed with compensation_request")
+        checks.raise_if_any()
+        if happened:
+            stored = await self._sagas.with_step(saga_id, name)
+            call = (announced_effect(stored.saga, name).name, Direction.COMPENSATION)
+            definition = await self._definitions.of(stored)
+            undo = canonical_request(definition, call, request.compensation_request, path="compensation_request")
+            report = Report(name, Outcome.SUCCEEDED, undo)
+        else:
+            outcome = Outcome.UNKNOWN if request.outcome_unknown else Outcome.REJECTED
+            report = Report(name, outcome, message=clean_text(request.error_message))
+        stored = await self._sagas.submit(saga_id, report)
+        return pb.ReportStepResponse(intent=await self._intent(stored, name), saga_failure=_saga_failure(stored.saga))
+
+    async def CommitSaga(self, request: pb.CommitSagaRequest, _: Context) -> pb.CommitSagaResponse:
+        checks = Checks()
+        saga_id = _driven_saga(checks, request.saga_id, request.driver)
+        for index, step in enumerate(request.steps):
+            self._check_step(checks, step, f"steps[{index}].", readable=None)
+            if step.kind not in _COMMIT_KINDS:
+                checks.fault(f"steps[{index}].kind", "must be pivot or retriable; run other steps before the commit")
+        wait_s = checks.wait_seconds("wait_timeout", request.wait_timeout)
+        checks.raise_if_any()
+        steps: tuple[AddedStep, ...] = ()
+        if request.steps:
+            steps = await self._templates.steps(RequestedSteps(StepRole.COMMIT, request.steps, request.descriptors))
+        stored = await self._sagas.submit_and_wait(
+            saga_id, Commit(request.driver, steps), until=lambda saga: saga.state in WAIT_STATES, timeout_s=wait_s
+        )
+        return pb.CommitSagaResponse(saga=mapping.saga_with_dead_letters(stored, await self._definitions.of(stored)))
+
+    async def KeepSagaAlive(self, request: pb.KeepSagaAliveRequest, _: Context) -> pb.KeepSagaAliveResponse:
+        checks = Checks()
+        saga_id = _driven_saga(checks, request.saga_id, request.driver)
+        checks.raise_if_any()
+        stored = await self._sagas.submit(saga_id, KeepAlive(request.driver))
+        return pb.KeepSagaAliveResponse(saga=mapping.saga_summary(stored, await self._definitions.of(stored)))
+
+    def _check_step(self, checks: Checks, step: definition_pb.Step, prefix: str, *, readable: str | None) -> None:
+        """Check what template validation cannot. Bindings may read only the step `readable`, unless it is None."""
+        for field, _ in step.ListFields():
+            if field.name not in _STEP_FIELDS:
+                checks.fault(f"{prefix}{field.name}", "is not supported in a client-driven saga")
+        for direction, call in calls_of(step):
+            path = f"{prefix}{direction.lower()}.request"
+            checks.size(f"{path}.literals", len(call.request.literals.value), limit_bytes=self._limit_bytes)
+            for index, binding in enumerate(call.request.bindings):
+                source = binding.step_request.step or binding.step_response.step
+                if source and readable not in (None, source):
+                    checks.fault(f"{path}.bindings[{index}]", "cannot read that step; send the value as a literal")
+
+    async def _intent(self, stored: StoredSaga, step: StepName) -> saga_pb2.Intent:
+        definition = await self._definitions.of(stored)
+        return mapping.intent_message(stored, _action(stored.saga, step), definition, self._ledger_name)
+
+
+def _driven_saga(checks: Checks, saga_id: str, driver: int) -> SagaId:
+    if driver < 1:
+        checks.fault("driver", "is required: the number that OpenSaga returned; if that was 0, open with resume")
+    return checks.saga_id("saga_id", saga_id)
+
+
+def _step_name(checks: Checks, name: str) -> StepName:
+    return StepName(checks.text("step", name, STEP_NAME, example="reserve_1"))
+
+
+def _action(saga: Saga, step: StepName) -> Intent:
+    action = saga.intent(step, ACTION)
+    assert action is not None, "a call or effect is written together with its intent"
+    return action
+
+
+def _saga_failure(saga: Saga) -> saga_pb2.Failure | None:
+    return None if saga.failure is None else mapping.failure_message(saga.failure)

@@ -1,0 +1,1 @@
+"""The client-driven RPCs, without the SDK."""

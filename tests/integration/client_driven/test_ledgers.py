@@ -1,0 +1,86 @@
+"""Client-driven sagas over real gRPC on SQLite and PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from amends import ParticipantServer
+from amends.v1 import saga_service_pb2 as pb
+from amends.v1.saga_pb2 import Saga
+from scenario.v1.scenario_pb2 import UndoRequest
+from tests.support.api.client_driven import NamedSteps, RawClient, commit_step, packed
+from tests.support.api.refusals import refused
+from tests.support.scenarios.coordinator import embedded_coordinator
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def ledger(request):
+    return {} if request.param == "sqlite" else {"ledger_url": request.getfixturevalue("postgres_ledger")}
+
+
+@pytest.fixture
+def steps():
+    return NamedSteps()
+
+
+def serving(steps, node):
+    server = ParticipantServer("steps", coordinator=node.address)
+    server.add(steps)
+    return server
+
+
+async def test_saga_is_resumed_after_a_restart(tmp_path, ledger, steps):
+    """S11."""
+    async with embedded_coordinator(tmp_path, **ledger) as node, serving(steps, node):
+        client = await RawClient(node.channel).open(name="trip")
+        await client.execute("sorry", on_compensated=True)
+        recorded = [await client.execute("a"), await client.execute("rejected")]
+        await asyncio.gather(client.execute("b"), client.execute("c"))
+        await client.announce("hotel", by_key=True)
+    async with embedded_coordinator(tmp_path, **ledger) as node, serving(steps, node):
+        client = await RawClient(node.channel).open(resume=True)
+        assert client.driver == 2
+        assert [await client.execute("a"), await client.execute("rejected")] == recorded
+        await client.report("hotel", outcome_unknown=True)
+        await client.finished()
+    assert [steps.log[3], *sorted(steps.log[4:6]), *steps.log[6:]] == [
+        "undo hotel",
+        "undo id-b",
+        "undo id-c",
+        "undo id-a",
+        "do sorry",
+    ]
+    async with embedded_coordinator(tmp_path, **ledger) as node:
+        client = RawClient(node.channel)
+        await client.report("hotel", "booking")
+        assert (await client.get()).dead_letters[0].compensation_request == packed(UndoRequest(effect_id="booking"))
+        (saga,) = (
+            await node.sagas.ListSagas(pb.ListSagasRequest(definition_name="client:trip", participant="steps"))
+        ).sagas
+        assert (saga.state, saga.step_count, saga.succeeded_step_count) == (Saga.STATE_COMPENSATED, 5, 3)
+
+
+async def test_every_request_works_at_any_node(tmp_path, postgres_ledger, steps):
+    async with (
+        embedded_coordinator(tmp_path, ledger_url=postgres_ledger) as first,
+        serving(steps, first),
+        embedded_coordinator(tmp_path, ledger_url=postgres_ledger) as second,
+    ):
+        here = await RawClient(first.channel).open(request_id="token")
+        there = await RawClient(second.channel).open(request_id="token")
+        one, same = await asyncio.gather(here.execute("a"), there.execute("a"))
+        assert one.intent.response == same.intent.response
+        await here.announce("hotel")
+        await there.report("hotel", "booking")
+        await here.keep_alive()
+        await there.open(resume=True)
+        assert (await refused(here.keep_alive())).reason == "DRIVER_REPLACED"
+        await there.open(resume=True)
+        here.driver = there.driver  # the first node's copy still has the previous number
+        assert (await here.commit(commit_step("ship", "PIVOT"))).state == Saga.STATE_COMMITTED
+        assert (await there.finished()).state == Saga.STATE_COMMITTED
+    assert steps.log == ["do a", "do ship"]
