@@ -112,8 +112,12 @@ async def test_a_locked_saga_of_a_dead_incarnation(postgres_ledger: str) -> None
     with operator(postgres_ledger, LOCKS["the saga's row"]):
         again = SqlLedger(FaultyDialect(postgres_ledger, lease_s=SHORT_LEASE_S))
         await again.open(NodeId("node-2"), plans=plan_of)
+        await again.fence((await again.cluster()).members[0])
+        await again.release_orphans()
         claimed = await again.claim(now=after(5), limit=10, held=frozenset())
         assert {found.saga.id for found in claimed} == {"order-1", "order-2"}
+    assert (await again.cluster()).has_orphans
+    await again.release_orphans()
     (late,) = await again.claim(now=after(5), limit=10, held=frozenset({SagaId("order-1"), SagaId("order-2")}))
     assert late.saga.id == "order-0"
     await again.close()

@@ -201,7 +201,7 @@ async def test_server_outage(postgres: PostgresServer, postgres_ledger: str) -> 
     again = SqlLedger(FaultyDialect(postgres_ledger, lease_s=SHORT_LEASE_S))
     await again.open(NodeId("node-2"), plans=plan_of)
     found = await again.load(value.id)
-    assert found == stored(replace(value, due_time=value.updated_time), 2, owner=None)
+    assert found == stored(value, 1)
     await again.close()
 
 

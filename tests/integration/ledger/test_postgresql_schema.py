@@ -79,6 +79,7 @@ async def test_a_database_without_a_ledger(postgres_database: str) -> None:
 async def test_an_unknown_schema(postgres_database: str) -> None:
     upgrade(postgres_database)
     ask(postgres_database, "UPDATE amends_version SET version_num = '9999'")
+    ask(postgres_database, "UPDATE amends_compatibility SET oldest_revision = '9999'")
     assert "9999" in await refusal(postgres_database, LedgerSchemaError)
     with pytest.raises(LedgerSchemaError, match="unknown to this release"):
         upgrade(postgres_database)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sqlalchemy import Connection, event
 
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ledger.sql import membership, schema
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import tasks
@@ -87,7 +87,7 @@ def test_documented_retention_query_uses_its_index(tmp_path: Path) -> None:
 
 def test_releasing_looks_at_active_sagas_only(tmp_path: Path) -> None:
     path = make_file(tmp_path)
-    found = plan_for(path, lambda connection: tasks.retire_node(connection, NODE))
+    found = plan_for(path, lambda connection: membership.retire(connection, NODE))
     assert "USING INDEX ix_saga_due" in found
 
 

@@ -34,7 +34,7 @@ def shape(path: Path) -> list[tuple[object, ...]]:
 
 def normal(sql: str) -> str:
     """Normalise the whitespace and the order of columns and constraints."""
-    flat = re.sub(r"\s+", " ", sql).strip().rstrip(";")
+    flat = re.sub(r"\s+", " ", sql).strip().rstrip(";").replace('"', "")
     start, _, rest = flat.partition(" (")
     return start + " (" + ", ".join(sorted(re.split(r", (?![^(]*\))", rest.removesuffix(")").strip())))
 
@@ -71,9 +71,12 @@ def fold_statements(statements: Iterable[str]) -> Iterable[str]:
     made: dict[str, str] = {}
     for statement in statements:
         words = statement.split()
-        if words[0] == "UPDATE":
+        if words[0] in ("UPDATE", "INSERT"):
             continue  # rows, not the schema
-        if words[:2] == ["ALTER", "TABLE"]:
+        if words[6:8] == ["DROP", "DEFAULT"]:
+            table = f"CREATE TABLE {words[2]}"
+            made[table] = re.sub(rf"( {words[5]} \S+) DEFAULT \S+", r"\1", made[table])
+        elif words[:2] == ["ALTER", "TABLE"]:
             table = f"CREATE TABLE {words[2]}"
             column = statement.rstrip(" (").partition(" ADD COLUMN ")[2]
             made[table] = normal(f"{made[table].removesuffix(')')}, {column})")

@@ -37,7 +37,9 @@ class Probation:
         saga, before = stored.saga, self._adopted.get(stored.saga.id)
         if before is None or before.version == stored.version:
             return
-        if saga.progress_time != before.saga.progress_time or not any(each.in_flight for each in saga.intents):
+        if saga.progress_time != before.saga.progress_time or not any(
+            each.in_flight and each.method for each in saga.intents
+        ):
             self.clear(saga.id)
 
     def clear(self, saga_id: SagaId) -> None:
