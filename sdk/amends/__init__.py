@@ -11,7 +11,11 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from amends._client.client import SagaClient
+    from amends._client.effect import SagaEffect
     from amends._client.handle import SagaHandle
+    from amends._client.open_saga import OpenSaga
+    from amends._client.step_requests import DeferredStep
+    from amends._client.sync_client import SyncOpenSaga, SyncSagaClient, SyncSagaHandle
     from amends._definition.conditions import Condition, is_one_of, is_set, not_
     from amends._definition.functions import FunctionStep, Service
     from amends._definition.methods import Call, Method, method
@@ -25,6 +29,7 @@ if TYPE_CHECKING:
         CoordinatorUnavailableError,
         DefinitionError,
         DefinitionNotFoundError,
+        DriverReplacedError,
         FieldFault,
         InvalidAddressError,
         InvalidDefinitionError,
@@ -38,6 +43,11 @@ if TYPE_CHECKING:
         SagaCompensationFailed,
         SagaIdInUseError,
         SagaNotFoundError,
+        SagaNotRunningError,
+        StepNameInUseError,
+        StepRejected,
+        StepsOpenError,
+        TooManyStepsError,
         UnknownFieldError,
         UnreadableAnswerError,
         UnreadablePayloadError,
@@ -79,9 +89,11 @@ __all__ = [
     "Condition",
     "CoordinatorError",
     "CoordinatorUnavailableError",
+    "DeferredStep",
     "DefinitionError",
     "DefinitionNotFoundError",
     "DescriptorConflictError",
+    "DriverReplacedError",
     "FieldFault",
     "ForEach",
     "FunctionStep",
@@ -99,6 +111,7 @@ __all__ = [
     "NotYetError",
     "OnUnknown",
     "OpenDeadLetter",
+    "OpenSaga",
     "OutputPurgedError",
     "ParticipantServer",
     "PastPointOfNoReturnError",
@@ -108,16 +121,25 @@ __all__ = [
     "SagaClient",
     "SagaCompensated",
     "SagaCompensationFailed",
+    "SagaEffect",
     "SagaFailure",
     "SagaHandle",
     "SagaIdInUseError",
     "SagaNotFoundError",
+    "SagaNotRunningError",
     "Service",
     "Step",
     "StepContext",
     "StepInterceptor",
+    "StepNameInUseError",
+    "StepRejected",
+    "StepsOpenError",
     "SyncAnnouncer",
+    "SyncOpenSaga",
+    "SyncSagaClient",
+    "SyncSagaHandle",
     "SyncStepInterceptor",
+    "TooManyStepsError",
     "TryLater",
     "UnknownFieldError",
     "UnreadableAnswerError",
@@ -143,8 +165,10 @@ HOMES = (
     "_definition.steps",
     "_definition.saga",
     "_client.handle",
+    "_client.open_saga",
     "_client.client",
     "participant",
+    "_client.sync_client",
 )
 """The modules that define the public names, cheapest import first."""
 

@@ -7,7 +7,10 @@ from typing import Any, TypeVar
 from uuid import UUID
 
 import grpc
-from google.protobuf.message import Message
+from google.protobuf import any_pb2
+from google.protobuf.message import EncodeError, Message
+from opentelemetry import baggage
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._formats import parse_enum
 from amends.errors import FieldFault, InvalidRequestError
@@ -15,6 +18,9 @@ from amends.v1.saga_pb2 import Saga
 
 Request = TypeVar("Request", bound=Message)
 
+MAX_BAGGAGE_BYTES = 4_096
+"""gRPC and nginx may reject a call with more than 8 KiB of headers, and baggage must never fail a start."""
+_TRACE_CONTEXT = TraceContextTextMapPropagator()
 _REJECTED = (TypeError, ValueError, OverflowError, AttributeError, SystemError)  # what message constructors raise
 
 
@@ -42,6 +48,29 @@ def build_request(kind: type[Request], **fields: Any) -> Request:
                 expected = "a mapping of str to str" if name == "labels" else types.get(field.type, "in range")
                 raise invalid_argument(name, f"must be {expected}, got {reprlib.repr(value)}") from error
         raise
+
+
+def pack(message: Message, name: str) -> any_pb2.Any:
+    """Pack a payload deterministically, so that a retry sends equal bytes."""
+    packed = any_pb2.Any()
+    try:
+        packed.Pack(message, deterministic=True)
+    except EncodeError as error:  # a required proto2 field is unset
+        raise invalid_argument(name, f"is incomplete: {error}") from error
+    return packed
+
+
+def trace_headers() -> dict[str, str]:
+    headers: dict[str, str] = {}
+    _TRACE_CONTEXT.inject(headers)
+    if baggage.get_all():
+        from opentelemetry import propagate  # loads plugins, and honours OTEL_PROPAGATORS
+
+        propagated: dict[str, str] = {}
+        propagate.inject(propagated)
+        if whole_entries := f"{propagated.get('baggage', '')},"[: MAX_BAGGAGE_BYTES + 1].rpartition(",")[0]:
+            headers["baggage"] = whole_entries
+    return headers
 
 
 def saga_id_text(saga_id: object) -> str:

@@ -8,40 +8,55 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import Any, TypeVar
-from uuid import UUID
+from typing import TYPE_CHECKING, Any, TypeVar
+from uuid import UUID, uuid4
 
 import grpc
-from google.protobuf.message import EncodeError
-from opentelemetry import baggage
-from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._channel import check_target
-from amends._client.arguments import build_request, invalid_argument, saga_id_text, saga_states
-from amends._client.handle import OUTCOMES, SagaHandle, abort_saga, deadline_after, wait_for_outcome, watch_saga
+from amends._client.arguments import build_request, invalid_argument, pack, saga_id_text, saga_states, trace_headers
+from amends._client.handle import (
+    OUTCOMES,
+    SagaHandle,
+    SagaName,
+    abort_saga,
+    deadline_after,
+    wait_for_outcome,
+    watch_saga,
+)
+from amends._client.open_saga import OpenSaga
+from amends._client.session import Session
+from amends._client.step_requests import StepRequests
 from amends._client.transport import Timeouts, Transport
-from amends._definition.options import check_duration, check_instant
-from amends._definition.payloads import to_message
-from amends._definition.saga import Saga
+from amends._definition.options import check_duration, check_identifier, check_instant, check_type
+from amends._definition.payloads import message_class, to_message
+from amends._definition.saga import CompensationFailurePolicy, Saga
 from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError
 from amends.keys import new_saga_id
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1 import saga_pb2
-from amends.v1.saga_service_pb2 import ListSagasRequest, RegisterSagaDefinitionRequest, StartSagaRequest
+from amends.v1.saga_service_pb2 import (
+    ListSagasRequest,
+    OpenSagaRequest,
+    RegisterSagaDefinitionRequest,
+    StartSagaRequest,
+)
 
 In = TypeVar("In")
-Out = TypeVar("Out")
+if TYPE_CHECKING:
+    import typing_extensions
+
+    Out = typing_extensions.TypeVar("Out", default=Any)  # the default applies to a name without `output`
+else:
+    Out = TypeVar("Out")
 
 START_WAIT_S = 10
 """How long `run` waits inside `StartSaga`. It is short because the start is unconfirmed until that call returns."""
 MAX_CALL_TIMEOUT = timedelta(days=365)
 """A longer `call_timeout` is capped, because gRPC treats a very distant deadline as expired."""
-MAX_BAGGAGE_BYTES = 4_096
-"""gRPC and nginx may reject a call with more than 8 KiB of headers, and baggage must never fail a start."""
-_TRACE_CONTEXT = TraceContextTextMapPropagator()
 
 
 class SagaClient:
@@ -57,7 +72,8 @@ class SagaClient:
     Create one client per process and share it between the tasks of one event loop. It connects on first use.
 
     Args:
-        target: The coordinator's address: "host:port", "[::1]:port", or a gRPC target such as "unix:/path".
+        target: The coordinator's address: "host:port", "[::1]:port", or a gRPC target such as "unix:/path". With
+            a comma-separated list, or a DNS name with several addresses, the client fails over between nodes.
         credentials: For example `grpc.ssl_channel_credentials()`. None means plaintext.
         options: gRPC channel options that override the defaults.
         call_timeout: The deadline of one attempt of a call.
@@ -91,13 +107,13 @@ class SagaClient:
             watch_unavailable_s=unavailable_timeout.total_seconds() if unavailable_timeout else math.inf,
         )
         self._new_saga_id = new_saga_id
+        self._new_requests: Callable[[str], StepRequests] = StepRequests
         self._transport: Transport | None = None
         self._versions: dict[str, str] = {}
         self._registering = asyncio.Lock()
 
     async def __aenter__(self) -> SagaClient:
-        # A channel is bound to the event loop that creates it, so `__init__` cannot open it.
-        self._transport = Transport(self.target, self._timeouts, credentials=self._credentials, options=self._options)
+        self._connect()
         return self
 
     async def __aexit__(
@@ -113,11 +129,12 @@ class SagaClient:
 
     async def start(
         self,
-        saga: Saga[In, Out],
+        saga: Saga[In, Out] | str,
         input: In,  # noqa: A002 - matches `Saga.input`
         *,
         saga_id: str | UUID | None = None,
         labels: Mapping[str, str] | None = None,
+        output: type[Out] | None = None,
     ) -> SagaHandle[Out]:
         """Start a saga and return its handle once the saga is durable.
 
@@ -126,32 +143,36 @@ class SagaClient:
         up to 4 KiB of baggage are sent along.
 
         Args:
-            saga: The definition to run.
+            saga: The definition to run, or the name of a registered definition, whose default version runs.
             input: The input message or dataclass, at most 1 MiB.
             saga_id: A UUID or a string that matches `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`. Prefer an id that you can
                 derive again after a crash, such as "order-1042". None generates a UUIDv7.
             labels: Up to 16 labels to filter by. Keys match `[a-z][a-z0-9_.-]{0,62}`; values have up to 256 characters.
+            output: With a name, the class of the saga's output. Without it, an output stays a `google.protobuf.Any`.
 
         Raises:
             DefinitionError: The definition is incomplete.
             WrongMessageError: The input does not have the saga's input type.
+            DefinitionNotFoundError: No registered definition has this name.
             InvalidDefinitionError: The coordinator rejected the definition.
             InvalidRequestError: The id, labels or input are invalid.
             SagaIdInUseError: A saga with a different definition or input has this id.
             CoordinatorUnavailableError: The saga may or may not have started. Retry with the id in the message.
         """
         request = self._start_request(saga, input, saga_id, labels)
+        handle = self.handle(saga, request.saga_id, output=output)
         await self._start(saga, request, math.inf)
-        return SagaHandle(self._connection, saga, request.saga_id)
+        return handle
 
     async def run(
         self,
-        saga: Saga[In, Out],
+        saga: Saga[In, Out] | str,
         input: In,  # noqa: A002 - matches `Saga.input`
         *,
         saga_id: str | UUID | None = None,
         labels: Mapping[str, str] | None = None,
         timeout: timedelta | None = None,
+        output: type[Out] | None = None,
     ) -> Committed[Out] | Compensated | CompensationFailed:
         """Start a saga and wait for its outcome.
 
@@ -165,6 +186,7 @@ class SagaClient:
         """
         deadline_s, transport = deadline_after(timeout), self._connection()
         request = self._start_request(saga, input, saga_id, labels)
+        handle = self.handle(saga, request.saga_id, output=output)
         if timeout is None or timeout.total_seconds() > START_WAIT_S:
             request.wait_timeout.seconds = START_WAIT_S
         else:
@@ -173,10 +195,69 @@ class SagaClient:
             current = await self._start(saga, request, deadline_s)
             if current.state not in OUTCOMES:
                 current = await wait_for_outcome(transport, request.saga_id, deadline_s, timeout)
-        return SagaHandle(self._connection, saga, request.saga_id).end(current)
+        return handle.end(current)
 
-    def handle(self, saga: Saga[In, Out], saga_id: str | UUID) -> SagaHandle[Out]:
+    def open(
+        self,
+        saga_id: str | UUID | None = None,
+        *,
+        name: str = "",
+        idle_timeout: timedelta = timedelta(minutes=1),
+        timeout: timedelta | None = None,
+        wait_timeout: timedelta | None = None,
+        labels: Mapping[str, str] | None = None,
+        resume: bool = False,
+        compensation_failure_policy: CompensationFailurePolicy | None = None,
+    ) -> OpenSaga:
+        """Drive a saga from ordinary code.
+
+            async with client.open("order-1042") as saga:
+                reservation = await saga.call("reserve", Reserve, ReserveRequest(sku="x"))
+
+        Leaving the block normally commits. An exception rolls the saga back and then propagates.
+
+        Args:
+            saga_id: As for `start`.
+            name: Groups sagas in lists, traces and metrics, as definition "client:NAME". Default: "saga".
+            idle_timeout: The saga rolls back this long after the client's last heartbeat.
+            timeout: The saga rolls back if it has not begun to commit in this time. Default: 1 h.
+            wait_timeout: How long to wait for a commit or rollback to finish. None waits indefinitely.
+            labels: As for `start`.
+            resume: Take over the saga if it exists. Finished steps then return their recorded results.
+            compensation_failure_policy: Default: `CONTINUE`.
+
+        Raises:
+            SagaIdInUseError: The saga exists and `resume` is false, or the id belongs to another kind of saga.
+            SagaCompensated: On exit, if the saga rolled back for a reason other than an exception or `abort`.
+            SagaCompensationFailed: The same, and the rollback needs an operator.
+        """
+        check_identifier("saga", name or "saga")
+        check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
+        for option, value in {"idle_timeout": idle_timeout, "timeout": timeout, "wait_timeout": wait_timeout}.items():
+            check_duration(option, value)
+        if resume and saga_id is None:
+            raise invalid_argument("saga_id", "is required with resume=True")
+        request = build_request(
+            OpenSagaRequest,
+            saga_id=self._new_saga_id() if saga_id is None else saga_id_text(saga_id),
+            request_id=uuid4().hex,
+            name=name,
+            idle_timeout=idle_timeout,
+            timeout=timeout,
+            labels=labels,
+            resume=resume,
+            compensation_failure_policy=compensation_failure_policy and compensation_failure_policy.value,
+        )
+        return OpenSaga(Session(self._connection(), request), self._new_requests(name or "saga"), wait_timeout)
+
+    def handle(
+        self, saga: Saga[Any, Out] | str, saga_id: str | UUID, *, output: type[Out] | None = None
+    ) -> SagaHandle[Out]:
         """Return a handle to a saga that any client started. This does not check that the saga exists."""
+        if isinstance(saga, str):
+            if output is not None:
+                message_class(output, "output")
+            return SagaHandle(self._connection, SagaName(saga, output), saga_id_text(saga_id))
         _check_type("saga", saga, Saga)
         return SagaHandle(self._connection, saga, saga_id_text(saga_id))
 
@@ -284,6 +365,11 @@ class SagaClient:
             for saga in page.sagas:
                 yield saga
 
+    def _connect(self) -> None:
+        # A channel is bound to the event loop that creates it, so `__init__` cannot open it.
+        self._transport = Transport(self.target, self._timeouts, credentials=self._credentials, options=self._options)
+        self._registering = asyncio.Lock()
+
     def _connection(self) -> Transport:
         if self._transport is None:
             raise ClientClosedError(
@@ -292,20 +378,21 @@ class SagaClient:
         return self._transport
 
     def _start_request(
-        self, saga: Saga[In, Out], message: object, saga_id: str | UUID | None, labels: Mapping[str, str] | None
+        self, saga: Saga[In, Out] | str, message: object, saga_id: str | UUID | None, labels: Mapping[str, str] | None
     ) -> StartSagaRequest:
-        _check_type("saga", saga, Saga)
-        message = to_message(saga.input_class, message, f"the input of saga {saga.name!r}")
+        if isinstance(saga, str):
+            name, input_class = saga, type(message)  # the coordinator checks the type
+        else:
+            _check_type("saga", saga, Saga)
+            name, input_class = saga.name, saga.input_class
+        packed = pack(to_message(input_class, message, f"the input of saga {name!r}"), "input")
         saga_id = self._new_saga_id() if saga_id is None else saga_id_text(saga_id)
-        request = build_request(StartSagaRequest, saga_id=saga_id, definition_name=saga.name, labels=labels)
-        try:
-            request.input.Pack(message, deterministic=True)
-        except EncodeError as error:  # a required proto2 field is unset
-            raise invalid_argument("input", f"is incomplete: {error}") from error
-        return request
+        return build_request(StartSagaRequest, saga_id=saga_id, definition_name=name, input=packed, labels=labels)
 
-    async def _start(self, saga: Saga[In, Out], request: StartSagaRequest, deadline_s: float) -> saga_pb2.Saga:
-        transport, trace, waits = self._connection(), _trace_headers(), request.HasField("wait_timeout")
+    async def _start(self, saga: Saga[In, Out] | str, request: StartSagaRequest, deadline_s: float) -> saga_pb2.Saga:
+        transport, trace, waits = self._connection(), trace_headers(), request.HasField("wait_timeout")
+        if isinstance(saga, str):
+            return (await transport.start(request, trace, waits=waits, deadline_s=deadline_s)).saga
         # Read the cache without the lock, so that a slow registration does not delay other definitions.
         request.definition_version = self._versions.get(saga.fingerprint()) or await self._register(saga, deadline_s)
         try:
@@ -331,16 +418,3 @@ class SagaClient:
 def _check_type(name: str, value: object, expected: type) -> None:
     if not isinstance(value, expected):
         raise DefinitionError(f"{name} must be a {expected.__name__}, got {type(value).__name__}")
-
-
-def _trace_headers() -> dict[str, str]:
-    headers: dict[str, str] = {}
-    _TRACE_CONTEXT.inject(headers)
-    if baggage.get_all():
-        from opentelemetry import propagate  # loads plugins, and honours OTEL_PROPAGATORS
-
-        propagated: dict[str, str] = {}
-        propagate.inject(propagated)
-        if whole_entries := f"{propagated.get('baggage', '')},"[: MAX_BAGGAGE_BYTES + 1].rpartition(",")[0]:
-            headers["baggage"] = whole_entries
-    return headers

@@ -7,7 +7,7 @@ import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 from google.protobuf import any_pb2
 from google.protobuf.message import DecodeError, Message
@@ -35,6 +35,13 @@ POLL_MARGIN_S = 5.0
 OUTCOMES = (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_COMPENSATION_FAILED)
 
 
+class SagaName(NamedTuple):
+    """A definition that the client knows only by name."""
+
+    name: str
+    output_class: type | None
+
+
 class SagaHandle(Generic[Out]):
     """A typed reference to a started saga.
 
@@ -44,7 +51,7 @@ class SagaHandle(Generic[Out]):
         saga_id: The id of the saga.
     """
 
-    def __init__(self, connection: Callable[[], Transport], saga: Saga[Any, Out], saga_id: str) -> None:
+    def __init__(self, connection: Callable[[], Transport], saga: Saga[Any, Out] | SagaName, saga_id: str) -> None:
         self.saga_id = saga_id
         self._connection, self._saga = connection, saga
 
@@ -77,13 +84,10 @@ class SagaHandle(Generic[Out]):
             SagaCompensated: The saga was rolled back.
             SagaCompensationFailed: The rollback needs an operator.
         """
-        match end := await self.wait(timeout):
-            case Committed():
-                return end.output
-            case Compensated():
-                raise errors.SagaCompensated(end)
-            case CompensationFailed():
-                raise errors.SagaCompensationFailed(end)
+        end = await self.wait(timeout)
+        if not isinstance(end, Committed):
+            raise rollback_error(end)
+        return end.output
 
     async def get(self) -> saga_pb2.Saga:
         """Fetch the current state of the saga. See `SagaClient.get`."""
@@ -101,27 +105,52 @@ class SagaHandle(Generic[Out]):
         """Convert a finished saga from `get` or `watch` to the typed outcome that `wait` returns."""
         if saga.state == saga_pb2.Saga.STATE_COMMITTED:
             return Committed(saga.saga_id, cast("Out", self._output(saga)), purged=saga.purged)
-        failure = SagaFailure(saga.failure.step, saga.failure.reason, saga.failure.status_code, saga.failure.message)
-        if saga.state == saga_pb2.Saga.STATE_COMPENSATED:
-            return Compensated(saga.saga_id, failure.reason, failure, unproven=saga.unproven, purged=saga.purged)
-        letters = tuple(_dead_letter(each) for each in saga.dead_letters if not each.HasField("close_time"))
-        return CompensationFailed(saga.saga_id, failure.reason, failure, letters)
+        return rollback_of(saga)
 
     def _output(self, saga: saga_pb2.Saga) -> object:
         declared: type[object] | None = self._saga.output_class
         if declared is None:
-            return None
-        output = message_class(declared)()
-        try:
-            if saga.output.Unpack(output) or _unpack_bytes(saga.output, output):
-                return from_message(declared, output)
-            problem = f"is {saga.output.TypeName() or 'missing'}; check that the id belongs to this definition"
-        except (DecodeError, errors.UnreadablePayloadError) as error:
-            problem = f"cannot be parsed: {error}"
-        if saga.purged:
+            return saga.output if isinstance(self._saga, SagaName) and saga.HasField("output") else None
+        if saga.purged and not saga.HasField("output"):
             raise errors.OutputPurgedError(Committed(saga.saga_id, None, purged=True))
         subject = f"the output of saga {saga.saga_id!r} ({saga.definition_name})"
-        raise errors.UnreadableAnswerError(f"{subject} should be a {output.DESCRIPTOR.full_name}, but {problem}")
+        return unpack(saga.output, declared, subject, advice="; check that the id belongs to this definition")
+
+
+def unpack(payload: any_pb2.Any, declared: type[Out], subject: str, *, advice: str = "") -> Out:
+    """Convert a payload to its declared class, or raise `UnreadableAnswerError`."""
+    message = message_class(declared)()
+    # An operator may resolve a step without a response. That loses nothing if the type has no fields.
+    is_empty = not payload.type_url and not message.DESCRIPTOR.fields
+    try:
+        if payload.Unpack(message) or _unpack_bytes(payload, message) or is_empty:
+            return from_message(declared, message)
+        problem = f"is {payload.TypeName() or 'missing'}{advice}"
+    except (DecodeError, errors.UnreadablePayloadError) as error:
+        problem = f"cannot be parsed: {error}"
+    raise errors.UnreadableAnswerError(f"{subject} should be a {message.DESCRIPTOR.full_name}, but {problem}")
+
+
+def action_intent(saga: saga_pb2.Saga, step: str) -> saga_pb2.Intent:
+    """Return the intent of a step's action. It is empty if the step has not begun."""
+    found = (each for each in saga.intents if (each.step, each.direction) == (step, saga_pb2.DIRECTION_ACTION))
+    return next(found, saga_pb2.Intent())
+
+
+def failure_of(failure: saga_pb2.Failure) -> SagaFailure:
+    return SagaFailure(failure.step, failure.reason, failure.status_code, failure.message)
+
+
+def rollback_of(saga: saga_pb2.Saga) -> Compensated | CompensationFailed:
+    failure = failure_of(saga.failure)
+    if saga.state == saga_pb2.Saga.STATE_COMPENSATED:
+        return Compensated(saga.saga_id, failure.reason, failure, unproven=saga.unproven, purged=saga.purged)
+    letters = tuple(_dead_letter(each) for each in saga.dead_letters if not each.HasField("close_time"))
+    return CompensationFailed(saga.saga_id, failure.reason, failure, letters)
+
+
+def rollback_error(end: Compensated | CompensationFailed) -> errors.AmendsError:
+    return errors.SagaCompensated(end) if isinstance(end, Compensated) else errors.SagaCompensationFailed(end)
 
 
 def _unpack_bytes(payload: any_pb2.Any, output: Message) -> bool:

@@ -492,7 +492,7 @@ async def test_invalid_arguments_are_named(client, coordinator):
         (client.start(whole_saga(), PlanTrip(), labels={"n": 1}), "labels must be a mapping of str to str"),
         (client.start(whole_saga(), PlanTrip(), labels=["a=b"]), "labels must be a mapping of str to str"),
         (client.start(whole_saga(), PlanTrip), "must be a typed.v1.PlanTrip instance"),
-        (client.start("trip", PlanTrip()), "saga must be a Saga, got str"),
+        (client.start(7, PlanTrip()), "saga must be a Saga, got int"),
         (client.abort("a", ValueError()), "reason must be a UTF-8 str"),
         (client.abort("a", "\udcff"), "reason must be a UTF-8 str"),
         (anext(client.list(states=["stuck"])), "'stuck' is not one of running, "),

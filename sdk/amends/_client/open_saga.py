@@ -1,0 +1,287 @@
+"""A client-driven saga: ordinary code chooses each step, and the coordinator undoes them if that code fails or dies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from datetime import timedelta
+from typing import Any, Self, Unpack, cast, overload
+
+from amends._client.effect import CLEANUP_TIMEOUT_S, SagaEffect, U, announced, describe, shorten
+from amends._client.handle import (
+    action_intent,
+    deadline_after,
+    failure_of,
+    rollback_error,
+    rollback_of,
+    unpack,
+    wait_for_outcome,
+)
+from amends._client.session import Session
+from amends._client.step_requests import (
+    ActionOptions,
+    CallOptions,
+    DeferredStep,
+    EffectOptions,
+    MethodOrCall,
+    Req,
+    Res,
+    SagaReferences,
+    StepRequests,
+    Undo,
+    bound_call,
+)
+from amends._client.transport import PROBE_WAIT_S
+from amends._definition.methods import Call, MethodLike
+from amends.errors import (
+    AmendsError,
+    CoordinatorUnavailableError,
+    DefinitionError,
+    DriverReplacedError,
+    SagaNotRunningError,
+    StepRejected,
+)
+from amends.results import Committed, Compensated, CompensationFailed
+from amends.v1.saga_pb2 import Intent, Saga
+from amends.v1.saga_service_pb2 import AbortSagaRequest, GetSagaRequest, KeepSagaAliveRequest
+
+
+class OpenSaga(SagaReferences):
+    """A saga that this client drives. See `SagaClient.open`. Several tasks may use it at once.
+
+    Besides the errors that they list, its methods raise `DriverReplacedError` if another client has resumed the saga,
+    and `CoordinatorUnavailableError` after an outage longer than both `idle_timeout` and `unavailable_timeout`.
+
+    Attributes:
+        saga_id: The id of the saga.
+        outcome: How the saga ended, or None if this client has not seen it end.
+    """
+
+    def __init__(self, session: Session, requests: StepRequests, wait_timeout: timedelta | None) -> None:
+        super().__init__(requests.scope)
+        self.saga_id = session.saga_id
+        self.outcome: Committed[None] | Compensated | CompensationFailed | None = None
+        self._session, self._requests, self._wait_timeout = session, requests, wait_timeout
+        self._entered = self._exited = False
+        self._decided = False  # the saga is committing, rolling back or detached
+
+    def __repr__(self) -> str:
+        return f"<open saga {self.saga_id!r}>"
+
+    async def __aenter__(self) -> Self:
+        if self._entered:
+            raise DefinitionError(f"saga {self.saga_id!r} can be entered only once; call client.open() again")
+        self._entered = True
+        await self._session.open()
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        try:
+            if self._decided:
+                return
+            if error is not None:
+                await self._abort_after(error)
+                return
+            try:
+                await self.commit()
+            except BaseException as failed:
+                await self._abort_after(failed)
+                raise
+        finally:
+            self._exited = True
+            self._session.stop_heartbeat()
+
+    async def call(
+        self,
+        name: str,
+        method: MethodLike[Req, Res],
+        request: Req,
+        *,
+        undo: Undo[Res] | None = None,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Res:
+        """Run a step at its participant and return the response.
+
+        The same name and request return the recorded result without a second call. Cancelling this coroutine does not
+        cancel the step.
+
+        Args:
+            name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
+            method: A `method()` or a function step.
+            request: The method's request.
+            undo: The compensation: a method, a call such as `Void(reason="sold out")`, or a function from a reference
+                to the response to such a call. Omitted fields are copied by name from the response, then from the
+                request. Default: the compensation that the method declares.
+            lookup: The method or call that looks up an unknown outcome. Default: the one that the method declares.
+            **options: Those of `Saga.step`. `read_only=True` marks a step with nothing to undo. `by_key`,
+                `undo_timeout` and `undo_retry` apply to `undo`, as in `Step.compensated_by`.
+
+        Raises:
+            StepRejected: The step had no effect. The saga can continue.
+            SagaNotRunningError: The saga is rolling back, for example because this step's outcome stayed unknown.
+            StepNameInUseError: The name was used with another request.
+            TooManyStepsError: The saga is at its step limit.
+        """
+        session, execute = self._running(), self._requests.execute(name, method, request, undo, lookup, options)
+        with session.transport.notices.waiting_for(self.saga_id):
+            while True:
+                response, sent_s = await session.send_timed(session.rpcs.ExecuteStep, execute, f"step {name!r} of")
+                if response.HasField("saga_failure"):
+                    raise session.not_running(response.saga_failure)
+                if response.HasField("rejection"):
+                    raise StepRejected(failure_of(response.rejection))
+                if response.intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED):
+                    return unpack(response.intent.response, method.method.response, f"the response of step {name!r}")
+                await asyncio.sleep(max(0.0, sent_s + PROBE_WAIT_S - session.now()))  # never poll in a tight loop
+
+    @asynccontextmanager
+    async def effect(
+        self, name: str, *, undo: MethodOrCall[U, Any], **options: Unpack[EffectOptions]
+    ) -> AsyncGenerator[SagaEffect[U]]:
+        """Record an effect that the block performs itself, such as an HTTP request.
+
+        If the block or the client fails before `done` or `reject`, the outcome is unknown and the saga rolls back.
+
+        Args:
+            name: The step's name, as for `call`.
+            undo: The participant's method that undoes the effect. It receives the request passed to `done`.
+            **options: `timeout` cancels the block with `TimeoutError`; the default is the idle timeout. `by_key=True`
+                declares that `undo` finds an effect with an unknown outcome by the action key; pass a call as `undo` to
+                give the request for that case. Without `by_key`, such an effect needs an operator. `participant`,
+                `undo_timeout` and `undo_retry` apply to `undo`.
+
+        Raises:
+            StepRejected: The block, or an earlier run of a resumed saga, called `reject`.
+            SagaNotRunningError: The saga is rolling back.
+        """
+        async with (
+            self._announced(name, undo, options) as effect,
+            asyncio.timeout(effect.remaining.total_seconds() if effect.recorded is None else None),
+        ):
+            yield effect
+
+    @overload
+    async def on_compensated(
+        self, name: str, method: MethodLike[Req, Any], request: Req, **options: Unpack[ActionOptions]
+    ) -> None: ...
+    @overload
+    async def on_compensated(self, name: str, method: Call[Any, Any], **options: Unpack[ActionOptions]) -> None: ...
+    async def on_compensated(
+        self, name: str, method: MethodOrCall[Any, Any], request: object = None, **options: Unpack[ActionOptions]
+    ) -> None:
+        """Record a step that runs after a completed rollback, even if this client has died.
+
+        The arguments are those of `defer`. The request may refer to `failure`.
+        """
+        session = self._running()
+        execute = self._requests.on_compensated(name, bound_call(name, method, request), options)
+        await session.send(session.rpcs.ExecuteStep, execute, f"step {name!r} of")
+
+    @overload
+    async def commit(self, *, pivot: DeferredStep[Res], then: Iterable[DeferredStep[Any]] = ()) -> Res: ...
+    @overload
+    async def commit(self, *, pivot: None = None, then: Iterable[DeferredStep[Any]] = ()) -> None: ...
+    async def commit(self, *, pivot: DeferredStep[Any] | None = None, then: Iterable[DeferredStep[Any]] = ()) -> Any:
+        """Pass the point of no return, wait for the saga to end, and return the pivot's response.
+
+        The coordinator runs the given steps even if this client dies.
+
+        Args:
+            pivot: A step that cannot be undone. If it is rejected, the saga rolls back.
+            then: Steps that follow in order. Each is retried until it succeeds.
+
+        Raises:
+            SagaCompensated: The pivot was rejected, or the saga was already rolling back.
+            SagaCompensationFailed: The same, and the rollback needs an operator.
+            StepsOpenError: A step has no outcome yet.
+            WaitTimeoutError: `wait_timeout` expired. The saga continues.
+        """
+        session, request = self._running(), self._requests.commit(pivot, then)
+        try:
+            saga = (await session.send(session.rpcs.CommitSaga, request, "committing")).saga
+        except SagaNotRunningError:
+            saga = await session.transport.get(self.saga_id)
+            if saga.point_of_no_return_passed:
+                raise  # an earlier run committed with other steps
+        outcome = await self._wait(saga)
+        if not isinstance(outcome, Committed):
+            raise rollback_error(outcome)
+        if pivot is None:
+            return None
+        found = await session.send(session.rpcs.GetSaga, GetSagaRequest(), "reading the committed")
+        subject = f"saga {self.saga_id!r} committed, but the response of step {pivot.name!r}"
+        return unpack(action_intent(found.saga, pivot.name).response, pivot.call.method.response, subject)
+
+    async def abort(self, reason: str = "") -> Compensated | CompensationFailed:
+        """Roll the saga back and wait for the outcome. Leaving the block afterwards raises nothing.
+
+        Raises:
+            PastPointOfNoReturnError: The saga can no longer roll back.
+            WaitTimeoutError: `wait_timeout` expired. The rollback continues.
+        """
+        return cast("Compensated | CompensationFailed", await self._wait(await self._request_abort(reason)))
+
+    def detach(self) -> None:
+        """Stop driving the saga, so that leaving the block neither commits nor aborts.
+
+        The saga rolls back unless a client opens it with `resume=True` within its idle timeout.
+        """
+        self._decided = True
+        self._session.stop_heartbeat()
+
+    def _announced(
+        self, name: str, undo: MethodOrCall[U, Any], options: EffectOptions
+    ) -> AbstractAsyncContextManager[SagaEffect[U]]:
+        return announced(self._running(), self._requests.announce(name, undo, options), undo.method.request)
+
+    def _running(self) -> Session:
+        if not self._entered:
+            raise DefinitionError("the saga is not open: use it inside `async with client.open(...) as saga:`")
+        if self._decided or self._exited:
+            raise self._session.not_running()
+        return self._session
+
+    async def _request_abort(self, reason: str) -> Saga:
+        session = self._session
+        # Anyone may abort a saga, so first check that no other client has resumed it.
+        await session.send(session.rpcs.KeepSagaAlive, KeepSagaAliveRequest(), "aborting")
+        return (await session.send(session.rpcs.AbortSaga, AbortSagaRequest(reason=shorten(reason)), "aborting")).saga
+
+    async def _wait(self, saga: Saga) -> Committed[None] | Compensated | CompensationFailed:
+        self._decided = True
+        self._session.stop_heartbeat()
+        transport, timeout = self._session.transport, self._wait_timeout
+        if saga.state not in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
+            with transport.notices.waiting_for(self.saga_id):
+                saga = await wait_for_outcome(transport, self.saga_id, deadline_after(timeout), timeout)
+        committed = saga.state == Saga.STATE_COMMITTED
+        self.outcome = Committed(self.saga_id, None, purged=saga.purged) if committed else rollback_of(saga)
+        return self.outcome
+
+    async def _abort_after(self, error: BaseException) -> None:
+        """Roll back after an exception. Problems become notes on the exception, so that they never hide it."""
+        if self._decided or isinstance(error, DriverReplacedError):
+            return
+        self._exited = True
+        self._session.stop_heartbeat()
+        # A cancelled task must end soon, and an outage that has ended one call would also end this one.
+        waits = isinstance(error, Exception) and not isinstance(error, CoordinatorUnavailableError)
+        try:
+            async with asyncio.timeout(None if waits else CLEANUP_TIMEOUT_S):
+                saga = await self._request_abort(describe(error))
+            if not waits:
+                return
+            outcome = await self._wait(saga)
+        except (AmendsError, TimeoutError) as failed:
+            error.add_note(f"The rollback of saga {self.saga_id!r} is not confirmed: {describe(failed)}")
+            return
+        if not isinstance(outcome, Committed) and _only_reports_rollback(error):
+            raise rollback_error(outcome) from error
+        if isinstance(outcome, CompensationFailed):
+            error.add_note(str(rollback_error(outcome)))
+
+
+def _only_reports_rollback(error: BaseException) -> bool:
+    return BaseExceptionGroup("", [error]).split(SagaNotRunningError)[1] is None

@@ -1,0 +1,121 @@
+"""One client's turn at driving a saga: its driver number, its heartbeat and the retries of its RPCs."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import grpc
+
+from amends._channel import MAX_BACKOFF_S
+from amends._client.arguments import trace_headers
+from amends._client.handle import LONG_POLL_S, failure_of
+from amends._client.transport import PROBE_WAIT_S, Outage, Request, Response, Transport
+from amends.errors import (
+    ClientClosedError,
+    CoordinatorError,
+    CoordinatorUnavailableError,
+    DriverReplacedError,
+    SagaIdInUseError,
+    SagaNotRunningError,
+)
+from amends.v1.saga_pb2 import Failure, Saga
+from amends.v1.saga_service_pb2 import ExecuteStepRequest, KeepSagaAliveRequest, OpenSagaRequest
+
+HEARTBEATS_PER_TIMEOUT = 4
+MIN_HEARTBEAT_DEADLINE_S = 1.0
+
+
+class Session:
+    """Sends the requests of one client-driven saga.
+
+    Attributes:
+        saga_id: The saga's id.
+    """
+
+    def __init__(self, transport: Transport, request: OpenSagaRequest) -> None:
+        self.transport, self.rpcs, self.saga_id = transport, transport.sagas, request.saga_id
+        self._open_request, self._driver = request, 0
+        self._outage_limit_s = transport.timeouts.unavailable_s
+        self._heartbeat: asyncio.Task[None] | None = None
+        self.now = asyncio.get_running_loop().time
+
+    async def open(self) -> None:
+        """Become the saga's driver and start the heartbeat."""
+        response = await self.send(self.rpcs.OpenSaga, self._open_request, "opening")
+        if not response.driver and not self._open_request.resume:
+            raise SagaIdInUseError(
+                f"saga {self.saga_id!r} was already opened",
+                reason="SAGA_ID_IN_USE",
+                status_code=grpc.StatusCode.ALREADY_EXISTS,
+                what_to_do="Use a new id, or pass resume=True to take the saga over.",
+            )
+        self._driver = response.driver
+        if _needs_client(response.saga):
+            # A resumed saga keeps its own idle timeout.
+            idle_s = response.saga.idle_timeout.ToTimedelta().total_seconds()
+            # Giving up rolls the saga back, so keep trying for as long as the coordinator would wait for us.
+            self._outage_limit_s = max(self._outage_limit_s, idle_s)
+            beat = self._beat(idle_s / HEARTBEATS_PER_TIMEOUT)
+            self._heartbeat = asyncio.create_task(beat, name=f"keep saga {self.saga_id} alive")
+
+    def stop_heartbeat(self) -> None:
+        if self._heartbeat is not None:
+            self._heartbeat.cancel()
+            self._heartbeat = None
+
+    async def send(
+        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, doing: str
+    ) -> Response:
+        """Address a request to this saga, and retry it during an outage."""
+        return (await self.send_timed(rpc, request, doing))[0]
+
+    async def send_timed(
+        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Any, doing: str
+    ) -> tuple[Response, float]:
+        """Like `send`, but also return when the successful attempt began."""
+        transport, doing, outage = self.transport, f"{doing} saga {self.saga_id!r}", None
+        request.saga_id = self.saga_id
+        if hasattr(request, "driver"):
+            request.driver = self._driver
+        while True:
+            sent_s, timeout_s = self.now(), transport.timeouts.call_s
+            if isinstance(request, ExecuteStepRequest):
+                wait_s = PROBE_WAIT_S if outage else LONG_POLL_S
+                request.wait_timeout.FromMilliseconds(int(wait_s * 1_000))
+                timeout_s += wait_s
+            try:
+                call = transport.call_once(rpc, request, doing=doing, timeout_s=timeout_s, trace=trace_headers())
+                return await call, sent_s
+            except CoordinatorUnavailableError as error:
+                outage = outage or Outage(transport.notices, transport.spare_count)
+                if not await outage.back_off(error, limit_s=self._outage_limit_s):
+                    raise
+
+    def not_running(self, failure: Failure | None = None) -> SagaNotRunningError:
+        state = "accepts no more steps" if failure is None else f"is rolling back: {failure_of(failure)}"
+        return SagaNotRunningError(
+            f"saga {self.saga_id!r} {state}", reason="SAGA_NOT_RUNNING", status_code=grpc.StatusCode.FAILED_PRECONDITION
+        )
+
+    async def _beat(self, interval_s: float) -> None:
+        transport, request = self.transport, KeepSagaAliveRequest(saga_id=self.saga_id, driver=self._driver)
+        # A short deadline leaves time to reach another node if this one is frozen.
+        timeout_s = min(max(interval_s, MIN_HEARTBEAT_DEADLINE_S), transport.timeouts.call_s)
+        delay_s = interval_s
+        while True:
+            await asyncio.sleep(delay_s)
+            try:
+                response = await transport.call_once(self.rpcs.KeepSagaAlive, request, timeout_s=timeout_s)
+            except (ClientClosedError, DriverReplacedError):
+                return  # the saga's next request raises the same error
+            except CoordinatorError:
+                delay_s = min(interval_s / HEARTBEATS_PER_TIMEOUT, MAX_BACKOFF_S)
+                continue
+            if not _needs_client(response.saga):
+                return
+            delay_s = interval_s
+
+
+def _needs_client(saga: Saga) -> bool:
+    return saga.state == Saga.STATE_RUNNING and not saga.point_of_no_return_passed

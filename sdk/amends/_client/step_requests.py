@@ -1,0 +1,258 @@
+"""Builds the step requests of a client-driven saga.
+
+Each request comes from a temporary `Saga` builder, so both kinds of saga have the same options, defaults and errors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast, overload
+
+from google.protobuf.empty_pb2 import Empty
+
+from amends._client.arguments import build_request, pack
+from amends._definition.methods import Call, Method, MethodLike, check_call
+from amends._definition.options import Codes, Guarantee, OnUnknown, Retry, check_duration
+from amends._definition.payloads import message_class, to_message
+from amends._definition.references import FailureReference, Scope, message_reference, saga_reference
+from amends._definition.saga import Saga
+from amends._definition.templates import Template, template_of
+from amends.errors import DefinitionError
+from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends.v1.saga_service_pb2 import AnnounceStepRequest, CommitSagaRequest, ExecuteStepRequest
+
+Req = TypeVar("Req")
+Res = TypeVar("Res")
+MethodOrCall: TypeAlias = MethodLike[Req, Res] | Call[Req, Res]
+Undo: TypeAlias = MethodOrCall[Any, Any] | Callable[[Res], Call[Any, Any]]
+
+
+class ActionOptions(TypedDict, total=False):
+    """The options of every kind of step. See `Saga.step`."""
+
+    timeout: timedelta | None
+    retry: Retry | None
+    codes: Codes | None
+    idempotency_window: timedelta | None
+    participant: str
+    guarantee: Guarantee | None
+
+
+class DeferOptions(ActionOptions, total=False):
+    at_most_once: bool
+
+
+class CallOptions(DeferOptions, total=False):
+    on_unknown: OnUnknown | None
+    settle_delay: timedelta | None
+    read_only: bool
+    by_key: bool
+    undo_timeout: timedelta | None
+    undo_retry: Retry | None
+
+
+class EffectOptions(TypedDict, total=False):
+    timeout: timedelta | None
+    participant: str
+    by_key: bool
+    undo_timeout: timedelta | None
+    undo_retry: Retry | None
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class DeferredStep(Generic[Res]):
+    """A step for `OpenSaga.commit`. `OpenSaga.defer` creates it."""
+
+    name: str
+    call: Call[Any, Res]
+    lookup: MethodOrCall[Any, Res] | None
+    options: DeferOptions
+    response: Res
+    """A reference to the step's response, for the requests of later deferred steps."""
+
+
+class Fragment(Saga[Empty, None]):
+    """A builder for the steps of one request. Fragments of one saga accept each other's references."""
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope.saga, input=Empty)
+        self._scope = scope
+
+
+class StepRequests:
+    """Builds the requests of one saga, without the saga id and the driver number."""
+
+    def __init__(self, name: str) -> None:
+        self.scope = Scope(name)
+
+    def execute(
+        self,
+        name: str,
+        method: MethodLike[Req, Res],
+        request: Req,
+        undo: Undo[Res] | None,
+        lookup: MethodOrCall[Any, Res] | None,
+        options: CallOptions,
+    ) -> ExecuteStepRequest:
+        fragment, action, given = Fragment(self.scope), _method(method, name), dict[str, Any](options)
+        message = to_message(action.request, request, f"the request of step {name!r}")
+        add = fragment.read_only if given.pop("read_only", False) else fragment.step
+        undo_options = _pop_undo_options(given)
+        step = add(name, _unbound(action), **given)
+        if callable(undo) and not hasattr(undo, "method"):
+            undo = cast("Callable[[Res], Call[Any, Any]]", undo)(step.response)
+        if undo is not None:
+            step.compensated_by(_as_call(undo, name), **undo_options)
+        elif undo_options:
+            raise DefinitionError(f"step {name!r}: by_key, undo_timeout and undo_retry need undo=")
+        if lookup is not None:
+            step.looked_up_by(_as_call(lookup, name))
+        definition = self.build(fragment)
+        return ExecuteStepRequest(
+            step=name,
+            method=action.full_name,
+            request=pack(message, "request"),
+            options=definition.steps[0],
+            descriptors=definition.descriptors,
+        )
+
+    def announce(self, name: str, undo: MethodOrCall[Any, Any], options: EffectOptions) -> AnnounceStepRequest:
+        fragment, call, given = Fragment(self.scope), _as_call(undo, name), dict[str, Any](options)
+        timeout, undo_options = given.pop("timeout", None), _pop_undo_options(given)
+        check_duration(f"step {name!r}: timeout", timeout)
+        # The builder needs an action, but only the compensation is sent.
+        fragment.step(name, _unbound(call.method), **given).compensated_by(call, **undo_options)
+        definition = self.build(fragment)
+        return build_request(
+            AnnounceStepRequest,
+            step=name,
+            effect_timeout=timeout,
+            compensation=definition.steps[0].compensation,
+            participant=definition.steps[0].participant,
+            descriptors=definition.descriptors,
+        )
+
+    def on_compensated(self, name: str, call: Call[Any, Any], options: ActionOptions) -> ExecuteStepRequest:
+        fragment = Fragment(self.scope)
+        fragment.on_compensated(name, call, **options)
+        fragment.read_only("a" if name != "a" else "b", _unbound(call.method))  # a definition needs a forward step
+        definition = self.build(fragment)
+        step = definition.on_compensated[0]
+        step.action.request.ClearField("literals")
+        return ExecuteStepRequest(
+            step=name,
+            method=call.method.full_name,
+            request=pack(call.template.literals, "request"),
+            options=step,
+            descriptors=definition.descriptors,
+            on_compensated=True,
+        )
+
+    def commit(self, pivot: DeferredStep[Any] | None, then: Iterable[DeferredStep[Any]]) -> CommitSagaRequest:
+        fragment = Fragment(self.scope)
+        for deferred in then if pivot is None else (pivot, *then):
+            if type(deferred) is not DeferredStep:
+                raise DefinitionError(f"commit takes steps from saga.defer(...), got {type(deferred).__name__}")
+            add: Any = fragment.pivot if deferred is pivot else fragment.retriable
+            step = add(deferred.name, deferred.call, **deferred.options)
+            if deferred.lookup is not None:
+                step.looked_up_by(_as_call(deferred.lookup, deferred.name))
+        if not fragment.steps:
+            return CommitSagaRequest()
+        definition = self.build(fragment)
+        return CommitSagaRequest(steps=definition.steps, descriptors=definition.descriptors)
+
+    def build(self, fragment: Fragment) -> SagaDefinition:
+        """Convert a fragment. The fault matrix overrides this to record the steps."""
+        return fragment.definition()
+
+
+class SagaReferences:
+    """The members of `OpenSaga` and `SyncOpenSaga` that need no coordinator."""
+
+    def __init__(self, scope: Scope) -> None:
+        self._scope = scope
+
+    @property
+    def failure(self) -> FailureReference:
+        """References to the cause of the rollback, for `undo` and `on_compensated`."""
+        return FailureReference(self._scope)
+
+    @property
+    def action_key(self) -> str:
+        """A reference to the idempotency key of a step's action, for its `undo` and `lookup`."""
+        return saga_reference(self._scope, "ACTION_KEY")
+
+    @property
+    def action_key_uuid(self) -> str:
+        """A reference to `action_key` as a UUID string."""
+        return saga_reference(self._scope, "ACTION_KEY_UUID")
+
+    @overload
+    def defer(
+        self,
+        name: str,
+        method: MethodLike[Req, Res],
+        request: Req,
+        *,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        **options: Unpack[DeferOptions],
+    ) -> DeferredStep[Res]: ...
+    @overload
+    def defer(
+        self,
+        name: str,
+        method: Call[Any, Res],
+        *,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        **options: Unpack[DeferOptions],
+    ) -> DeferredStep[Res]: ...
+    def defer(
+        self,
+        name: str,
+        method: MethodOrCall[Any, Any],
+        request: object = None,
+        *,
+        lookup: MethodOrCall[Any, Any] | None = None,
+        **options: Unpack[DeferOptions],
+    ) -> DeferredStep[Any]:
+        """Describe a step to pass to `commit`. This sends nothing.
+
+        Pass a method and its request, or a call as in a declared saga: `Send(tracking=ship.response.tracking)`.
+        The options are those of `Saga.pivot` or `Saga.retriable`.
+        """
+        call = bound_call(name, method, request)
+        response = message_reference(self._scope, "response", name, call.method.descriptor.output_type)
+        return DeferredStep(name, call, lookup, options, response)
+
+
+def bound_call(step: str, method: MethodOrCall[Any, Any], request: object) -> Call[Any, Any]:
+    """Return the call for either form of arguments: a method and its request, or a call alone."""
+    if request is None:
+        check_call(method, f"step {step!r}")
+        return cast("Call[Any, Any]", method)
+    action = _method(method, step)
+    return Call(action, template_of(action.request, action.full_name, request))
+
+
+def _method(given: object, step: str) -> Method[..., Any, Any]:
+    found, kind = getattr(given, "method", None), type(given)
+    if kind is Call or not isinstance(found, Method):
+        raise DefinitionError(f"step {step!r}: expected a method() or a function step, got a {kind.__name__}")
+    return cast("Method[..., Any, Any]", found)
+
+
+def _as_call(given: object, step: str) -> Call[Any, Any]:
+    return cast("Call[Any, Any]", given) if isinstance(given, Call) else _unbound(_method(given, step))
+
+
+def _unbound(method: Method[..., Any, Any]) -> Call[Any, Any]:
+    message_type = message_class(method.request)
+    return Call(method, Template(message_type, (), message_type(), ()))
+
+
+def _pop_undo_options(options: dict[str, Any]) -> dict[str, Any]:
+    found = {name.removeprefix("undo_"): options.pop(name, None) for name in ("by_key", "undo_timeout", "undo_retry")}
+    return {name: value for name, value in found.items() if value not in (None, False)}
