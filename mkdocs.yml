@@ -68,6 +68,7 @@ nav:
       - guides/grpcurl.md
   - Concepts:
       - concepts/semantics.md
+      - concepts/client-driven.md
       - concepts/failure-model.md
       - concepts/saga-states.md
       - concepts/glossary.md

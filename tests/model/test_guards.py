@@ -23,6 +23,7 @@ from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, IntentState, Outcome, SagaState
 from tests.model.explore.explorer import Explorer, explore
 from tests.model.explore.shapes import Scenario
+from tests.model.test_client_driven import CLIENT_RULES
 
 KEY, NONE = Guarantee.KEY, Guarantee.NONE
 
@@ -165,7 +166,7 @@ def test_every_guard_has_a_removal_case() -> None:
         for name, value in inspect.getmembers(guards, inspect.isfunction)
         if value.__module__ == guards.__name__ and not name.startswith("_")
     }
-    assert {row.guard for row in WITHOUT} == named
+    assert {row.guard for row in WITHOUT} | {name for module, name, *_ in CLIENT_RULES if module is guards} == named
 
 
 def test_exactly_three_outcomes_are_refusals() -> None:

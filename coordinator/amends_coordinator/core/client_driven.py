@@ -166,8 +166,15 @@ def _append(draft: Draft, step: AddedStep) -> None:
 def _identity(step: AddedStep) -> tuple[object, ...]:
     """What a repeated step must match. Timeouts and descriptors may change when the client is redeployed."""
     plan = step.template.by_name[step.template_step]
-    request = step.compensation_request if step.role is StepRole.EFFECT else step.request
-    return step.name, step.role, plan.action.method, plan.participant, request
+    if step.role is StepRole.EFFECT:
+        return (
+            step.name,
+            step.role,
+            plan.call(Direction.COMPENSATION).method,
+            plan.participant,
+            step.compensation_request,
+        )
+    return step.name, step.role, plan.action.method, plan.participant, step.request
 
 
 def _commit(draft: Draft, steps: tuple[AddedStep, ...]) -> None:
@@ -202,6 +209,9 @@ def _report(draft: Draft, report: Report) -> None:
             action = draft.close_attempt(action, answer)
         move = IntentMove.ANSWERED_OK if happened else IntentMove.REJECT
         draft.move(action, move, response=report.compensation_request, unsettled=False, last_error=report.message)
+        if happened and any(letter.reason is DeadLetterReason.TERMINATED for letter in draft.dead_letters):
+            undo = new_intent(draft, draft.plan.by_name[report.step], Direction.COMPENSATION)
+            draft.park(undo, DeadLetterReason.TERMINATED)  # only an operator restarts a terminated saga
         if draft.saga.state is SagaState.COMPENSATION_FAILED:
             draft.move_saga(SagaMove.RESUMED)
     elif _is_new_report(draft, action, report):

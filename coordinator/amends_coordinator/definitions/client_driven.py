@@ -117,7 +117,7 @@ class RequestedSteps:
         if found is None or self._role is StepRole.COMMIT:
             return path
         if self._role is StepRole.EFFECT:
-            return re.sub(r"^action", "compensation", found[1])
+            return found[1]
         return {"action.method": "method", "action.request.literals": "request"}.get(found[1], f"options.{found[1]}")
 
 
@@ -136,16 +136,15 @@ def canonical_request(
 
 
 def _resolve_effect(requested: pb.SagaDefinition, announced: Sequence[FileDescriptorSet]) -> pb.SagaDefinition:
-    """Validate an effect's compensation. Validation needs an action, so the compensation's method stands in."""
-    definition, given = copy.deepcopy(requested), requested.steps[0].compensation
+    """Validate an effect's compensation. A definition needs an action, so a placeholder method stands in."""
+    definition, empty = copy.deepcopy(requested), f".{Empty.DESCRIPTOR.full_name}"
+    file = definition.descriptors.file.add(
+        name="amends/effect.proto", package="amends", syntax="proto3", dependency=[Empty.DESCRIPTOR.file.name]
+    )
+    file.service.add(name="Effect").method.add(name="Perform", input_type=empty, output_type=empty)
     step = definition.steps[0]
-    step.action.method, step.action.guarantee = given.method, annotations_pb2.GUARANTEE_NONE
-    step.action.request.literals.CopyFrom(given.request.literals)
-    if not given.request.HasField("literals"):
-        step.action.ClearField("request")
-    resolved = resolve(definition, announced=announced)
-    resolved.steps[0].compensation.request.CopyFrom(given.request)  # drops the by-name bindings to the stand-in
-    return resolved
+    step.action.method, step.action.guarantee = "amends.Effect/Perform", annotations_pb2.GUARANTEE_NONE
+    return resolve(definition, announced=announced, templates_used=step.compensation.by_key)
 
 
 def _renamed(resolved: pb.SagaDefinition, name: str) -> pb.SagaDefinition:

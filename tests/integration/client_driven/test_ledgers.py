@@ -9,9 +9,10 @@ import pytest
 from amends import ParticipantServer
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_pb2 import Saga
-from scenario.v1.scenario_pb2 import UndoRequest
+from scenario.v1.scenario_pb2 import DoRequest, UndoRequest
 from tests.support.api.client_driven import NamedSteps, RawClient, commit_step, packed
 from tests.support.api.refusals import refused
+from tests.support.ledger.databases import query
 from tests.support.scenarios.coordinator import embedded_coordinator
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
@@ -84,3 +85,18 @@ async def test_every_request_works_at_any_node(tmp_path, postgres_ledger, steps)
         assert (await here.commit(commit_step("ship", "PIVOT"))).state == Saga.STATE_COMMITTED
         assert (await there.finished()).state == Saga.STATE_COMMITTED
     assert steps.log == ["do a", "do ship"]
+
+
+async def test_retention_removes_the_steps(tmp_path, steps):
+    async with embedded_coordinator(tmp_path, retention_s=0.1) as node, serving(steps, node):
+        client = await RawClient(node.channel).open()
+        await client.execute("a", request=packed(DoRequest(name="card-4242")))
+        await client.commit()
+        async with asyncio.timeout(30):
+            while not (saga := await client.get()).purged:  # noqa: ASYNC110 - nothing announces a purge
+                await asyncio.sleep(0.05)
+        assert (saga.state, saga.step_count) == (Saga.STATE_COMMITTED, 1)
+        await client.open(resume=True)
+        assert (await refused(client.execute("a"))).reason == "SAGA_NOT_RUNNING"
+    assert query(tmp_path / "ledger.db", "SELECT * FROM saga_step") == []
+    assert "card-4242" not in str(query(tmp_path / "ledger.db", "SELECT content FROM saga_definition"))

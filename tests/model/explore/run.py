@@ -10,6 +10,7 @@ import sys
 import time
 from functools import partial
 
+from tests.model.explore.client_driven import CLIENT_SCENARIOS, ClientScenario, explore_client
 from tests.model.explore.explorer import Findings, explore
 from tests.model.explore.scenarios import EVERYTHING
 from tests.model.explore.shapes import Scenario
@@ -29,7 +30,9 @@ def main() -> int:
     parser.add_argument("--mixed", type=int, default=100, help="how many mixed sagas (default: 100; none with --only)")
     arguments = parser.parse_args()
     explored = partial(_explored, max_states=arguments.max_states)
-    chosen: list[Scenario | int] = [scenario for scenario in EVERYTHING if arguments.only in str(scenario)]
+    chosen: list[Scenario | ClientScenario | int] = [
+        scenario for scenario in (*EVERYTHING, *CLIENT_SCENARIOS) if arguments.only in str(scenario)
+    ]
     chosen += [] if arguments.only else range(arguments.mixed)
     states = violations = 0
     begin = time.monotonic()
@@ -53,11 +56,13 @@ def print_line(line: str) -> None:
     sys.stdout.flush()
 
 
-def _explored(chosen: Scenario | int, *, max_states: int) -> tuple[str, Findings, int]:
+def _explored(chosen: Scenario | ClientScenario | int, *, max_states: int) -> tuple[str, Findings, int]:
     """Run a scenario or a seed's walks. Return its description, the findings and the peak memory in MiB."""
     if isinstance(chosen, int):
         scenario, findings = random_walks(chosen, walks=WALKS)
         description = f"mixed {chosen}: {scenario}"
+    elif isinstance(chosen, ClientScenario):
+        findings, description = explore_client(chosen), str(chosen)
     else:
         findings, description = explore(chosen, max_states=max_states), str(chosen)
     return description, findings, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // MIB

@@ -139,3 +139,14 @@ def test_purged_saga(monkeypatch: pytest.MonkeyPatch) -> None:
         "├── failure: the saga as a whole  CARD_DECLINED",
         "└── purged: payloads and ledger rows were removed by retention",
     ]
+
+
+def test_client_driven_saga_shows_its_idle_timeout_and_effects():
+    saga = Saga(saga_id="x", definition_name="client:trip", state="STATE_RUNNING", client_driven=True)
+    saga.idle_timeout.FromSeconds(2)
+    saga.intents.add(step="hotel", direction="DIRECTION_ACTION", state="STATE_PENDING")
+    assert drawn(saga).splitlines() == [
+        "x  client:trip  RUNNING",
+        "├── open: rolls back if its client is idle for 2.00 s",
+        "└── hotel  action  PENDING  (performed by the client)",
+    ]

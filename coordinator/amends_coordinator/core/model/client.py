@@ -94,9 +94,8 @@ class AddedStep(Struct, frozen=True, kw_only=True):
         needs_report = not step.compensation.by_key
         return replace(
             step,
-            action=replace(step.action, method="", timeout_us=self.effect_timeout_us, idempotency_window_us=0),
+            action=replace(step.action, method="", timeout_us=self.effect_timeout_us),
             compensation=replace(step.compensation, needs_response=needs_report),
-            lookup=None,
             at_most_once=True,
             response_read=needs_report,
         )

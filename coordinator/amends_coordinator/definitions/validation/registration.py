@@ -69,7 +69,11 @@ DEFINITION_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 
 
 def resolve(
-    definition: pb.SagaDefinition, *, announced: Sequence[FileDescriptorSet] = (), steps_required: bool = True
+    definition: pb.SagaDefinition,
+    *,
+    announced: Sequence[FileDescriptorSet] = (),
+    steps_required: bool = True,
+    templates_used: bool = True,
 ) -> pb.SagaDefinition:
     """Return a resolved copy of a definition, with its version and descriptors and without `create_time`.
 
@@ -77,6 +81,7 @@ def resolve(
         definition: The definition as a client sent it.
         announced: Participants' descriptors, for types and methods that the definition does not carry.
         steps_required: False for the definitions of client-driven sagas.
+        templates_used: False if a client supplies whole requests, so that nothing is built from the templates.
 
     Raises:
         InvalidDefinitionError: Lists every violation.
@@ -91,7 +96,7 @@ def resolve(
     check_unknown_fields(resolved, "", violations)
     if steps_required and not resolved.steps:
         violations.add("steps", "a saga must have 1 to 64 steps, got none")
-    _Resolution(resolved, schema, violations).run()
+    _Resolution(resolved, schema, violations).run(templates_used=templates_used)
     violations.raise_if_any()
     resolved.descriptors.CopyFrom(schema.used_files())
     resolved.version = version_of(resolved)
@@ -153,7 +158,7 @@ class _Resolution:
         self._types: dict[str, StepTypes] = {}
         self._input: Descriptor | None = None
 
-    def run(self) -> None:
+    def run(self, *, templates_used: bool) -> None:
         """Check and fill in everything but the descriptors and the version."""
         definition = self._definition
         self._check_header()
@@ -170,7 +175,8 @@ class _Resolution:
             fill_options(step, path, self._violations)
             check_chosen(step, self._input, path, self._violations)
             self._fill_budgets(step, LONG_BUDGET, path)
-        self._resolve_templates(order)
+        if templates_used:
+            self._resolve_templates(order)
         self._check_output()
 
     def _check_header(self) -> None:

@@ -45,6 +45,8 @@ def show_as_bytes(saga: saga_pb2.Saga, definition: CompiledDefinition) -> saga_p
     for intent in saga.intents:
         schema = definition.schema_of(intent.step)
         payloads += ((intent.request, schema), (intent.response, schema))
+    reports = (letter for letter in saga.dead_letters if letter.HasField("compensation_request"))
+    payloads += ((letter.compensation_request, definition.schema_of(letter.step)) for letter in reports)
     for payload, schema in payloads:
         if payload.type_url and not _can_be_shown(payload, schema):
             payload.Pack(BytesValue(value=payload.value), type_url_prefix=f"{payload.type_url}/")

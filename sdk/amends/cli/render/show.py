@@ -129,6 +129,8 @@ def _notes(saga: Saga) -> Iterator[Text]:
         yield Text(f"compensations owed: {saga.compensations_owed}", BACKWARD)
     if saga.unproven:
         yield Text("unproven: the outcome rests on an assumption that no participant confirmed", BACKWARD)
+    if saga.client_driven and saga.state == Saga.STATE_RUNNING and not saga.point_of_no_return_passed:
+        yield Text(f"open: rolls back if its client is idle for {duration(saga.idle_timeout.ToMicroseconds())}")
     if saga.abort_requested:
         yield Text("abort requested")
     if saga.point_of_no_return_passed and not saga.HasField("end_time"):
@@ -153,6 +155,7 @@ def _failure_line(failure: Failure) -> Text:
 
 class _IntentColumns:
     def __init__(self, saga: Saga) -> None:
+        self._no_method = "(performed by the client)" if saga.client_driven else ""
         self._step = max((len(cut(intent.step, LONGEST_NAME)) for intent in saga.intents), default=0)
         self._direction = max((len(_direction(intent.direction)) for intent in saga.intents), default=0)
         self._state = max((len(_intent_state(intent)) for intent in saga.intents), default=0)
@@ -162,7 +165,7 @@ class _IntentColumns:
         line = Text(cut(intent.step, LONGEST_NAME).ljust(self._step), "bold")
         line = Text.assemble(line, f"  {_direction(intent.direction).ljust(self._direction)}  ")
         line.append_text(state_text(state)).append(" " * (self._state - len(state) + 2))
-        return line.append(cut(intent.method), QUIET)
+        return line.append(cut(intent.method) or self._no_method, QUIET)
 
 
 def _intent_lines(saga: Saga, intent: Intent) -> Iterator[Text]:

@@ -1,0 +1,245 @@
+"""Explores a client-driven saga: every order of requests, answers, timeouts, crashes and operator commands.
+
+The search for declared sagas needs a fixed plan, so this one is separate. It drives the real core and keeps its own
+record of which steps depend on which. States that differ only in clock readings are merged.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import product
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from amends_coordinator.core.command_rules import accept_abort, decide_command
+from amends_coordinator.core.commands import CommandRefusedError, ResolveDeadLetter, RetryDeadLetter, Terminate
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.client import (
+    AddedStep,
+    AddStep,
+    ClientPlan,
+    ClientSession,
+    Commit,
+    Report,
+    Resume,
+    StepRole,
+)
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, EventContext, Started, Woken
+from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, OnUnknown, Outcome, Resolution
+from tests.model.explore.explorer import Findings
+from tests.support.core.sagas import SECOND, pivot, read, retriable, retry, saga_of, step
+
+IDLE_US, EFFECT_US = 8 * SECOND, 20 * SECOND
+UNDO = Direction.COMPENSATION
+ONE_ATTEMPT = retry(total_s=0.001, refusals=1)
+STEPS = {
+    "C": (StepRole.CALL, step("step", by_key=True, budget=ONE_ATTEMPT)),
+    "L": (StepRole.CALL, step("step", lookup=True, on_unknown=OnUnknown.PARK, budget=ONE_ATTEMPT)),
+    "O": (StepRole.CALL, read("step")),
+    "E": (StepRole.EFFECT, step("step", budget=ONE_ATTEMPT)),
+    "K": (StepRole.EFFECT, step("step", by_key=True, budget=ONE_ATTEMPT)),
+}
+"""Call, call with a lookup that parks, read-only call, effect, effect with a `by_key` compensation."""
+
+_LAST = saga_of(pivot("pivot", budget=ONE_ATTEMPT), retriable("then", budget=ONE_ATTEMPT)).plan
+COMMIT_STEPS = tuple(AddedStep(name=name, role=StepRole.COMMIT, template=_LAST) for name in _LAST.by_name)
+OK = Answer(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"response")
+FAILED = (Answer(outcome=Outcome.REJECTED, status_code="NOT_FOUND"), Answer(outcome=Outcome.UNKNOWN))
+
+
+@dataclass(frozen=True)
+class ClientScenario:
+    """`shape` has one letter of `STEPS` per step. `faults` bounds the unusual events in one run."""
+
+    shape: str
+    faults: int
+    policy: FailurePolicy = FailurePolicy.CONTINUE
+
+    def __str__(self):
+        return f"client-driven {self.shape} faults={self.faults} {self.policy}"
+
+
+CLIENT_SCENARIOS = (
+    *(ClientScenario(a + b, 2, policy) for a, b, policy in product(STEPS, STEPS, FailurePolicy)),
+    *(ClientScenario(shape, 1, policy) for shape, policy in product(("CCCC", "CEC", "KOL"), FailurePolicy)),
+)
+
+
+class State(NamedTuple):
+    saga: Saga
+    at: EventContext
+    faults_left: int
+    depends: frozenset = frozenset()  # pairs of a step and a step that was settled when it was added
+    trace: tuple = ()
+
+    def key(self):
+        saga, session = self.saga, self.saga.client
+        return (
+            (saga.state, saga.abort_requested, session.driver, session.committing, self.faults_left, self.depends),
+            saga.due_time and saga.due_time - self.at.now,
+            frozenset((i.key, i.state, i.in_flight, i.unsettled, i.response, i.resolution) for i in saga.intents),
+            frozenset((each.step, each.reason, each.report) for each in saga.dead_letters if each.closed_time is None),
+        )
+
+
+def explore_client(scenario):
+    """Search breadth first, and stop at the first transition that breaks a promise."""
+    at = EventContext(0, "node")
+    session = ClientSession(token="first", idle_timeout_us=IDLE_US, active_time=0, node=at.node)
+    saga = replace(saga_of(), plan=ClientPlan("client:saga", "0", (), 100 * SECOND, scenario.policy), client=session)
+    queue = deque([State(decide(saga, Started(at)).saga, at, scenario.faults)])
+    seen, decisions, broken = {queue[0].key()}, 0, []
+    while queue and not broken:
+        state = queue.popleft()
+        for cost, event in (*_client_moves(scenario, state), *_other_moves(state)):
+            if cost > state.faults_left:
+                continue
+            with suppress(CommandRefusedError):
+                after = _apply(state, cost, event)
+                decisions += 1
+                checks = (_saga_violations, _client_violations, _step_violations)
+                found = (text for check in checks for text in check(state.saga, after, event))
+                broken += tuple("\n".join((text, *map(repr, after.trace))) for text in found)
+                if (key := after.key()) not in seen:
+                    seen.add(key)
+                    queue.append(after)
+    return Findings(states=len(seen), sagas=len(seen), decisions=decisions, broken=broken)
+
+
+def _client_moves(scenario, state):
+    saga = state.saga
+    requests = [(1, Resume("second"))]
+    for driver in range(1, saga.client.driver + 1):
+        requests += [(0, Commit(driver)), (0, Commit(driver, COMMIT_STEPS))]
+        for number, letter in enumerate(scenario.shape[: len(saga.plan.added) + 1]):
+            role, plan = STEPS[letter]
+            added = AddedStep(name=f"s{number}", role=role, template=saga_of(plan).plan, effect_timeout_us=EFFECT_US)
+            requests.append((0, AddStep(driver, added)))
+    for name in (intent.step for intent in saga.intents if intent.by_client):
+        requests += [(0, Report(name, Outcome.SUCCEEDED, b"undo")), (1, Report(name, Outcome.SUCCEEDED, b"other"))]
+        requests += [(1, Report(name, Outcome.REJECTED)), (1, Report(name, Outcome.UNKNOWN))]
+    return [(cost, ClientRequested(state.at, request)) for cost, request in requests]
+
+
+def _other_moves(state):
+    saga, at = state.saga, state.at
+    yield 0, "abort"
+    yield 1, Terminate(at=at, reason="")
+    yield 1, Adopted(EventContext(at.now + IDLE_US + SECOND, f"{at.node}+"))
+    if saga.due_time is not None:
+        yield 0, Woken(replace(at, now=max(at.now, saga.due_time)))
+    for intent in saga.pending:
+        if intent.in_flight and intent.method:
+            for answer in (OK, *FAILED):
+                yield int(answer is not OK), AttemptEnded(at, *intent.key, intent.attempt, answer)
+    for letter in saga.dead_letters:
+        if letter.closed_time is None:
+            yield 0, RetryDeadLetter(at=at, letter=letter.id)
+            for found in Resolution:
+                response = b"undo" if found is Resolution.HAPPENED else None
+                yield (
+                    1,
+                    ResolveDeadLetter(at=at, letter=letter.id, resolution=found, person="operator", response=response),
+                )
+
+
+def _apply(state, cost, event):
+    before, trace = state.saga, (*state.trace, event)
+    if event == "abort":
+        return state._replace(saga=accept_abort(before, "", state.at.now) or before, trace=trace)
+    is_command = isinstance(event, Terminate | RetryDeadLetter | ResolveDeadLetter)
+    saga = (decide_command if is_command else decide)(before, event).saga
+    settled = [name for name in before.plan.added if _is_settled(before, name)]
+    depends = state.depends.union(product(saga.plan.added.keys() - before.plan.added.keys(), settled))
+    return State(saga, event.at, state.faults_left - cost, depends, trace)
+
+
+def _saga_violations(before, after, event):
+    saga, request = after.saga, getattr(event, "request", None)
+    commits = saga.client.committing and not before.client.committing
+    if before.state.ended and saga.state is not before.state:
+        yield "S8: a final state changed"
+    if isinstance(request, AddStep | Commit) and request.driver != before.client.driver:
+        yield "S9: a replaced driver was accepted"
+    if (commits or len(saga.plan.added) > len(before.plan.added)) and (before.failure or before.client.committing):
+        yield "S10: a closed saga accepted a step or a commit"
+    if commits and not all(_is_settled(saga, name) for name in before.plan.added):
+        yield "S3: a commit was accepted with an open step"
+    if saga.state == "COMMITTED" and not (
+        saga.client.committing and all(_is_settled(saga, name) for name in saga.plan.added)
+    ):
+        yield "S3: the saga committed early"
+    if (
+        saga.client.committing
+        and saga.failure
+        and not (saga.plan.commit_steps and _undo_state(saga, "pivot") == "done")
+    ):
+        yield "S6: the saga rolled back after its commit"
+    if not saga.state.ended and saga.due_time is None and not saga.attention_required:
+        yield "L1: the saga is stuck"
+
+
+def _client_violations(before, after, event):
+    saga, request = after.saga, getattr(event, "request", None)
+    if saga.failure and not before.failure:
+        calling = any(intent.method for intent in before.pending)
+        if saga.failure.reason == "IDLE_TIMEOUT" and (calling or not isinstance(event, Woken)):
+            yield "S12: the client was not idle"
+        if saga.failure.step not in (None, "pivot") and saga.intent(saga.failure.step, ACTION).state == "REJECTED":
+            yield "S12: a rejection rolled the saga back"
+    if isinstance(request, Report) and request.compensation_request:
+        kept = [letter.report for letter in saga.dead_letters if letter.step == request.step]
+        undo = before.intent(request.step, UNDO)
+        if request.compensation_request not in (
+            *kept,
+            (before if undo else saga).intent(request.step, ACTION).response,
+        ):
+            yield "S11: a report was neither used nor kept"
+    if isinstance(request, Report) and saga.failure and saga.failure.reason == "TERMINATED":
+        undo = saga.intent(request.step, UNDO)
+        if undo and undo.in_flight and before.intent(request.step, ACTION).state == "PARKED":
+            yield "S5: a report restarted a terminated saga"
+
+
+def _step_violations(before, after, event):
+    saga = after.saga
+    passable = ("done",) if saga.plan.failure_policy is FailurePolicy.HALT else ("done", "parked")
+    for name, plan in saga.plan.by_name.items():
+        action, undo, state = saga.intent(name, ACTION), saga.intent(name, UNDO), _undo_state(saga, name)
+        is_free = all(_undo_state(saga, later) in passable for later, earlier in after.depends if earlier == name)
+        is_free = is_free and not any(each.in_flight and each.direction is not UNDO for each in saga.intents)
+        if saga.state == "COMPENSATED" and state != "done":
+            yield f"S4: {name} was not undone"
+        if undo and undo.in_flight and before.intent(name, UNDO) is None:
+            if not is_free:
+                yield f"S5: {name} was compensated too early"
+            if action.response is None and not plan.compensation.by_key:
+                yield f"S4: the compensation of {name} cannot find its work"
+        if isinstance(event, Woken | Adopted | AttemptEnded):
+            if saga.failure and state == "owed" and is_free and "parked" in passable:
+                yield f"L1: the compensation of {name} was not started"
+            was_open = action and action.by_client and before.intent(name, ACTION).in_flight
+            if was_open and not action.in_flight and event.at.now < action.created_time + EFFECT_US:
+                yield f"S5: the effect {name} was given up before its timeout"
+
+
+def _is_settled(saga, name):
+    action = saga.intent(name, ACTION)
+    return action is not None and action.state in ("SUCCEEDED", "REJECTED", "RESOLVED")
+
+
+def _undo_state(saga, name):
+    action, undo, lookup = (saga.intent(name, each) for each in (ACTION, UNDO, Direction.LOOKUP))
+    if action is None or saga.plan.by_name[name].kind == "READ_ONLY" or action.state in ("REJECTED", "DROPPED"):
+        return "done"
+    if saga.plan.by_name[name].kind == "RETRIABLE" and action.resolution:
+        return "done"  # an operator resolved it ahead of the pivot, and it has no compensation
+    states = [each.state for each in (action, undo, lookup) if each]
+    if "PARKED" in states or "PENDING" in states:
+        return "parked" if "PARKED" in states else "running"
+    return "done" if undo or action.resolution not in (None, Resolution.HAPPENED) else "owed"
