@@ -194,5 +194,5 @@ async def test_fenced_node_cannot_write(rig: Rig) -> None:
     await rig.crash(ledger)
     again = rig.ledger()
     await again.open(NodeId("node-2"), plans=plan_of)
-    assert await again.load(SAGA) == stored(value, 2, owner=None)
+    assert await again.load(SAGA) == replace(stored(value, 2, owner=None), crash_count=1)
     await again.close()

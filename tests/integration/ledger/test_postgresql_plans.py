@@ -3,47 +3,77 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from sqlalchemy import Connection, event
 
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql import membership
+from amends_coordinator.ledger.sql.postgresql import dialect as postgresql
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import tasks
+from amends_coordinator.ports.ledger import Write
 from amends_coordinator.ports.ledger.filters import SagaFilter
-from tests.support.ledger.sagas import NODE, advanced, after, new, plan_of, saga, write
-from tests.support.ledger.servers import FaultyDialect, open_server
+from tests.support.ledger.sagas import NODE, advanced, after, full, new, plan_of, saga, write
+from tests.support.ledger.servers import FaultyDialect, ask, open_server
 
 
-async def test_many_sagas_cost_as_many_statements_as_one(postgres_ledger: str) -> None:
+def advance(ledger, name):
+    return ledger.append(write(advanced(saga(name), "authorize", time=after(1)), 1))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="psycopg traces the protocol only on Linux")
+@pytest.mark.parametrize("size", [1, 50])
+async def test_a_batch_takes_two_round_trips(postgres_ledger, tmp_path, size):
+    """The server ends each round trip with one ReadyForQuery message."""
     ledger, dialect = await open_server(postgres_ledger)
-    statements: list[str] = []
-
-    def note(connection: object, cursor: object, statement: str, *rest: object) -> None:
-        statements.append(statement)
-
-    def listen(connection: Connection) -> None:
-        if not event.contains(connection, "before_cursor_execute", note):
-            event.listen(connection, "before_cursor_execute", note)
-
-    dialect.begun = listen
-    await ledger.start(new(saga("before")))
-    counts: dict[int, tuple[int, int]] = {}
-    for size in (1, 200):
-        values = [saga(f"order-{size}-{number}") for number in range(size)]
-        statements.clear()
-        await asyncio.gather(*(ledger.start(new(value)) for value in values))
-        starting = len(statements)
-        statements.clear()
-        decisions = [write(advanced(value, "authorize", time=after(1)), 1) for value in values]
-        await asyncio.gather(*(ledger.append(decision) for decision in decisions))
-        counts[size] = (starting, len(statements))
-    assert counts[200] == counts[1]
+    connections = []
+    dialect.committed = lambda connection: connections.append(connection.connection.driver_connection.pgconn)
+    old = [full(f"old-{number}") for number in range(size)]
+    await asyncio.gather(*(ledger.start(new(value)) for value in old))
+    with (tmp_path / "trace").open("w") as trace:
+        connections[-1].trace(trace.fileno())
+        writes = (
+            Write(saga=each, seen_version=1, intents=each.intents, dead_letters=each.dead_letters) for each in old
+        )
+        starts = (replace(new(saga(f"new-{number}")), participants=("bank",)) for number in range(size))
+        await asyncio.gather(*map(ledger.append, writes), *map(ledger.start, starts), ledger.start(new(full("full"))))
+        connections[-1].untrace()
     await ledger.close()
+    assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == 2
+
+
+@pytest.mark.parametrize("analysed_rows", [0, 1, 5])
+async def test_writes_use_the_primary_key_after_an_early_analyze(postgres_database, monkeypatch, analysed_rows):
+    upgrade(postgres_database)
+    ask(postgres_database, "ALTER TABLE saga SET (autovacuum_enabled = false)")
+    monkeypatch.setattr(postgresql, "REPLAN_INTERVAL_S", 0)
+    ledger, dialect = await open_server(postgres_database)
+    for number in range(12):
+        if number == analysed_rows:
+            ask(postgres_database, "ANALYZE saga, intent")
+        await ledger.start(new(saga(f"early-{number}")))
+        await advance(ledger, f"early-{number}")
+    await asyncio.gather(*(ledger.start(new(saga(f"late-{number}"))) for number in range(1_000)))
+    rows_read = (
+        "SELECT relname, pg_stat_get_xact_numscans(oid), pg_stat_get_xact_tuples_returned(oid) FROM pg_class "
+        "WHERE relname IN ('saga', 'intent', 'pk_saga') OR starts_with(relname, 'ix_saga_')"
+    )
+    dialect.committing = lambda connection: connection.exec_driver_sql("SELECT pg_stat_force_next_flush()")
+    await ledger.heartbeat(after(1))
+    found = []
+    dialect.committing = lambda connection: found.append(connection.exec_driver_sql(rows_read).all())
+    await asyncio.gather(advance(ledger, "late-1"), advance(ledger, "late-2"), ledger.start(new(saga("last"))))
+    await ledger.close()
+    scanned = {name: rows for name, scans, rows in found[0] if scans}
+    assert list(scanned) == ["pk_saga"]
+    assert scanned["pk_saga"] < 30
 
 
 def explain(url: str, run_query: Callable[[Connection], object]) -> str:

@@ -40,6 +40,12 @@ class FaultyDialect(PostgresqlDialect):
         if self.begun is not None:
             self.begun(connection)
 
+    def begin_batch(self, connection, node, rows):
+        written = super().begin_batch(connection, node, rows)
+        if written and self.begun is not None:
+            self.begun(connection)
+        return written
+
     def commit(self, connection: Connection) -> None:
         if self.committing is not None:
             self.committing(connection)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import structlog
 from sqlalchemy.exc import DBAPIError
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ledger.sql.dialect import SqlDialect
 
 T = TypeVar("T")
+Begin: TypeAlias = "Callable[[Connection], None]"
 
 MAX_CONFLICT_ATTEMPTS = 5
 """Immediate attempts after a deadlock or serialization failure, before normal backoff applies."""
@@ -47,8 +48,8 @@ class WriteConnection:
     def compiler(self) -> Dialect:
         return self._engine.dialect
 
-    def transact(self, work: Callable[[Connection], T], *, wait_briefly: bool = False) -> T:
-        """Run `work` in a transaction and commit. `work` may run more than once.
+    def transact(self, work: Callable[[Connection], T], *, wait_briefly: bool = False, begin: Begin | None = None) -> T:
+        """Run `work` in a transaction and commit. `work` may run more than once. `begin` replaces the plain BEGIN.
 
         Raises:
             LedgerUnavailableError: The database failed. After a failure at COMMIT the outcome is unknown.
@@ -58,7 +59,7 @@ class WriteConnection:
         conflicts = 0
         while True:
             try:
-                return self._attempt(work, wait_briefly=wait_briefly)
+                return self._attempt(work, begin or self._dialect.begin_write, wait_briefly=wait_briefly)
             except DBAPIError as error:
                 conflicts += 1
                 if (
@@ -67,13 +68,13 @@ class WriteConnection:
                 ):
                     raise self._translated(error) from error
 
-    def _attempt(self, work: Callable[[Connection], T], *, wait_briefly: bool) -> T:
+    def _attempt(self, work: Callable[[Connection], T], begin: Begin, *, wait_briefly: bool) -> T:
         try:
             connection = self._connected()
-            self._dialect.begin_write(connection)
+            begin(connection)
             if wait_briefly:
                 self._dialect.wait_briefly(connection)
-        except DBAPIError:
+        except Exception:
             self.drop()
             raise
         try:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -34,6 +34,19 @@ class DatabaseErrorKind(Enum):
     """A lock or statement timeout. Other writes may proceed."""
     UNAVAILABLE = auto()
     """Any other error. Reconnect and retry after a delay."""
+
+
+class BatchRows(NamedTuple):
+    """The encoded rows of decisions about distinct sagas, in id order."""
+
+    updates: Sequence[Row]
+    starts: Sequence[Row]
+    intents: Sequence[Row]
+    announced: Sequence[Row]
+    dead_letters: Sequence[Row]
+    labels: Sequence[Row]
+    participants: Sequence[Row]
+    steps: Sequence[Row]
 
 
 class Lock(Protocol):
@@ -141,6 +154,14 @@ class SqlDialect(Protocol):
 
     def begin_write(self, connection: Connection) -> None:
         """Begin a read-write transaction."""
+        ...
+
+    def begin_batch(self, connection: Connection, node: str, rows: Callable[[], BatchRows]) -> Sequence[str]:
+        """Begin a read-write transaction. A dialect may write sagas in the same round trip, and returns their ids.
+
+        It writes only decisions that pass the fence and the guard. The caller applies the others as usual, which also
+        reveals why they were left out.
+        """
         ...
 
     def begin_read(self, connection: Connection) -> None:

@@ -134,7 +134,6 @@ def take_over(connection: Connection, node_id: NodeId, saga_id: SagaId) -> None:
     if _lock(connection, *movable):
         in_flight = exists().where(
             intent.c.saga_id == saga_id,
-            intent.c.method != "",  # The client performs these effects itself.
             intent.c.state == IntentState.PENDING.value,
             intent.c.next_attempt_time.is_(None),
             intent.c.method != "",  # no node is involved in an effect that a client performs

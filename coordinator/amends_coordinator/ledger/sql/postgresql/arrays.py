@@ -69,7 +69,8 @@ class Arrays:
     def update(self, table: Table, changed: Sequence[str], *, key: Sequence[str]) -> ColumnStatement:
         given = _given(table, (*changed, *key))
         values = {name: given.c[name] for name in changed}
-        statement = update(table).values(values)
+        # The redundant condition keeps a poor join plan from scanning the whole table.
+        statement = update(table).values(values).where(table.c[key[0]] == any_(bindparam(key[0], type_=ARRAY(Text()))))
         for name in key:
             statement = statement.where(table.c[name] == given.c[name])
         return self._statement(statement, (*changed, *key))

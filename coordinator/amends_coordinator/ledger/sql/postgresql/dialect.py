@@ -14,11 +14,14 @@ from __future__ import annotations
 import os
 import re
 import socket
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import psycopg
 from psycopg import sql
+from psycopg.pq import ExecStatus
 from sqlalchemy import create_engine, text
 from sqlalchemy.dialects.postgresql import insert as postgresql_insert
 from sqlalchemy.exc import DataError, DBAPIError, NotSupportedError, OperationalError, ProgrammingError
@@ -27,8 +30,10 @@ from sqlalchemy.schema import CreateSchema
 
 from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
 from amends_coordinator.ledger.sql.instants import instant_to_text
+from amends_coordinator.ledger.sql.postgresql import pipeline
 from amends_coordinator.ledger.sql.postgresql.advisory_lock import lock_for_migration
 from amends_coordinator.ledger.sql.postgresql.arrays import Arrays
+from amends_coordinator.ledger.sql.postgresql.batch_statement import batch_statement
 from amends_coordinator.ledger.sql.urls import without_credentials
 from amends_coordinator.ports.ledger import LedgerError, LedgerSchemaError
 
@@ -39,7 +44,7 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import URL, Dialect
 
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.ledger.sql.dialect import BulkStatements, Lock
+    from amends_coordinator.ledger.sql.dialect import BatchRows, BulkStatements, Lock
 
 LONGEST_LOCK_WAIT_S = 1.0
 """A healthy ledger holds no lock for longer. The timeout also stays below half the lease."""
@@ -49,6 +54,12 @@ BRIEF_LOCK_WAIT_MS = 50
 
 RESPONSE_SLACK_S = 1.0
 """How long to wait for a response beyond the statement timeout."""
+
+REPLAN_INTERVAL_S = 1.0
+"""Cached plans, including those of foreign keys, are discarded this often. Any index suits a nearly empty table."""
+
+_WRITE_MODE = "READ COMMITTED READ WRITE"
+_GENERIC_PLANS = ", set_config('plan_cache_mode', 'force_generic_plan', true)"
 
 _CONFLICTS = frozenset({"40001", "40P01"})  # serialization failure, deadlock
 _LOCKED = frozenset({"55P03", "57014"})  # lock timeout, statement timeout
@@ -102,6 +113,7 @@ class PostgresqlDialect:
         self._schema = schema
         self._lease_s = lease_s
         self._set_local = ""
+        self._replan_s = 0.0
         self.place = without_credentials(url) + (f" (schema {schema})" if schema else "")
         self.response_timeout_s = lease_s + RESPONSE_SLACK_S
 
@@ -147,7 +159,7 @@ class PostgresqlDialect:
         return self._engine(poolclass=QueuePool, pool_size=connections, max_overflow=0)
 
     def begin_write(self, connection: Connection) -> None:
-        self._begin(connection, "READ COMMITTED READ WRITE")
+        self._begin(connection, _WRITE_MODE)
         if "backend_pid" not in connection.info:
             # Prepared statements save planning time, but outlive the transaction. Use them only on a direct
             # connection. A pooler reports a process id of its own making in the handshake.
@@ -155,6 +167,33 @@ class PostgresqlDialect:
             connection.info["backend_pid"] = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
             if connection.info["backend_pid"] == driver.info.backend_pid:
                 driver.prepare_threshold = 5
+                connection.info["prepared"] = {}
+
+    def begin_batch(self, connection: Connection, node: str, rows: Callable[[], BatchRows]) -> Sequence[str]:
+        """Send BEGIN, the settings and the batch together. The caller's separate statements diagnose any error."""
+        if "backend_pid" in connection.info and (parts := _encode_parts(rows())):
+            driver: Any = connection.connection.driver_connection
+            statements: list[tuple[str, Sequence[bytes]]] = [
+                (f"BEGIN ISOLATION LEVEL {_WRITE_MODE}", ()),
+                (self._set_local + _GENERIC_PLANS, ()),
+                (batch_statement(tuple(parts)), (node.encode(), *parts.values())),
+            ]
+            if time.monotonic() >= self._replan_s:
+                self._replan_s = time.monotonic() + REPLAN_INTERVAL_S
+                statements.insert(1, ("DISCARD PLANS", ()))
+            connection.begin()  # Begins SQLAlchemy's transaction state and sends nothing.
+            try:
+                result = pipeline.execute(driver.pgconn, statements, connection.info.get("prepared"))
+            except psycopg.Error as error:
+                raise OperationalError("BEGIN", None, error) from error
+            if result.status == ExecStatus.TUPLES_OK:
+                return msgspec.json.decode(result.get_value(0, 0) or b"[]", type=list[str])
+            self.roll_back(connection)
+            self.begin_write(connection)
+            self.wait_briefly(connection)  # The error may have been a full lock timeout.
+        else:
+            self.begin_write(connection)
+        return ()
 
     def begin_read(self, connection: Connection) -> None:
         self._begin(connection, "REPEATABLE READ READ ONLY")
@@ -175,6 +214,10 @@ class PostgresqlDialect:
 
     def roll_back(self, connection: Connection) -> None:
         connection.rollback()
+        if connection.info.get("prepared"):  # psycopg may or may not have deallocated them with its own.
+            connection.info["prepared"] = {}
+            connection.exec_driver_sql("DEALLOCATE ALL")
+            connection.rollback()
 
     def bulk_statements(self, compiler: Dialect) -> BulkStatements:
         return Arrays(compiler)
@@ -269,6 +312,9 @@ class PostgresqlDialect:
             "standard_conforming_strings": "on",  # Otherwise psycopg escapes bytea arrays twice, corrupting payloads.
             # Unless pg_temp is listed last, another pool client's temporary tables would shadow ours.
             "search_path": f"{sql.Identifier(self._schema).as_string()}, pg_temp",
+            # Statistics from a nearly empty ledger favour table scans, which then grow with the ledger.
+            "enable_seqscan": "off",
+            "jit": "off",  # The cost penalty of an unavoidable scan would trigger compilation.
             "transaction_timeout": "0",
             "statement_timeout": _milliseconds(self._lease_s),
             "lock_timeout": _milliseconds(min(LONGEST_LOCK_WAIT_S, self._lease_s * 0.4)),
@@ -285,6 +331,14 @@ class NotCommittedError(Exception):
 
     def __init__(self, tag: str | None) -> None:
         super().__init__(f"COMMIT returned {tag}: nothing was committed")
+
+
+def _encode_parts(rows: BatchRows) -> dict[str, bytes]:
+    """Return the non-empty parts as JSON, or nothing if a value has no JSON form."""
+    try:
+        return {name: msgspec.json.encode(part) for name, part in zip(rows._fields, rows, strict=True) if part}
+    except (TypeError, ValueError, OverflowError):
+        return {}
 
 
 def _sqlstate(error: DBAPIError) -> str | None:

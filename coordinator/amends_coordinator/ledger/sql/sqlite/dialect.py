@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import URL, Dialect
 
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.ledger.sql.dialect import BulkStatements, Lock
+    from amends_coordinator.ledger.sql.dialect import BatchRows, BulkStatements, Lock
 
 _SQLITE_REASONS = {
     "SQLITE_BUSY": "another process keeps writing to the file",
@@ -123,6 +123,11 @@ class SqliteDialect:
     def begin_write(self, connection: Connection) -> None:
         """Take the write lock at once, because upgrading a read transaction can fail midway."""
         direct.execute(connection, "BEGIN IMMEDIATE")
+
+    def begin_batch(self, connection: Connection, node: str, rows: Callable[[], BatchRows]) -> Sequence[str]:
+        """There are no round trips to save."""
+        self.begin_write(connection)
+        return ()
 
     def begin_read(self, connection: Connection) -> None:
         connection.exec_driver_sql("BEGIN")

@@ -3,6 +3,8 @@
 The statements run in a fixed order. The first locks this node's row. The guard then locks the sagas and finds those
 whose owner or version has changed. The remaining statements write only the other sagas, and insert new sagas last, in
 id order. Each decision is therefore atomic, and a rejected one affects no other.
+
+On PostgreSQL, `SqlDialect.begin_batch` does all this in one statement. Only what it leaves out takes this path.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from sqlalchemy import false, select
 
 from amends_coordinator.ledger.sql import encode, schema
+from amends_coordinator.ledger.sql.dialect import BatchRows
 from amends_coordinator.ports.ledger import NewSaga, NodeFencedError, Write
 
 if TYPE_CHECKING:
@@ -67,7 +70,10 @@ class Decision:
 
 
 class DecisionRows(NamedTuple):
-    """The rows of a decision. With `progress_only`, the saga row holds only `SAGA_PROGRESS`."""
+    """The rows of a decision. With `progress_only`, the saga row holds only `SAGA_PROGRESS`.
+
+    Rows of a further table must also be added to `Batch.rows`.
+    """
 
     saga: Row
     intents: IntentRows
@@ -86,6 +92,34 @@ class Batch:
     decisions: list[Decision] = field(default_factory=list[Decision])
     is_open: bool = False
     """Whether more decisions may join."""
+    written: dict[Decision, Verdict] = field(default_factory=dict[Decision, Verdict])
+    """The decisions that the current transaction wrote as it began."""
+
+    def rows(self) -> BatchRows:
+        """Collect the rows of the first decision about each saga, which must not be partial updates."""
+        first = [decision for _, decision in sorted(self._first_decisions().items())]
+        encoded = [_rows(decision) for decision in first]
+        return BatchRows(
+            updates=[_rows(decision).saga for decision in first if isinstance(decision.content, Write)],
+            starts=[_rows(decision).saga for decision in first if isinstance(decision.content, NewSaga)],
+            intents=[row for rows in encoded for row in rows.intents.whole],
+            announced=[row for rows in encoded for row in rows.intents.announced],
+            dead_letters=[row for rows in encoded for row in rows.dead_letters],
+            labels=[row for rows in encoded for row in rows.labels],
+            participants=[row for rows in encoded for row in rows.participants],
+            steps=[row for rows in encoded for row in rows.steps],
+        )
+
+    def mark_written(self, ids: Sequence[str]) -> None:
+        """Record which sagas of `rows` were written."""
+        first = self._first_decisions() if ids else {}
+        self.written = {
+            decision: Applied(decision.content.seen_version + 1 if isinstance(decision.content, Write) else 1)
+            for decision in (first[saga_id] for saga_id in ids)
+        }
+
+    def _first_decisions(self) -> dict[str, Decision]:
+        return {decision.saga_id: decision for decision in reversed(self.decisions)}
 
 
 def encode_decision(
@@ -127,9 +161,10 @@ class Transaction:
 
     def apply(self, batch: Batch, last: LastWrites) -> list[Verdict]:
         """Write the decisions that pass the guard, and return one verdict per decision."""
-        verdicts: dict[Decision, Verdict] = {}
-        self._apply_writes(batch, last, verdicts)
-        self._apply_starts(batch, verdicts)
+        verdicts = dict(batch.written)
+        rest = Batch(batch.name, [decision for decision in batch.decisions if decision not in verdicts])
+        self._apply_writes(rest, last, verdicts)
+        self._apply_starts(rest, verdicts)
         return [verdicts[decision] for decision in batch.decisions]
 
     def _apply_writes(self, batch: Batch, last: LastWrites, verdicts: dict[Decision, Verdict]) -> None:

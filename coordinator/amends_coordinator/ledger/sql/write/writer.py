@@ -24,11 +24,12 @@ import threading
 import time
 from collections import deque
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import structlog
 
-from amends_coordinator.ledger.sql.connection import DataRefusedError, LockWaitError, WriteConnection
+from amends_coordinator.ledger.sql.connection import Begin, DataRefusedError, LockWaitError, WriteConnection
 from amends_coordinator.ledger.sql.write.batch import (
     Applied,
     Batch,
@@ -260,7 +261,11 @@ class Writer:
         """Send a batch until it commits, is split, is deferred or times out."""
         while batch.decisions:
             try:
-                verdicts = self._transact(lambda connection: self._apply(connection, batch), wait_briefly=wait_briefly)
+                verdicts = self._transact(
+                    lambda connection: self._apply(connection, batch),
+                    wait_briefly=wait_briefly,
+                    begin=None if wait_briefly else partial(self._begin, batch),
+                )
             except LedgerUnavailableError as error:
                 self._back_off(error)
                 batch.decisions = self._drop_expired(batch.decisions, error)
@@ -277,11 +282,16 @@ class Writer:
                 self._complete(batch, verdicts)
                 return
 
+    def _begin(self, batch: Batch, connection: Connection) -> None:
+        batch.mark_written(self._dialect.begin_batch(connection, self._node, batch.rows))
+
     def _apply(self, connection: Connection, batch: Batch) -> list[Verdict]:
         transaction = Transaction(connection, self._statements, self._node)
-        transaction.require_unfenced()
-        if batch.is_open:
-            self._close(batch)
+        if not batch.written:  # Otherwise the fence is already locked.
+            transaction.require_unfenced()
+            if batch.is_open:
+                self._close(batch)
+        batch.is_open = False
         verdicts = transaction.apply(batch, self._last)
         for decision, verdict in zip(batch.decisions, verdicts, strict=True):
             if isinstance(verdict, Applied) and verdict.by_this:
@@ -368,10 +378,10 @@ class Writer:
             Transaction(connection, self._statements, self._node).require_unfenced()
         return task.run(connection)
 
-    def _transact(self, work: Callable[[Connection], T], *, wait_briefly: bool) -> T:
+    def _transact(self, work: Callable[[Connection], T], *, wait_briefly: bool, begin: Begin | None = None) -> T:
         began_s = self._sent_time_s = time.monotonic()
         try:
-            result = self._connection.transact(work, wait_briefly=wait_briefly)
+            result = self._connection.transact(work, wait_briefly=wait_briefly, begin=begin)
         finally:
             self._sent_time_s = None
         self._took_s = time.monotonic() - began_s
