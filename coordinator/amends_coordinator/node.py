@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from amends_coordinator.calls.reflection import Reflection
+from amends_coordinator.calls.shared_capacity import SharedCapacity
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.calls.unary import UnaryParticipants
 from amends_coordinator.core.model.ids import NodeId
@@ -80,12 +81,14 @@ class Coordinator:
             lease_us=round(settings.participant_lease_s * _MICROS),
         )
         secrets = Secrets(settings.secrets_dir)
+        self._capacity = SharedCapacity(ledger, node=self.node, clock=clock, holds_lease=self._holds_lease)
         self._participants = UnaryParticipants(
             directory=self._registry,
             clock=clock,
             ledger_name=settings.ledger_name,
             payload_limit_bytes=settings.payload_limit_bytes,
             connect_gate_s=settings.connect_gate_s,
+            capacity=self._capacity if ledger.shared else None,
             call_streams=settings.call_streams,
             secrets=secrets,
         )
@@ -148,6 +151,8 @@ class Coordinator:
             asyncio.create_task(self._watch_health(), name="watch health"),
             asyncio.create_task(self._declared.run(), name="add declared participants"),
             asyncio.create_task(self._registry.follow(self._settings.sweep_interval_s), name="follow registry"),
+            asyncio.create_task(self._capacity.run(), name="share capacity"),
+            asyncio.create_task(self._report_fenced_peers(), name="report fenced peers"),
             *self._start_export_tasks(),
         )
         for task in background:
@@ -182,13 +187,24 @@ class Coordinator:
                 _log.warning(names.LEDGER_UNAVAILABLE, **{names.ERROR: str(error)})
             _log.info(names.NODE_STOPPED, **{names.NODE: self.node})
 
+    def _holds_lease(self) -> bool:
+        return self._engine.holds_lease
+
     def _start_export_tasks(self) -> list[asyncio.Task[None]]:
         if self._exports is None:
             return []
-        tasks = [asyncio.create_task(self._measure(self._exports), name="measure")]
-        if self._exports.traces is not None:
-            tasks.append(asyncio.create_task(self._exports.traces.replay(self._ledger, node=self.node), name="replay"))
-        return tasks
+        return [asyncio.create_task(self._measure(self._exports), name="measure")]
+
+    async def _report_fenced_peers(self) -> None:
+        """Log each node that this one fences, and export the spans that it may have lost."""
+        traces = None if self._exports is None else self._exports.traces
+        if traces is not None and not self._ledger.shared:
+            await traces.replay(self._ledger, node=self.node)
+        while True:
+            peer = await self._engine.membership.fenced_peers.get()
+            _log.warning(names.PEER_FENCED, **{names.NODE: peer})
+            if traces is not None:
+                await traces.replay(self._ledger, node=self.node, peer=peer)
 
     async def _serve_liveness_unless(self, opened: asyncio.Event) -> None:
         try:
@@ -197,11 +213,14 @@ class Coordinator:
             await self._server.attach(None)
 
     async def _measure(self, exports: Exports) -> None:
-        """Refresh the gauges that come from the ledger."""
-        exports.gauges.watch(last_pass=lambda: self._engine.last_pass_time, loads=self._participants.loads)
+        """Refresh the gauges that come from the ledger. Only one node reports them, so that sums are right."""
+        exports.gauges.watch(
+            clock=self._clock, last_pass=lambda: self._engine.last_pass_time, loads=self._participants.loads
+        )
         while True:
             with suppress(LedgerError):  # the sweeper reports outages
-                exports.gauges.measured(await self._ledger.measure(self._clock.now()))
+                is_reporter = self._engine.membership.is_oldest
+                exports.gauges.measured(await self._ledger.measure(self._clock.now()) if is_reporter else None)
             await asyncio.sleep(exports.config.interval_s)
 
     async def _watch_health(self) -> None:

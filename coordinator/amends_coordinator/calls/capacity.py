@@ -59,7 +59,10 @@ class Capacity:
 
     def has_room(self, instance: InstanceRow) -> bool:
         """Return whether the instance accepts another call. Capacity 0 means unlimited."""
-        return not instance.capacity or self._in_flight.get(_key(instance), 0) < instance.capacity
+        return not instance.capacity or self.in_flight(instance) < instance.capacity
+
+    def in_flight(self, instance: InstanceRow) -> int:
+        return self._in_flight.get(_key(instance), 0)
 
     def acquire(self, instance: InstanceRow) -> None:
         """Count a call until `release`. Unlimited instances are counted too, since they may declare a limit later."""

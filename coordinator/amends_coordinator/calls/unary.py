@@ -33,6 +33,7 @@ class UnaryParticipants:
         payload_limit_bytes: the maximum request or response size.
         connect_gate_s: how long a call waits for a ready channel before it counts as not sent.
         secrets: certificates and tokens for static participants.
+        capacity: limits concurrent calls. By default this node uses all of it.
         call_streams: whether calls to SDK participants may be batched on streams.
     """
 
@@ -45,6 +46,7 @@ class UnaryParticipants:
         payload_limit_bytes: int,
         connect_gate_s: float,
         secrets: Secrets | None = None,
+        capacity: Capacity | None = None,
         call_streams: bool = True,
     ) -> None:
         self._call_streams = call_streams
@@ -56,7 +58,7 @@ class UnaryParticipants:
             payload_limit_bytes=payload_limit_bytes, connect_gate_s=connect_gate_s, secrets=secrets or Secrets("")
         )
         self._round_robin: Counter[tuple[str, str]] = Counter()
-        self._capacity = Capacity()
+        self._capacity = capacity or Capacity()
 
     async def call(self, request: CallRequest) -> Answer:
         """See `ports.participants.Participants.call`."""
@@ -77,7 +79,9 @@ class UnaryParticipants:
             except _ServiceRemovedError:
                 return _not_served(service, request.participant)
             except WithdrawnError:
-                return _not_sent("the saga began to roll back while the call waited for a slot", reason=FULL)
+                return _not_sent(
+                    "the saga began to roll back, or the node to stop, while the call waited for a slot", reason=FULL
+                )
             if slot is None:
                 reached = self._channels.ready_now(instances) is not None
                 return _full(instances) if reached else self._not_reached(service, instances)

@@ -135,10 +135,11 @@ class Engine:
 
     async def stop(self, grace_s: float) -> None:
         """Refuse new sagas, give calls in flight `grace_s` seconds, then unload all sagas. Idempotent."""
-        self._starts.stop()
         self._sweeper.stop()
         self._watch_hub.stop()
-        await self._supervisor.stop(grace_s)
+        end_s = self._context.clock.elapsed_s() + grace_s
+        await self._starts.stop(grace_s if self._context.ledger.shared else 0)
+        await self._supervisor.stop(max(0.0, end_s - self._context.clock.elapsed_s()))
         if self._heartbeats is not None:
             self._heartbeats.cancel()
             await asyncio.gather(self._heartbeats, return_exceptions=True)

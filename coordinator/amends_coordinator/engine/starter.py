@@ -63,9 +63,11 @@ class Starter:
         self._inserting = 0  # these count against `max_running_sagas`
         self._stopping = False
 
-    def stop(self) -> None:
-        """Refuse new sagas and do not drive those being inserted. Idempotent."""
+    async def stop(self, grace_s: float) -> None:
+        """Refuse new sagas. Those inserted within `grace_s` still get a driver, which hands them over. Idempotent."""
         self._stopping = True
+        if self._tasks and grace_s:
+            await asyncio.wait(self._tasks.keys(), timeout=grace_s)
 
     async def start(self, request: StartRequest) -> ledgers.Started:
         """See `SagaRunner.start`."""
@@ -142,7 +144,7 @@ class Starter:
             started = await self._insert(
                 decision.saga, definition, owner=self._context.node, waits_for=reservation.waits_for(reservation.names)
             )
-            is_driven = started.started and not self._stopping  # otherwise the next node adopts it
+            is_driven = started.started and not self._supervisor.stopping  # otherwise the next node adopts it
         finally:
             if not is_driven:
                 reservation.release()

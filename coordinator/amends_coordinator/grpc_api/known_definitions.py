@@ -1,7 +1,7 @@
 """Caches saga definitions by name and version.
 
-A version is immutable, so it cannot go stale. The default version changes only on registration. One process holds the
-ledger, so every registration passes through this cache and invalidates it.
+A version is immutable, so it cannot go stale. The default version changes only on registration, which invalidates it.
+On a shared ledger another node may take the registration, so the default version is read every time.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ class KnownDefinitions:
         stored = await self._ledger.get_definition(name, DefinitionVersion(version) if version else None)
         if stored is None:
             raise DefinitionNotFoundError(name, version)
-        if version or generation == self._generation:  # A concurrent registration may have changed the default.
+        # A concurrent registration may have changed the default.
+        if version or (generation == self._generation and not self._ledger.shared):
             self._cache[name, version] = stored
         return stored
 

@@ -186,12 +186,17 @@ class Gauges:
         self._loads: Callable[[], Iterable[tuple[str, int, int]]] = lambda: ()
 
     def watch(
-        self, *, last_pass: Callable[[], Instant | None], loads: Callable[[], Iterable[tuple[str, int, int]]]
+        self,
+        *,
+        clock: Clock,
+        last_pass: Callable[[], Instant | None],
+        loads: Callable[[], Iterable[tuple[str, int, int]]],
     ) -> None:
         """Switch to a new incarnation. `loads` yields each participant with its calls in flight and queued."""
+        self._clock = clock
         self._measures, self._last_pass, self._loads = None, last_pass, loads
 
-    def measured(self, measures: Measures) -> None:
+    def measured(self, measures: Measures | None) -> None:
         self._measures = measures
 
     def running(self) -> Mapping[str, float]:

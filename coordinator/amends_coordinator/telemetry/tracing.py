@@ -80,17 +80,18 @@ class SagaTraces:
         if saga.state is SagaState.COMPENSATED and _runs_after_end(saga, intent.step):
             self._export(saga, _attempt_spans(saga, intent))
 
-    async def replay(self, ledger: Ledger, *, node: NodeId) -> None:
-        """Export the sagas whose spans may still have been queued when an earlier incarnation was killed."""
+    async def replay(self, ledger: Ledger, *, node: NodeId, peer: NodeId | None = None) -> None:
+        """Export the sagas whose spans may have been queued when `peer`, or an earlier incarnation, was killed."""
         with suppress(LedgerError):  # the sweeper reports outages
-            beats = [row.heartbeat_time or row.started_time for row in await ledger.list_nodes() if row.node_id != node]
+            dead = (row for row in await ledger.list_nodes() if row.node_id != node and peer in (None, row.node_id))
+            beats = [row.heartbeat_time or row.started_time for row in dead]
             if not beats:
                 return
             recent = SagaFilter(states=EXPORTED_STATES, updated=Span(earliest=Instant(max(beats) - REPLAY_WINDOW_US)))
             before = None
             for _ in range(REPLAY_PAGES):
                 page = await ledger.list_sagas(recent, limit=100, before=before)
-                for summary in page.sagas:
+                for summary in (each for each in page.sagas if peer in (None, each.owner)):
                     with suppress(UnreadableSagaError):
                         stored = await ledger.load(summary.saga.id)
                         if stored is not None and stored.purged is None:

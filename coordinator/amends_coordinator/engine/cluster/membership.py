@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import Instant, NodeId
     from amends_coordinator.engine.execution.driver import DriverContext
-    from amends_coordinator.ports.ledger.cluster import ClusterView, Member
+    from amends_coordinator.ports.ledger.cluster import ClusterView
 
 
 class Membership:
@@ -42,8 +42,8 @@ class Membership:
         self._silence_s: dict[tuple[NodeId, Instant | None], float] = {}
         self.is_oldest = True
         """Whether no older node is alive. The oldest reports the metrics that describe the whole ledger."""
-        self.on_fence: Callable[[Member], None] = lambda _: None
-        """Called for each node that this one has fenced."""
+        self.fenced_peers: asyncio.Queue[NodeId] = asyncio.Queue()
+        """The nodes that this one has fenced."""
 
     async def join(self) -> None:
         """Set the clock. This must precede the node's first decision."""
@@ -97,5 +97,5 @@ class Membership:
             if self._silence_s[beat] >= member.lease_s:
                 with suppress(LedgerUnavailableError):  # the suspect's row may be locked; the next round tries again
                     if await context.ledger.fence(member):
-                        self.on_fence(member)
+                        self.fenced_peers.put_nowait(member.node_id)
                     self._on_orphans()

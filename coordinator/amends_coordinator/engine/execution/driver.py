@@ -206,8 +206,14 @@ class Driver:
             await self._shut_down()
 
     def drain(self) -> None:
-        """Return from `run` as soon as no call is in flight, because the node is stopping."""
+        """Return from `run` as soon as no call is in flight, because the node is stopping.
+
+        In a cluster, unsent calls are left to the next owner. Cancelling them later would make their outcome unknown.
+        """
         self._draining = True
+        if self._context.ledger.shared:
+            for key in self._calls:
+                self._context.participants.withdraw(idempotency_key(self._saga.id, *key))
         if not self._deciding:
             self._exit_if_idle()
 
@@ -491,6 +497,10 @@ class Driver:
         )
 
     async def _send(self, request: CallRequest) -> Answer:
+        if self._draining and self._context.ledger.shared:
+            return Answer(
+                outcome=Outcome.NOT_SENT, message="this node is stopping; the saga's next owner makes the call"
+            )
         reservation = self._reservation
         names = reservation.names
         name = names[0] if len(names) == 1 else quota_name(request.participant, request.method)

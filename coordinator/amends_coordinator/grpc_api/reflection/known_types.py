@@ -57,7 +57,8 @@ class KnownTypes:
             return self._merged[1]
 
     async def read_definitions(self) -> None:
-        """Read the definitions registered since the last call, or raise `LedgerUnavailableError`."""
+        """Read what was registered since the last call, or raise `LedgerUnavailableError`."""
+        await self._registry.refresh()
         async with self._reading:
             # Mark each one as read only after it is cached, because the caller may be cancelled at any await.
             for stored in reversed(await self._unread()):
@@ -69,8 +70,9 @@ class KnownTypes:
         """Return unread definitions, newest first, up to the cache's capacity."""
         unread: list[StoredDefinition] = []
         before = None
-        # Usually nothing is new and definitions are large, so probe with a single row.
-        limit = 1 if self._read else PAGE_SIZE
+        # Usually nothing is new and definitions are large, so probe with a single row. That does not work with several
+        # nodes, whose registrations may commit out of order.
+        limit = 1 if self._read and not self._ledger.shared else PAGE_SIZE
         while len(unread) < self._capacity:
             page = await self._ledger.list_definitions(limit=limit, before=before)
             fresh = [stored for stored in page.definitions if (stored.name, stored.version) not in self._read]

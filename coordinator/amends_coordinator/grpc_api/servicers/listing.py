@@ -213,6 +213,7 @@ class ParticipantFilter:
 
     async def by(self, participant: str) -> ServedBy:
         """Return the filter for a participant, which need not be running."""
+        await self._registry.refresh()
         await self._refresh()
         services = {
             service

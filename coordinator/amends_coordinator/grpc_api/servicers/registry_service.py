@@ -73,6 +73,7 @@ class RegistryService:
         size = checks.page_size("page_size", request.page_size)
         after = checks.name_page_token("page_token", request.page_token)
         checks.raise_if_any()
+        await self._registry.refresh()
         rest = [each for each in self._registry.participants() if each.participant.name > after]
         page = fitting_page(map(participant_message, rest[:size]))
         token = encoded_token(page[-1].name) if len(rest) > len(page) else ""

@@ -84,6 +84,7 @@ class SagaService:
         if not request.HasField("definition"):
             checks.fault("definition", "is required")
         checks.raise_if_any()
+        await self._registry.refresh()
         # Resolving many files is slow, so it runs in a thread, one definition at a time.
         async with self._resolving:
             candidate = await asyncio.to_thread(

@@ -1,0 +1,140 @@
+"""Divides each participant instance's capacity among the nodes of a cluster.
+
+Every node publishes in its ledger row how many slots it holds and wants. All nodes compute the same fair shares from
+that. No lock is needed to keep the total within the capacity:
+
+* To grow, a node publishes its claim first and reads the other claims afterwards. It uses only what they leave free.
+  Of two nodes that grow at once, at least one sees the other.
+* To shrink, a node lowers its limit first, and publishes less only as its calls end.
+
+A fenced node's claims no longer count. Calls cause no ledger access of their own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from amends_coordinator.calls.capacity import Capacity
+from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
+from amends_coordinator.ports.ledger.cluster import SlotClaim
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from amends_coordinator.core.model.ids import NodeId
+    from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.ledger import InstanceRow
+    from amends_coordinator.ports.ledger.cluster import ClusterStore, Member
+
+REBALANCE_INTERVAL_S = 0.25
+ROTATION_US = 2_000_000
+"""Slots that cannot be divided evenly are reassigned this often, so that no node starves."""
+IDLE_S = 30.0
+"""A node gives up its share of an instance that it has not called for this long."""
+
+
+@dataclass(slots=True)
+class Share:
+    """This node's part of one instance. `peak` is the highest demand since the last rebalance."""
+
+    instance: InstanceRow
+    used_s: float
+    limit: int = 0
+    peak: int = 0
+
+
+class SharedCapacity(Capacity):
+    """Limits calls to this node's shares. Queued calls also stay queued unless `holds_lease` returns true (S7)."""
+
+    def __init__(self, ledger: ClusterStore, *, node: NodeId, clock: Clock, holds_lease: Callable[[], bool]) -> None:
+        super().__init__()
+        self._ledger = ledger
+        self._node = node
+        self._clock = clock
+        self._holds_lease = holds_lease
+        self._shares: dict[str, Share] = {}
+        self._published: dict[str, SlotClaim] | None = {}  # None after a write with an unknown outcome
+        self._peers: list[Member] = []
+        self._wake = asyncio.Event()
+
+    def has_room(self, instance: InstanceRow) -> bool:
+        if not instance.capacity:
+            return self._holds_lease()
+        key = f"{instance.participant} {instance.address}"
+        share = self._shares.get(key)
+        if share is None:
+            share = self._shares[key] = Share(instance, self._clock.elapsed_s())
+            self._wake.set()
+        in_flight = self.in_flight(instance)
+        share.instance, share.peak = instance, max(share.peak, in_flight + 1)
+        return in_flight < min(share.limit, instance.capacity) and self._holds_lease()
+
+    async def run(self) -> None:
+        """Rebalance until cancelled."""
+        while self._ledger.shared:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REBALANCE_INTERVAL_S):
+                    await self._wake.wait()
+            self._wake.clear()
+            if self._shares or self._published != {}:
+                with suppress(LedgerUnavailableError, NodeFencedError):  # the heartbeat loop handles both
+                    await self._rebalance()
+
+    async def _rebalance(self) -> None:
+        idle_s = self._clock.elapsed_s() - IDLE_S
+        self._shares = {
+            key: share
+            for key, share in self._shares.items()
+            if share.peak or share.used_s > idle_s or self.in_flight(share.instance)
+        }
+        targets: dict[str, int] = {}
+        claims: dict[str, SlotClaim] = {}
+        for key, share in self._shares.items():
+            targets[key], claims[key] = self._plan(key, share)
+        if claims != self._published:
+            self._published = None
+            await self._ledger.put_slots(claims)
+            self._published = claims
+        self._peers = [member for member in (await self._ledger.cluster()).members if member.node_id != self._node]
+        for key, target in targets.items():
+            share = self._shares[key]
+            share.limit = max(share.limit, min(target, self._unclaimed(key)))
+        for participant in list(self._queues):
+            self._serve(participant)
+
+    def _plan(self, key: str, share: Share) -> tuple[int, SlotClaim]:
+        """Shrink a share if it must, and return the limit to aim for and the claim to publish."""
+        capacity, in_flight = share.instance.capacity, self.in_flight(share.instance)
+        queue = self._queues.get(share.instance.participant)
+        queued = 0 if queue is None else len(queue.urgent) + len(queue.others)
+        wanted = min(capacity, max(share.peak, in_flight + queued))
+        if share.peak:
+            share.used_s, share.peak = self._clock.elapsed_s(), 0
+        demand = {peer.node_id: peer.slots[key].wanted for peer in self._peers if key in peer.slots}
+        fair = divide(capacity, demand | {self._node: wanted}, seed=f"{key} {self._clock.now() // ROTATION_US}")
+        target = min(fair[self._node], max(share.limit, self._unclaimed(key)))
+        share.limit = min(share.limit, target)
+        return target, SlotClaim(held=max(target, in_flight), wanted=wanted)
+
+    def _unclaimed(self, key: str) -> int:
+        held = sum(peer.slots[key].held for peer in self._peers if key in peer.slots)
+        return self._shares[key].instance.capacity - held
+
+
+def divide(capacity: int, demand: Mapping[NodeId, int], *, seed: str) -> dict[NodeId, int]:
+    """Return max-min fair shares. Spare slots are spread evenly, and `seed` decides who gets the remainders."""
+    order = sorted(demand)
+    random.Random(seed).shuffle(order)
+    shares = dict.fromkeys(order, 0)
+    while capacity:
+        short = [node for node in order if shares[node] < demand[node]]
+        portion = max(1, capacity // len(short or order))
+        for node in short or order:
+            given = min(portion, capacity, demand[node] - shares[node] if short else capacity)
+            shares[node] += given
+            capacity -= given
+    return shares
