@@ -545,6 +545,7 @@ class Intent(_message.Message):
     RESOLUTION_FIELD_NUMBER: _builtins.int
     RESOLVED_BY_FIELD_NUMBER: _builtins.int
     PARTICIPANT_FIELD_NUMBER: _builtins.int
+    TEMPLATE_VERSION_FIELD_NUMBER: _builtins.int
     step: _builtins.str
     """Name of the step."""
     direction: Global___Direction.ValueType
@@ -568,6 +569,10 @@ class Intent(_message.Message):
     participant: _builtins.str
     """The participant for the latest attempt: the one that the definition or input names, or else the one that serves the
     method's service. Empty if none is named and zero or several participants serve it.
+    """
+    template_version: _builtins.str
+    """Client-driven sagas only: `GetSagaDefinition` with the name "client::step" and this version returns the step's
+    options and descriptors.
     """
     @_builtins.property
     def request(self) -> _any_pb2.Any:
@@ -618,10 +623,11 @@ class Intent(_message.Message):
         resolution: Global___Resolution.ValueType = ...,
         resolved_by: _builtins.str = ...,
         participant: _builtins.str = ...,
+        template_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "next_attempt_time", b"next_attempt_time", "request", b"request", "response", b"response", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_count", b"attempt_count", "attempts", b"attempts", "attempts_left_out", b"attempts_left_out", "create_time", b"create_time", "direction", b"direction", "idempotency_key", b"idempotency_key", "idempotency_key_uuid", b"idempotency_key_uuid", "last_error", b"last_error", "method", b"method", "next_attempt_time", b"next_attempt_time", "participant", b"participant", "request", b"request", "resolution", b"resolution", "resolved_by", b"resolved_by", "response", b"response", "state", b"state", "step", b"step", "update_time", b"update_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_count", b"attempt_count", "attempts", b"attempts", "attempts_left_out", b"attempts_left_out", "create_time", b"create_time", "direction", b"direction", "idempotency_key", b"idempotency_key", "idempotency_key_uuid", b"idempotency_key_uuid", "last_error", b"last_error", "method", b"method", "next_attempt_time", b"next_attempt_time", "participant", b"participant", "request", b"request", "resolution", b"resolution", "resolved_by", b"resolved_by", "response", b"response", "state", b"state", "step", b"step", "template_version", b"template_version", "update_time", b"update_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

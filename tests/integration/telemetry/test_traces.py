@@ -12,6 +12,7 @@ from amends import Committed, Compensated, Retry
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.integration.telemetry.scenario import SOON
+from tests.support.api.client_driven import RawClient
 from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, steps
@@ -174,3 +175,21 @@ async def test_repairs_and_restarts_never_change_an_exported_span(sink, tmp_path
     assert {span.parent_id for span in spans if span is not root} == {root.span_id}
     undos = [span.events for span in spans if span.attributes.get("amends.direction") == "compensation"]
     assert undos == [("amends.error",), ("amends.error",), ()]
+
+
+async def test_client_driven_saga_is_traced_and_counted(sink, tmp_path):
+    async with embedded_coordinator(tmp_path, **settings(sink)) as coordinator, raw_steps({}) as participant:
+        await coordinator.announce("steps", participant.address)
+        client = await RawClient(coordinator.channel).open(name="trip")
+        await client.execute("a")
+        await client.announce("hotel")
+        await client.report("hotel", "booking")
+        await client.commit()
+        spans = await sink.trace("s", span_count=3)
+        await sink.until(
+            lambda _: sink.value("amends.saga.ended", definition="client:trip", outcome="committed") == 1,
+            "the saga is counted",
+        )
+    assert sink.value("amends.saga.started", definition="client:trip") == 1
+    assert {span.name for span in spans} == {"saga client:trip", "scenario.v1.StepService/Do", "client effect"}
+    assert attempts_of(spans) == ["a/action#1 succeeded", "hotel/action#1 succeeded"]
