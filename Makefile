@@ -37,6 +37,10 @@ help: ## Show this help
 demo: $(VENV)/.demo-ready ## Run four orders through the example shop and audit the results
 	@$(RUN)/python -m shop.demo $(ARGS)
 
+.PHONY: agent-demo
+agent-demo: $(VENV)/.ready ## Run four orders through an ADK agent pipeline and audit the results
+	@$(RUN)/python -m storefront.demo
+
 .PHONY: test
 test: $(VENV)/.ready ## Run all but the slow tests; ARGS="-m timeline", "-k name" or a path selects from all tests
 	@$(PYTEST) --skip-slow $(ARGS)

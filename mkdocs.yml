@@ -55,6 +55,7 @@ nav:
       - guides/defining-sagas.md
       - guides/running-sagas.md
       - guides/function-steps.md
+      - guides/agents.md
       - guides/participants.md
       - guides/remote-participants.md
       - guides/static-participants.md

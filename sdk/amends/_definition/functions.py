@@ -200,7 +200,7 @@ class FunctionStep(Generic[Req, Res]):
         self.lookup_function = function
         return function
 
-    @cached_property
+    @property
     def method(self) -> Method[..., Req, Res]:
         """The step's action as a protobuf method."""
         service, descriptor = self.service.name, self.service.descriptor.methods_by_name[self.rpc]

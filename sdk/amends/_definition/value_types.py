@@ -83,11 +83,13 @@ def value_type(hint: Any) -> ValueType | None:
         return _choice(str, {each: each for each in get_args(hint)})
     if not isinstance(hint, type):
         return None
+    if hint in _BUILTIN:
+        return _BUILTIN[hint]
     if issubclass(hint, Enum) and not issubclass(hint, Flag):
         return _choice(hint, {each.value if isinstance(each.value, str) else each.name: each for each in hint})
     if issubclass(hint, Message) and hint is not Message:
         return ValueType(hint.DESCRIPTOR.full_name, (hint,), Field.TYPE_MESSAGE, message=hint)
-    return _BUILTIN.get(hint)
+    return None
 
 
 def _choice(accepted: type, members: Mapping[str, object]) -> ValueType:

@@ -14,7 +14,7 @@ import pytest
 
 HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[2]
-GOOD, BAD = HERE / "good.py", HERE / "bad.py"
+GOOD, BAD = HERE / "good.py", (HERE / "bad.py", HERE / "functions.py")
 MARK = re.compile(r"# (M\d+) ")
 MYPY_ERROR = re.compile(r"^(.+?):(\d+): error: (.*)$", re.MULTILINE)
 FIRST_RUN_TIMEOUT_S = 300
@@ -25,7 +25,7 @@ Found = dict[str, set[int]]
 
 @pytest.fixture(scope="module", params=["mypy", "pyright"])
 def found(request: pytest.FixtureRequest) -> Found:
-    """One checker's errors in both files."""
+    """One checker's errors in all files."""
     return mypy() if request.param == "mypy" else pyright()
 
 
@@ -36,18 +36,19 @@ def test_the_good_file_is_accepted(found: Found) -> None:
 
 
 @pytest.mark.timeout(FIRST_RUN_TIMEOUT_S)
-def test_every_planted_mistake_is_rejected_and_nothing_else(found: Found) -> None:
-    marks = {number: line for number, line in enumerate(BAD.read_text("utf-8").splitlines(), 1) if MARK.search(line)}
-    assert len(marks) >= 20
-    missed = [marks[number] for number in sorted(marks.keys() - found[BAD.name])]
-    too_much = sorted(found[BAD.name] - marks.keys())
+@pytest.mark.parametrize("bad", BAD, ids=lambda path: path.name)
+def test_every_planted_mistake_is_rejected_and_nothing_else(found: Found, bad: Path) -> None:
+    marks = {number: line for number, line in enumerate(bad.read_text("utf-8").splitlines(), 1) if MARK.search(line)}
+    assert len(marks) >= 10
+    missed = [marks[number] for number in sorted(marks.keys() - found[bad.name])]
+    too_much = sorted(found[bad.name] - marks.keys())
     assert (missed, too_much) == ([], [])
 
 
 def mypy() -> Found:
     """Run mypy with the project's strict settings."""
     cache = CHECKOUT / ".mypy_cache" / "typing"
-    ran = run([sys.executable, "-m", "mypy", f"--cache-dir={cache}", "--no-error-summary", str(GOOD), str(BAD)])
+    ran = run([sys.executable, "-m", "mypy", f"--cache-dir={cache}", "--no-error-summary", str(GOOD), *map(str, BAD)])
     assert ran.stderr == ""
     lines: Found = {}
     for path, number, _ in MYPY_ERROR.findall(ran.stdout):
@@ -59,7 +60,7 @@ def pyright() -> Found:
     """Run pyright with the settings in this folder, because the project's settings exclude these files."""
     ran = run([sys.executable, "-m", "pyright", "--project", str(HERE), "--outputjson"])
     report: dict[str, Any] = json.loads(ran.stdout)  # pyright's own report, of which two fields are read
-    assert report["summary"]["filesAnalyzed"] == 2
+    assert report["summary"]["filesAnalyzed"] == 1 + len(BAD)
     lines: Found = {}
     for fault in report["generalDiagnostics"]:
         if fault["severity"] == "error":

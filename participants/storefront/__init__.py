@@ -1,0 +1,1 @@
+"""Client-driven examples over function steps: a cart checkout and an agent order pipeline."""

@@ -1,0 +1,1 @@
+"""The storefront examples and `amends.adk`."""

@@ -1,0 +1,71 @@
+"""Function steps. Both checkers must infer these types and reject exactly the marked lines. This file never runs."""
+
+from dataclasses import dataclass
+from typing import assert_type
+
+from amends import FunctionStep, Saga, SagaClient, Service
+from typed.v1.typed_pb2 import BookRequest
+
+
+@dataclass
+class Stay:
+    city: str
+    nights: int = 1
+
+
+@dataclass
+class Booking:
+    number: int
+
+
+hotels = Service("travel.Hotels")
+
+
+@hotels.step
+async def book(request: Stay) -> Booking:
+    raise NotImplementedError
+
+
+@book.compensate
+async def cancel(request: Stay, booking: Booking | None) -> None: ...
+@book.lookup
+def find(request: Stay) -> Booking | None:
+    raise NotImplementedError
+
+
+@hotels.step
+def fly(request: BookRequest) -> None: ...
+@fly.compensate
+def ground(request: BookRequest, response: None) -> None: ...
+async def ignores_unknown(request: Stay, booking: Booking) -> None: ...
+async def finds_stay(request: Stay) -> Stay:
+    raise NotImplementedError
+
+
+assert_type(book, FunctionStep[Stay, Booking])
+assert_type(fly, FunctionStep[BookRequest, None])
+trip = Saga("trip", input=Stay, output=Booking)
+room = trip.step("room", book(Stay(city=trip.input.city)))
+trip.step("flight", fly.bind(BookRequest)(seats=room.response.number))
+trip.output(Booking)(number=room.response.number)
+
+book.compensate(ignores_unknown)  # M1 the response may be None
+book.compensate(ground)  # M2 another step's compensation
+book.lookup(finds_stay)  # M3 another response type
+hotels.step(ignores_unknown)  # M4 two parameters
+book(room.response)  # M5 another request type
+book(Stay(city=room.response.number))  # M6 an int for a str
+book(Stay(city=trip.input.town))  # M7 no such field
+book.bind(Booking)  # M8 another request class
+fly.bind(BookRequest)(seats=trip.input.city)  # M9 a str for an int
+trip.step("uncalled", book)  # M10 no request
+trip.output(Booking)()  # M11 a required field is missing
+
+
+async def run(client: SagaClient) -> None:
+    assert_type(await (await client.start(trip, Stay("Oslo"))).result(), Booking)
+    await client.start(trip, Booking(1))  # M12 another input
+    await book(Stay("Oslo"))  # M13 a call only describes a step
+    async with client.open() as saga:
+        assert_type(await saga.call("room", book, Stay("Oslo")), Booking)
+        await saga.call("wrong", book, Booking(1))  # M14 another request type
