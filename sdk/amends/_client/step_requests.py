@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast, ov
 from google.protobuf.empty_pb2 import Empty
 
 from amends._client.arguments import build_request, pack
+from amends._definition.descriptors import step_options
 from amends._definition.methods import Call, Method, MethodLike, check_call
 from amends._definition.options import Codes, Guarantee, OnUnknown, Retry, check_duration
 from amends._definition.payloads import message_class, to_message
@@ -107,6 +108,11 @@ class StepRequests:
             step.compensated_by(_as_call(undo, name), **undo_options)
         elif undo_options:
             raise DefinitionError(f"step {name!r}: by_key, undo_timeout and undo_retry need undo=")
+        elif not options.get("read_only") and not step_options(action.descriptor).compensation:
+            raise DefinitionError(
+                f"step {name!r} can't be undone: pass undo= or read_only=True, declare a compensation for "
+                f"{action.full_name}, or run the step in commit()"
+            )
         if lookup is not None:
             step.looked_up_by(_as_call(lookup, name))
         definition = self.build(fragment)

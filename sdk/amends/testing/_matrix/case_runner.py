@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 
     from amends._client.client import SagaClient
+    from amends._client.handle import SagaHandle
     from amends.testing._matrix.cases import FaultCase
     from amends.testing._matrix.faults import Controls, Injector, Send
     from amends.testing._matrix.world import End, MatrixSpec, World
@@ -110,7 +111,7 @@ class CaseRunner:
         self._matrix, self._case, self._seed, self._timing = matrix, case, seed, timing or Timing()
         self.script = Script(case.troubles(), self)
         self._active_environment: Environment | None = None
-        self._begin_s = 0.0
+        self._begin_s, self._saga_id = 0.0, SAGA_ID
         self._delayed: list[Send] = []
         self._killed: list[asyncio.Future[None]] = []
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -163,8 +164,7 @@ class CaseRunner:
         """Run and check the case. The environment must have `script` installed."""
         self._active_environment, self._begin_s = environment, asyncio.get_running_loop().time()
         try:
-            matrix = self._matrix
-            handle = await environment.client.start(matrix.saga, matrix.input, saga_id=SAGA_ID)
+            handle = await self._start(world)
             saga = await self._until_ended()
             for fault in environment.coordinator_faults():
                 self.add_finding(f"the coordinator itself failed: {fault}")
@@ -191,10 +191,17 @@ class CaseRunner:
             met=self.script.triggered,
         )
 
+    async def _start(self, world: World) -> SagaHandle[Any]:
+        return await self._environment.client.start(self._matrix.saga, self._matrix.input, saga_id=self._saga_id)
+
+    def _unchecked_steps(self) -> frozenset[str]:
+        """The steps whose outcome the observed calls do not decide."""
+        return frozenset()
+
     async def _until_ended(self) -> saga_pb2.Saga | None:
         """Return the saga once it has ended with no open dead letter, or None if it never does."""
         while True:
-            saga = await self._environment.settled(SAGA_ID)
+            saga = await self._environment.settled(self._saga_id)
             letters = tuple(_open(saga))
             if saga.state in ENDED and not letters:
                 return saga
@@ -251,7 +258,7 @@ class CaseRunner:
             await self._environment.restart()  # exposes participants that keep idempotency keys only in memory
         await self.arrive()
         await asyncio.sleep(self._timing.rest_s)
-        now = await self._environment.client.get(SAGA_ID)
+        now = await self._environment.client.get(self._saga_id)
         for letter in _open(now):
             self.add_finding(f"a dead letter was opened after the end: {letter_text(letter)}")
         if (now.state, now.output, now.failure) != (ended.state, ended.output, ended.failure):
@@ -276,7 +283,13 @@ class CaseRunner:
         if self._operator_rounds and Trait.PARKED in self._matrix.forbid:
             self.add_finding("the saga needed an operator, which this matrix forbids")
         for violation in violations(
-            History(saga=self._matrix.saga, calls=self.script.calls, state=state, abort_accepted=self._abort_accepted)
+            History(
+                saga=self._matrix.saga,
+                calls=self.script.calls,
+                state=state,
+                abort_accepted=self._abort_accepted,
+                settled_by_hand=self._unchecked_steps(),
+            )
         ):
             self.add_finding(violation)
 
@@ -295,7 +308,7 @@ class CaseRunner:
         return self._active_environment
 
     async def _abort(self) -> None:
-        request = saga_service_pb2.AbortSagaRequest(saga_id=SAGA_ID, reason="the fault matrix aborts")
+        request = saga_service_pb2.AbortSagaRequest(saga_id=self._saga_id, reason="the fault matrix aborts")
         try:
             await SagaServiceStub(self._environment.channel).AbortSaga(request)
         except grpc.aio.AioRpcError as refusal:

@@ -61,10 +61,10 @@ class FaultCase:
 
 def cases_of(saga: AnySaga) -> tuple[FaultCase, ...]:
     """Return a saga's cases in step order. The first is a baseline without a fault."""
-    return tuple(_Cases(saga).all())
+    return tuple(Cases(saga).all())
 
 
-class _Cases:
+class Cases:
     def __init__(self, saga: AnySaga) -> None:
         self._saga = saga
         self._short_timeout = saga.timeout is not None and saga.timeout.total_seconds() < SHORT_TIMEOUT_S

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeGuard, TypeVar
 
 from amends._definition.saga import Saga
 from amends.testing._matrix.case_runner import CaseRunner
 from amends.testing._matrix.cases import FaultCase, cases_of
+from amends.testing._matrix.client_driven import Program, ProgramCases, ProgramRunner, Recording
 from amends.testing._matrix.report import FaultMatrixFailure, Result
-from amends.testing._matrix.world import MatrixSpec, Trait, WorldMaker
+from amends.testing._matrix.world import MatrixSpec, Trait, World, WorldMaker
 from amends.testing._runtime.journal import CoordinatorFailed
 from amends.testing._runtime.rehearsal import Rehearsal, StandsStillError
 from amends.testing._runtime.virtual_time import StuckError, run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Sequence
+    from contextlib import AbstractAsyncContextManager
 
     import grpc.aio
 
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
 
 In = TypeVar("In")
 Out = TypeVar("Out")
+W = TypeVar("W", bound=World)
 
 
 class FaultMatrix(Generic[In, Out]):
@@ -55,6 +59,26 @@ class FaultMatrix(Generic[In, Out]):
     ) -> None:
         self.saga, self.input, self.world, self.forbid = saga, input, world, frozenset(forbid)
 
+    @staticmethod
+    def client_driven(
+        program: Callable[[SagaClient, W], Awaitable[object]],
+        *,
+        world: Callable[[], AbstractAsyncContextManager[W]],
+        name: str = "saga",
+        forbid: Collection[Trait] = (),
+    ) -> FaultMatrix[Any, None]:
+        """Create the matrix of a client-driven saga. Its cases also kill the client around each of its requests.
+
+        Listing the cases runs the program once, to find its steps.
+
+        Args:
+            program: Receives a client and the world. It must open one saga, which commits when no fault is injected.
+            world: As for the constructor.
+            name: The prefix of the case names.
+            forbid: As for the constructor.
+        """
+        return _ProgramMatrix(program, name, world, forbid)
+
     def __repr__(self) -> str:
         return f"<fault matrix of {self.saga.name!r}>"
 
@@ -81,11 +105,30 @@ class FaultMatrix(Generic[In, Out]):
 
         This method creates an event loop, so call it from synchronous code.
         """
-        return run_case(
-            MatrixSpec(self.saga, self.input, self.world, self.forbid),
-            self.case(case) if isinstance(case, str) else case,
-            seed=seed,
-        )
+        return run_case(self._runner(self.case(case) if isinstance(case, str) else case, seed), self.world, seed=seed)
+
+    def _runner(self, case: FaultCase, seed: int) -> CaseRunner:
+        return CaseRunner(MatrixSpec(self.saga, self.input, self.world, self.forbid), case, seed=seed)
+
+
+class _ProgramMatrix(FaultMatrix[Any, None]):
+    def __init__(self, program: Program, name: str, world: WorldMaker, forbid: Collection[Trait]) -> None:
+        super().__init__(Recording(name), input=None, world=world, forbid=forbid)
+        self._program = program
+
+    def cases(self) -> tuple[FaultCase, ...]:
+        return self._cases
+
+    @cached_property
+    def _cases(self) -> tuple[FaultCase, ...]:
+        baseline = cases_of(self.saga)[0]
+        runner = self._runner(baseline, 0)
+        if not run_case(runner, self.world, seed=0).consistent:
+            return (baseline,)  # running this case reports the failure
+        return tuple(ProgramCases(runner.recording).all())
+
+    def _runner(self, case: FaultCase, seed: int) -> ProgramRunner:
+        return ProgramRunner(MatrixSpec(self.saga, None, self.world, self.forbid), self._program, case, seed=seed)
 
 
 AnyMatrix: TypeAlias = FaultMatrix[Any, Any]
@@ -174,13 +217,12 @@ class _VirtualEnvironment:
         return [entry.what.error for entry in self._rehearsal.journal if isinstance(entry.what, CoordinatorFailed)]
 
 
-def run_case(matrix: MatrixSpec, case: FaultCase, *, seed: int) -> Result:
+def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result:
     """Run a case on a new event loop. The same seed gives the same run."""
-    runner = CaseRunner(matrix, case, seed=seed)
 
     async def main() -> None:
         async with (
-            matrix.world() as world,
+            make_world() as world,
             Rehearsal(world.participants(), restarted=world.participants, fault=runner.script) as rehearsal,
         ):
             await runner.run(_VirtualEnvironment(rehearsal), world)
