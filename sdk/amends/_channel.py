@@ -7,12 +7,14 @@ import random
 import re
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import grpc
 
+from amends._credentials import CredentialChannel, Credentials
 from amends.errors import InvalidAddressError
 
+AnyCredentials: TypeAlias = Credentials | grpc.ChannelCredentials | None
 ChannelOptions: TypeAlias = Iterable[tuple[str, Any]]
 
 CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
@@ -63,9 +65,7 @@ def _is_address(address: str) -> bool:
     return address.startswith(_GRPC_SCHEMES) or bool(match and 0 < int(match["port"]) < 65_536)
 
 
-def open_channel(
-    target: str, credentials: grpc.ChannelCredentials | None = None, options: ChannelOptions = ()
-) -> grpc.aio.Channel:
+def open_channel(target: str, credentials: AnyCredentials = None, options: ChannelOptions = ()) -> grpc.aio.Channel:
     """Open a channel on the running event loop. A loopback target bypasses `http_proxy` and related variables.
 
     Args:
@@ -75,6 +75,9 @@ def open_channel(
     """
     proxy = [("grpc.enable_http_proxy", 0)] if is_local(target) else []
     merged = list(dict([*CHANNEL_OPTIONS, *proxy, *options]).items())  # gRPC itself would keep the first duplicate
+    if isinstance(credentials, Credentials):
+        channel = CredentialChannel(credentials, lambda tls: open_channel(target, tls, merged), local=is_local(target))
+        return cast("grpc.aio.Channel", channel)
     if credentials is None:
         return grpc.aio.insecure_channel(target, options=merged)
     return grpc.aio.secure_channel(target, credentials, options=merged)

@@ -46,6 +46,10 @@ class InvalidAddressError(AmendsError, ValueError):
     """The coordinator address is malformed. Use "host:port"."""
 
 
+class CredentialsError(AmendsError, ValueError):
+    """A token, certificate or key is missing or malformed. Correct the named file or argument."""
+
+
 class ClientClosedError(AmendsError):
     """The client is not open. Use it inside `async with SagaClient(...) as client:`."""
 
@@ -141,6 +145,18 @@ class CoordinatorUnavailableError(CoordinatorError):
 
     After `start` or `run`, the saga may have started. Retry with the id in the message.
     """
+
+
+class OverloadedError(CoordinatorUnavailableError):
+    """The caller stayed over one of its limits for `unavailable_timeout`. Slow down, or raise the limit."""
+
+
+class UnauthenticatedError(CoordinatorError):
+    """The credentials are missing, invalid or expired. Pass valid `Credentials`."""
+
+
+class PermissionDeniedError(CoordinatorError):
+    """The caller lacks a role or grant. Add it to the coordinator's auth file."""
 
 
 class NotACoordinatorError(CoordinatorError):

@@ -16,7 +16,7 @@ from uuid import UUID, uuid4
 
 import grpc
 
-from amends._channel import check_target
+from amends._channel import AnyCredentials, check_target
 from amends._client.arguments import build_request, invalid_argument, pack, saga_id_text, saga_states, trace_headers
 from amends._client.handle import (
     OUTCOMES,
@@ -31,6 +31,7 @@ from amends._client.open_saga import OpenSaga
 from amends._client.session import Session
 from amends._client.step_requests import StepRequests
 from amends._client.transport import Timeouts, Transport
+from amends._credentials import Credentials
 from amends._definition.options import check_duration, check_identifier, check_instant, check_type
 from amends._definition.payloads import message_class, to_message
 from amends._definition.saga import CompensationFailurePolicy, Saga
@@ -74,7 +75,7 @@ class SagaClient:
     Args:
         target: The coordinator's address: "host:port", "[::1]:port", or a gRPC target such as "unix:/path". With
             a comma-separated list, or a DNS name with several addresses, the client fails over between nodes.
-        credentials: For example `grpc.ssl_channel_credentials()`. None means plaintext.
+        credentials: `Credentials`, or gRPC channel credentials. None means plaintext and anonymous.
         options: gRPC channel options that override the defaults.
         call_timeout: The deadline of one attempt of a call.
         unavailable_timeout: How long to retry while the coordinator is unavailable. The default is 10 s for a call
@@ -88,7 +89,7 @@ class SagaClient:
         self,
         target: str,
         *,
-        credentials: grpc.ChannelCredentials | None = None,
+        credentials: AnyCredentials = None,
         options: Sequence[tuple[str, Any]] = (),
         call_timeout: timedelta = timedelta(seconds=10),
         unavailable_timeout: timedelta | None = None,
@@ -97,7 +98,7 @@ class SagaClient:
         _check_type("call_timeout", call_timeout, timedelta)
         check_duration("call_timeout", call_timeout)
         check_duration("unavailable_timeout", unavailable_timeout)
-        if credentials is not None:
+        if not isinstance(credentials, Credentials | None):
             _check_type("credentials", credentials, grpc.ChannelCredentials)
         self.target = target
         self._credentials, self._options = credentials, dict(options).items()

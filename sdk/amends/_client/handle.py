@@ -102,7 +102,10 @@ class SagaHandle(Generic[Out]):
         return await abort_saga(self._connection(), self.saga_id, reason)
 
     def end(self, saga: saga_pb2.Saga) -> Committed[Out] | Compensated | CompensationFailed:
-        """Convert a finished saga from `get` or `watch` to the typed outcome that `wait` returns."""
+        """Convert a finished saga from `get` or `watch` to the typed outcome that `wait` returns.
+
+        With authentication on, those two mask `debug_redact` fields. Use `wait` to get the whole output.
+        """
         if saga.state == saga_pb2.Saga.STATE_COMMITTED:
             return Committed(saga.saga_id, cast("Out", self._output(saga)), purged=saga.purged)
         return rollback_of(saga)
@@ -217,14 +220,18 @@ async def watch_saga(transport: Transport, saga_id: str) -> AsyncGenerator[saga_
     request, doing = WatchSagaRequest(saga_id=saga_id), f"watching saga {saga_id!r}"
     outage, write_count, limit_s = None, None, transport.timeouts.unavailable_s
     while True:
+        accepted = False
         try:
             async with aclosing(transport.stream(transport.sagas.WatchSaga, request, doing=doing)) as responses:
                 async for response in responses:
-                    outage, limit_s = None, transport.timeouts.watch_unavailable_s
+                    outage, limit_s, accepted = None, transport.timeouts.watch_unavailable_s, True
                     if response.saga.write_count != write_count:
                         write_count = response.saga.write_count
                         yield response.saga
             return
+        except errors.UnauthenticatedError:
+            if not accepted:  # otherwise the token expired meanwhile, and the next stream sends the current one
+                raise
         except errors.CoordinatorUnavailableError as error:
             outage = outage or Outage(transport.notices, transport.spare_count)
             if not await outage.back_off(error, limit_s=limit_s):

@@ -18,7 +18,7 @@ from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]  # no p
 from grpc import StatusCode
 
 from amends import errors
-from amends._channel import Backoff, ChannelOptions, open_channel
+from amends._channel import AnyCredentials, Backoff, ChannelOptions, open_channel
 from amends._client.notices import Notices
 from amends._client.starts import DETAILS, StartBatcher, allows_batching
 from amends._failover import FailoverChannel
@@ -83,7 +83,7 @@ class Transport:
         target: str,
         timeouts: Timeouts,
         *,
-        credentials: grpc.ChannelCredentials | None = None,
+        credentials: AnyCredentials = None,
         options: ChannelOptions = (),
         channel: grpc.aio.Channel | None = None,
     ) -> None:
@@ -187,7 +187,7 @@ class Transport:
                 return await self._attempt(unary if outage else batched, doing)
             except CoordinatorUnavailableError as error:
                 outage = outage or Outage(self.notices, self.spare_count)
-                maybe_started |= error.reason != "NO_COORDINATOR"
+                maybe_started |= error.reason not in {"NO_COORDINATOR", "OVERLOADED", "JWKS_UNAVAILABLE"}
                 limit_s = math.inf if waits and maybe_started else self._retry_limit_s(error)
                 if not await outage.back_off(error, limit_s=limit_s, deadline_s=deadline_s):
                     raise
@@ -267,6 +267,10 @@ _ERROR_TYPES: dict[str, type[CoordinatorError]] = {
     "STEPS_OPEN": errors.StepsOpenError,
     "TOO_MANY_STEPS": errors.TooManyStepsError,
     "LEDGER_UNAVAILABLE": CoordinatorUnavailableError,
+    "UNAUTHENTICATED": errors.UnauthenticatedError,
+    "PERMISSION_DENIED": errors.PermissionDeniedError,
+    "OVERLOADED": errors.OverloadedError,
+    "JWKS_UNAVAILABLE": CoordinatorUnavailableError,
     "STOPPING": CoordinatorUnavailableError,
     "NO_COORDINATOR": CoordinatorUnavailableError,
     "NO_ANSWER": CoordinatorUnavailableError,
@@ -274,6 +278,7 @@ _ERROR_TYPES: dict[str, type[CoordinatorError]] = {
     "NOT_YET": errors.NotYetError,
 }
 _ADVICE = {
+    "UNAUTHENTICATED": "Pass a valid token or certificate as credentials=Credentials(...).",
     "INVALID_REQUEST": "Correct the named fields.",
     "INVALID_PAYLOAD": "Send a message of the type that the definition names.",
     "INVALID_DEFINITION": "Correct the saga at the named paths and start it again.",
@@ -285,6 +290,7 @@ _ADVICE = {
 
 # gRPC reveals the origin of a status only in its message.
 _NOT_CONNECTED = re.compile(r"failed to connect to all addresses|DNS resolution failed|errors resolving")
+_HANDSHAKE_FAILED = re.compile(r"ssl|tls|peer name|verification|socket closed", re.IGNORECASE)
 _HTTP_STATUS = re.compile(r"http2 header with status: (\d+)")
 _PERMANENT_HTTP_STATUSES = ("400", "401", "403", "413", "431")
 """Every other status is retried. That includes 404, which nginx sends on a timeout if its error page is missing."""
@@ -311,6 +317,8 @@ def _classify(code: StatusCode, text: str, target: str) -> tuple[str, str]:
     """Return a reason and a message for a status from gRPC or a proxy. The coordinator's own errors have a reason."""
     http = _HTTP_STATUS.search(text)
     if code is StatusCode.UNAVAILABLE and _NOT_CONNECTED.search(text):
+        if _HANDSHAKE_FAILED.search(text):
+            return "NO_COORDINATOR", f"no coordinator answers at {target}; check the address and both sides' TLS files"
         return "NO_COORDINATOR", f"no coordinator answers at {target}; start one with `amends dev` or check the address"
     if code is StatusCode.DEADLINE_EXCEEDED:
         return "NO_ANSWER", f"the coordinator at {target} did not answer in time"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from amends.participant._dispatch.aio_server import StepInterceptor
 from amends.participant._dispatch.functions import service_handler
 from amends.participant._dispatch.sync_server import SyncStepInterceptor
+from amends.participant.callers import RequireCaller, SyncRequireCaller
 from amends.participant.context import ActionTarget, Direction, StepContext, StepKind, current_step, step_context
 from amends.participant.errors import (
     REFUSAL_CODES,
@@ -33,10 +34,12 @@ __all__ = [
     "NotStartedError",
     "ParticipantServer",
     "Rejected",
+    "RequireCaller",
     "StepContext",
     "StepInterceptor",
     "StepKind",
     "SyncAnnouncer",
+    "SyncRequireCaller",
     "SyncStepInterceptor",
     "TryLater",
     "current_step",

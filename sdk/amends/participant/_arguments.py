@@ -12,7 +12,10 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TypeVar, cast
 
+import grpc
+
 from amends._channel import check_target
+from amends._credentials import Credentials
 from amends.errors import InvalidAddressError
 from amends.participant.errors import InvalidParticipantError
 
@@ -40,6 +43,12 @@ def check_name_and_coordinator(name: object, coordinator: str) -> None:
         check_target(coordinator)
     except InvalidAddressError as error:
         raise InvalidParticipantError(str(error)) from error
+
+
+def check_credentials(credentials: object) -> None:
+    """Require credentials that `open_channel` accepts."""
+    if not isinstance(credentials, grpc.ChannelCredentials | None):
+        check_type("credentials", credentials, Credentials)
 
 
 def check_address(address: object) -> None:

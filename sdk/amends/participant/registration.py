@@ -21,8 +21,9 @@ import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import ServiceDescriptor
 
-from amends._channel import Backoff, open_channel
+from amends._channel import AnyCredentials, Backoff, open_channel
 from amends._failover import FailoverChannel
+from amends.errors import CredentialsError
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.services import files_of, read_servicer
 from amends.participant._wire import error_reason
@@ -41,6 +42,7 @@ MIN_RENEWAL_S = 0.05
 RECONNECT_RENEWAL_S = 0.5
 """The minimum interval between renewals caused by lost connections. A proxy may disconnect after every call."""
 ADVICE = {
+    grpc.StatusCode.UNAUTHENTICATED: "pass valid credentials=; ",
     grpc.StatusCode.UNAVAILABLE: "start a coordinator there (`amends dev`) or correct coordinator=; ",
     grpc.StatusCode.UNIMPLEMENTED: "check that coordinator= is an amends coordinator, or a proxy that routes to one; ",
 }
@@ -59,6 +61,7 @@ class Announcer:
         services: Full names ("package.Service") of services that have no such servicer.
         descriptors: The files that define `services`, dependencies first. Defaults to the imported `_pb2` modules.
         capacity: The most concurrent calls a coordinator sends. 0 means unlimited.
+        credentials: The `Credentials` for registering with the coordinator. None means plaintext and anonymous.
 
     Raises:
         InvalidParticipantError: An argument is invalid.
@@ -74,9 +77,12 @@ class Announcer:
         services: Iterable[str] = (),
         descriptors: descriptor_pb2.FileDescriptorSet | None = None,
         capacity: int = 0,
+        credentials: AnyCredentials = None,
     ) -> None:
         arguments.check_name_and_coordinator(name, coordinator)
         arguments.check_address(address)
+        arguments.check_credentials(credentials)
+        self._credentials = credentials
         capacity = arguments.integer("capacity", capacity, 0, arguments.MAX_CAPACITY)
         known = {
             each.name: each.descriptor for servicer in arguments.items(servicers) for each in read_servicer(servicer)
@@ -112,7 +118,7 @@ class Announcer:
         """
         if self._running is not None:
             raise InvalidParticipantError(f"the announcer of participant {self._request.name} is already started")
-        self._running = Registration(self._request, coordinator=self._coordinator)
+        self._running = Registration(self._request, coordinator=self._coordinator, credentials=self._credentials)
 
     async def announced(self) -> None:
         """Wait until the coordinator has accepted the registration. Use `asyncio.timeout` to limit the wait.
@@ -209,13 +215,17 @@ class SyncAnnouncer:
 class Registration:
     """Gives `request` a new instance id and keeps it registered, using tasks on the running event loop."""
 
-    def __init__(self, request: RegisterParticipantRequest, *, coordinator: str) -> None:
+    def __init__(
+        self, request: RegisterParticipantRequest, *, coordinator: str, credentials: AnyCredentials = None
+    ) -> None:
         self.instance_id = request.instance.instance_id = uuid.uuid4().hex
         self.accepted = asyncio.Event()
         self._failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._request, self._coordinator = request, coordinator
         self._name = f"participant {request.name} at {request.instance.address}"
-        self._channel = FailoverChannel(coordinator, lambda address, options: open_channel(address, None, options))
+        self._channel = FailoverChannel(
+            coordinator, lambda address, options: open_channel(address, credentials, options)
+        )
         self._registry = RegistryServiceStub(self._channel.for_stubs())
         self._disconnected = asyncio.Event()
         self._last_code: grpc.StatusCode | None = None
@@ -245,8 +255,8 @@ class Registration:
             # The outer timeout covers what a deadline does not, such as a call that waits for its channel.
             async with asyncio.timeout(DEREGISTER_TIMEOUT_S):
                 await self._registry.DeregisterParticipant(request, timeout=DEREGISTER_TIMEOUT_S)
-        except (grpc.aio.AioRpcError, TimeoutError) as error:
-            code = error.code().name if isinstance(error, grpc.aio.AioRpcError) else "timed out"
+        except (grpc.aio.AioRpcError, TimeoutError, CredentialsError) as error:
+            code = error.code().name if isinstance(error, grpc.aio.AioRpcError) else str(error) or "timed out"
             log.info("%s could not deregister from %s (%s); its lease will expire", self._name, self._coordinator, code)
         finally:
             await self._channel.close()
@@ -260,6 +270,10 @@ class Registration:
             except grpc.aio.AioRpcError as error:
                 self._on_error(error)
                 await self._fail_over()
+                await asyncio.sleep(backoff.next_s())
+                continue
+            except CredentialsError as error:
+                log.warning("%s is not announced: %s; retrying", self._name, error)
                 await asyncio.sleep(backoff.next_s())
                 continue
             self._on_accepted()

@@ -16,6 +16,7 @@ from typing import Self
 
 import grpc
 
+from amends._channel import AnyCredentials
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.aio_server import ServedCalls, StepInterceptor
 from amends.participant._dispatch.call_stream import CallStreamHandler
@@ -72,6 +73,8 @@ class ParticipantServer:
             `current_step().time_remaining()`; a stuck handler keeps the process from exiting.
         interceptors: Your interceptors, outermost first. They see messages and health checks, and see a rejection as an
             abort. `current_step()` is not available in them. Their exceptions are reported like a handler's.
+        credentials: The `Credentials` for registering with the coordinator. None means plaintext and anonymous.
+        server_credentials: Serves TLS, for example with `Credentials.for_server()`. None means plaintext.
         call_streams: Whether a coordinator may batch its calls on a stream. Turn it off if a proxy must see each call.
 
     Raises:
@@ -90,10 +93,16 @@ class ParticipantServer:
         stop_grace_s: float = 5.0,
         threads: int = 16,
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
+        credentials: AnyCredentials = None,
+        server_credentials: grpc.ServerCredentials | None = None,
         call_streams: bool = True,
     ) -> None:
         arguments.check_name_and_coordinator(name, coordinator)
         arguments.check_hosts(host, advertise)
+        arguments.check_credentials(credentials)
+        if server_credentials is not None:
+            arguments.check_type("server_credentials", server_credentials, grpc.ServerCredentials)
+        self._credentials, self._server_credentials = credentials, server_credentials
         self._name, self._coordinator = name, coordinator
         self._host, self._advertise = host, advertise or host
         self._requested_port = arguments.integer("port", port, 0, 65_535)
@@ -217,7 +226,7 @@ class ParticipantServer:
             instance=ParticipantInstance(address=arguments.with_port(self._advertise, port), capacity=self._capacity),
         )
         log.info("participant %s listens on %s:%d: %s", self._name, self._host, port, ", ".join(self._services))
-        registration = Registration(request, coordinator=self._coordinator)
+        registration = Registration(request, coordinator=self._coordinator, credentials=self._credentials)
         calls.streaming_instance_id = registration.instance_id if self._call_streams else None
         return _Running(
             server=server,
@@ -233,6 +242,8 @@ class ParticipantServer:
     def _listen(self, server: grpc.aio.Server) -> int:
         address = arguments.with_port(self._host, self._requested_port)
         try:
+            if self._server_credentials is not None:
+                return server.add_secure_port(address, self._server_credentials)
             return server.add_insecure_port(address)
         except RuntimeError as error:
             raise CannotListenError(

@@ -55,7 +55,7 @@ def failing_handler(refusal: wire.Refusal) -> Handler:
 
 def mask_errors(handler: Handler, method: str, *, participant: str) -> Handler:
     """Wrap an async handler to mask its exceptions. A sync handler is returned unchanged."""
-    behaviour = _behaviour(handler)
+    behaviour = behaviour_of(handler)
 
     async def send(error: BaseException, context: Context) -> NoReturn:
         refusal = _refusal(error, method, participant)
@@ -81,13 +81,13 @@ def mask_errors(handler: Handler, method: str, *, participant: str) -> Handler:
             await send(error, context)
 
     if inspect.isasyncgenfunction(behaviour):
-        return _replace_behaviour(handler, stream)
-    return _replace_behaviour(handler, answer) if inspect.iscoroutinefunction(behaviour) else handler
+        return replace_behaviour(handler, stream)
+    return replace_behaviour(handler, answer) if inspect.iscoroutinefunction(behaviour) else handler
 
 
 def mask_sync_errors(handler: Handler, method: str, *, participant: str) -> Handler:
     """Wrap a sync server's handler to mask its exceptions."""
-    behaviour = _behaviour(handler)
+    behaviour = behaviour_of(handler)
 
     def send(error: BaseException, context: grpc.ServicerContext) -> NoReturn:
         if type(error) is Exception and not error.args:
@@ -110,7 +110,7 @@ def mask_sync_errors(handler: Handler, method: str, *, participant: str) -> Hand
         except BaseException as error:  # noqa: BLE001 - see above
             send(error, context)
 
-    return _replace_behaviour(handler, stream if handler.response_streaming else answer)
+    return replace_behaviour(handler, stream if handler.response_streaming else answer)
 
 
 def _refusal(raised: BaseException, method: str, participant: str) -> wire.Refusal:
@@ -124,12 +124,12 @@ def _refusal(raised: BaseException, method: str, participant: str) -> wire.Refus
             return wire.masked(f"a stream or an interceptor of {method}", error)
 
 
-def _behaviour(handler: Handler) -> Callable[..., Any]:  # Any: the return type depends on the RPC type
+def behaviour_of(handler: Handler) -> Callable[..., Any]:  # Any: the return type depends on the RPC type
     found = (handler.unary_unary, handler.unary_stream, handler.stream_unary, handler.stream_stream)
     return next(behaviour for behaviour in found if behaviour is not None)
 
 
-def _replace_behaviour(handler: Handler, behaviour: Callable[..., Any]) -> Handler:
+def replace_behaviour(handler: Handler, behaviour: Callable[..., Any]) -> Handler:
     make = {
         (False, False): grpc.unary_unary_rpc_method_handler,
         (False, True): grpc.unary_stream_rpc_method_handler,
