@@ -33,6 +33,7 @@ from amends_coordinator.rehearsal import (
     RehearsedParticipant,
     Surrounding,
 )
+from amends_coordinator.security import Security
 from amends_coordinator.settings import Settings, SettingsError, misspelt
 from amends_coordinator.system import SystemClock
 from amends_coordinator.telemetry import event_feed, names
@@ -94,11 +95,14 @@ async def serve(
         SettingsError, CannotListenError, LedgerError: the coordinator cannot start or continue.
     """
     settings.check()
+    security = Security(settings)
     await asyncio.to_thread(_create_if_missing, settings.ledger_url)
     exports = await asyncio.to_thread(_open_exports, settings)
-    server = ApiServer(api_settings(settings))
+    server = ApiServer(api_settings(settings, security))
     try:
-        await _serve_incarnations(settings, server, ready, stopping or asyncio.Event(), on_event, exports)
+        await _serve_incarnations(
+            settings, server, ready, stopping or asyncio.Event(), on_event, exports, security=security
+        )
     finally:
         await server.stop(0)
         if exports is not None:
@@ -112,6 +116,8 @@ async def _serve_incarnations(
     stopping: asyncio.Event,
     on_event: EventCallback | None,
     exports: Exports | None,
+    *,
+    security: Security,
 ) -> None:
     metrics = None if exports is None else exports.metrics
     has_started = False
@@ -123,7 +129,9 @@ async def _serve_incarnations(
             batch_written=None if metrics is None else metrics.batch_written,
             letters_opened=None if metrics is None else metrics.letters_opened,
         )
-        coordinator = Coordinator(settings, ledger=ledger, server=server, on_event=on_event, exports=exports)
+        coordinator = Coordinator(
+            settings, ledger=ledger, server=server, on_event=on_event, exports=exports, security=security
+        )
         failure: LedgerError | None = None
         try:
             port = await coordinator.start()

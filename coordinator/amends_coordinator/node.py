@@ -27,6 +27,7 @@ from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.grpc_api.server import Api, ApiServer, ApiSettings
 from amends_coordinator.participants_file import DeclaredParticipants, read_participants
 from amends_coordinator.ports.ledger import LedgerError
+from amends_coordinator.security import Security
 from amends_coordinator.system import SystemClock, SystemIds
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.event_feed import EventFeed
@@ -61,12 +62,13 @@ class Coordinator:
         server: ApiServer | None = None,
         on_event: EventCallback | None = None,
         exports: Exports | None = None,
+        security: Security | None = None,
     ) -> None:
         ids, clock = SystemIds(), LedgerClock(SystemClock())
         # The ledger stores node ids of at most 64 characters.
         self.node = NodeId(f"{(settings.node_name or socket.gethostname())[:51]}-{ids.token()[:12]}")
-        self._settings = settings
-        self._server = server or ApiServer(api_settings(settings))
+        self._settings, security = settings, security or Security(settings)
+        self._server = server or ApiServer(api_settings(settings, security))
         self._clock = clock
         self._ledger = ledger
         self._ledger_is_open = False
@@ -91,6 +93,7 @@ class Coordinator:
             capacity=self._capacity if ledger.shared else None,
             call_streams=settings.call_streams,
             secrets=secrets,
+            tls=security.participant_tls,
         )
         statics = StaticParticipants(
             registry=self._registry,
@@ -113,7 +116,7 @@ class Coordinator:
             node=self.node,
         )
         self._api = Api(
-            api_settings(settings),
+            api_settings(settings, security),
             runner=self._engine,
             commands=self._engine.commands,
             ledger=ledger,
@@ -256,10 +259,13 @@ def _engine_settings(settings: Settings) -> EngineSettings:
     )
 
 
-def api_settings(settings: Settings) -> ApiSettings:
+def api_settings(settings: Settings, security: Security) -> ApiSettings:
     return ApiSettings(
         host=settings.host,
         port=settings.port,
+        health_port=settings.health_port,
+        credentials=security.credentials,
+        access=security.rules,
         ledger_name=settings.ledger_name,
         payload_limit_bytes=settings.payload_limit_bytes,
         propagators=frozenset(settings.telemetry().propagators),

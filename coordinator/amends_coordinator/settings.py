@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import difflib
 import os
+import re
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field, ValidationError, model_validator
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
+from amends_coordinator.auth.addresses import AllowList
 from amends_coordinator.telemetry.config import TelemetryConfig, is_loopback
 
 if TYPE_CHECKING:
@@ -20,7 +22,19 @@ MISSPELLING_CUTOFF = 0.85
 
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 
-_SECRET_FIELDS = frozenset({"ledger_url", "otlp_endpoint"})  # may contain a password, so errors never show them
+_SECRET_FIELDS = frozenset({"ledger_url", "otlp_endpoint", "jwks"})  # may contain a password, so errors omit them
+_CLIENT_VARIABLES = frozenset(f"{PREFIX}{name}_FILE" for name in ("CA", "CERT", "KEY", "TOKEN"))
+_REQUIRES = {
+    "tls_cert_file": ("tls_key_file",),
+    "tls_key_file": ("tls_cert_file",),
+    "tls_client_ca_file": ("tls_cert_file",),
+    "participant_cert_file": ("participant_key_file", "participant_ca_file"),
+    "participant_key_file": ("participant_cert_file",),
+    "jwks": ("auth_file", "jwt_issuer", "jwt_audience"),
+    "jwt_issuer": ("jwks",),
+    "jwt_audience": ("jwks",),
+}
+_JWKS_URL = re.compile(r"https://\S+|http://(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?(/\S*)?")
 
 
 class SettingsError(Exception):
@@ -44,13 +58,63 @@ class Settings(BaseSettings):
     """The PostgreSQL schema that holds the ledger's tables. Default: follow the connection's `search_path`."""
 
     host: str = Field(default="127.0.0.1", min_length=1, max_length=253, pattern=r"^[^\s/]+$")
-    """The address to listen on. A non-loopback address requires `insecure`, because the API has no TLS."""
+    """The address to listen on. A non-loopback address requires `tls_cert_file` and `auth_file`, or `insecure`."""
 
     port: int = Field(default=7070, ge=0, le=65_535)
     """The port to listen on. 0 picks a free port, which the `listening on` line reports."""
 
     insecure: bool = False
-    """Allow a non-loopback `host` although clients are not authenticated."""
+    """Allow a non-loopback `host` without TLS or without authentication."""
+
+    health_port: int = Field(default=0, ge=0, le=65_535)
+    """A plaintext port on `host` that serves only gRPC health checks, for probes that cannot use TLS. 0 disables it."""
+
+    tls_cert_file: str = ""
+    """The coordinator's PEM certificate chain. It turns TLS on. All TLS files are reloaded when they change."""
+
+    tls_key_file: str = ""
+    """The unencrypted PEM key of `tls_cert_file`."""
+
+    tls_client_ca_file: str = ""
+    """PEM CA certificates for mutual TLS. Every client must then present a certificate that one of them signed."""
+
+    participant_ca_file: str = ""
+    """PEM CA certificates that verify self-registering participants. It turns TLS on for all calls to them."""
+
+    participant_cert_file: str = ""
+    """The client certificate for calls to self-registering participants. Default: `tls_cert_file`."""
+
+    participant_key_file: str = ""
+    """The key of `participant_cert_file`."""
+
+    participant_allow_list: str = ""
+    """The networks and host names that participants may register, such as `10.0.0.0/8,*.shop.svc`. Default: `private`
+    (loopback and private networks) with authentication, and no restriction without it.
+    """
+
+    auth_file: str = ""
+    """The TOML file of principals, roles and grants. It turns authentication on, and is reloaded when it changes."""
+
+    jwks: str = Field(default="", repr=False)
+    """A JWKS file or `https://` URL with the keys that verify JWTs."""
+
+    jwt_issuer: str = ""
+    """The required `iss` claim."""
+
+    jwt_audience: str = ""
+    """The required `aud` claim."""
+
+    jwt_groups_claim: str = "groups"
+    """The claim that the auth file's `jwt_groups` match. Dots select a nested claim."""
+
+    max_requests_per_s: int = Field(default=5_000, ge=0, le=1_000_000_000)
+    """Requests per second for each principal; 0 means unlimited. Without authentication it applies only if set."""
+
+    max_streams: int = Field(default=500, ge=0, le=1_000_000_000)
+    """Open streams for each principal; 0 means unlimited. Without authentication it applies only if set."""
+
+    max_pending_starts: int = Field(default=2_000, ge=0, le=1_000_000_000)
+    """Starts not yet durable for each principal; 0 means unlimited. Without authentication it applies only if set."""
 
     ledger_name: str = Field(default="default", pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
     """Part of every idempotency key's UUID, so that staging and production can share a participant. Never change it
@@ -142,7 +206,7 @@ class Settings(BaseSettings):
                 del values[name]
             elif name in {"log_level", "log_format"}:
                 values[name] = "warning" if text.lower() == "warn" else text.lower()
-            elif name in {"secrets_dir", "participants_file"}:
+            elif name.endswith(("_dir", "_file", "jwks")):
                 values[name] = os.path.expanduser(text)  # noqa: PTH111 - Path would turn "" into "."
         return values
 
@@ -166,7 +230,7 @@ class Settings(BaseSettings):
 
     def check(self) -> None:
         """Raise `SettingsError` if settings conflict."""
-        faults: list[str] = []
+        faults = self._security_faults()
         if self.heartbeat_interval_s * 3 > self.lease_ttl_s:
             faults.append(
                 f"AMENDS_HEARTBEAT_INTERVAL_S is {self.heartbeat_interval_s:g}: it must be at most a third of "
@@ -174,21 +238,38 @@ class Settings(BaseSettings):
             )
         if self.host.count(":") == 1 or "]:" in self.host:
             faults.append(f"AMENDS_HOST is {self.host!r}: it must not include a port; use --port or AMENDS_PORT.")
-        elif not self.insecure and not is_loopback(self.host):
+        elif not (self.insecure or is_loopback(self.host) or (self.tls_cert_file and self.auth_file)):
             faults.append(
-                f"AMENDS_HOST is {self.host!r}: other machines could reach it, and the API has no TLS; use a loopback "
-                "address, or allow unauthenticated access with --insecure (AMENDS_INSECURE=true)."
+                f"AMENDS_HOST is {self.host!r}: other machines could reach it; use a loopback address, set both "
+                "AMENDS_TLS_CERT_FILE and AMENDS_AUTH_FILE, or accept the risk with --insecure (AMENDS_INSECURE=true)."
             )
         if self.prometheus_port and self.prometheus_port == self.port:
             faults.append(f"AMENDS_PROMETHEUS_PORT is {self.prometheus_port}: it must differ from AMENDS_PORT.")
         if faults:
             raise SettingsError(faults)
 
+    def _security_faults(self) -> list[str]:
+        faults = [
+            f"{PREFIX}{name.upper()} also needs {PREFIX}{other.upper()}."
+            for name, others in _REQUIRES.items()
+            for other in others
+            if getattr(self, name) and not getattr(self, other)
+        ]
+        if "://" in self.jwks and not _JWKS_URL.fullmatch(self.jwks):
+            faults.append("AMENDS_JWKS must be a file or an https:// URL; http:// is allowed only for localhost.")
+        if self.health_port and self.health_port in {self.port, self.prometheus_port}:
+            faults.append(f"AMENDS_HEALTH_PORT is {self.health_port}: it must differ from the other ports.")
+        try:
+            AllowList(self.participant_allow_list)
+        except ValueError as error:
+            faults.append(f"AMENDS_PARTICIPANT_ALLOW_LIST: {error}.")
+        return faults
+
 
 def misspelt(environment: Iterable[str]) -> dict[str, str]:
     """Map misspelt variables to the intended ones. Others are fine: Kubernetes sets some for a service named amends."""
     known = {f"{PREFIX}{name.upper()}" for name in Settings.model_fields}
-    unknown = (name for name in environment if name.startswith(PREFIX) and name not in known)
+    unknown = (name for name in environment if name.startswith(PREFIX) and name not in known | _CLIENT_VARIABLES)
     near = {name: difflib.get_close_matches(name, known, n=1, cutoff=MISSPELLING_CUTOFF) for name in unknown}
     return {name: found[0] for name, found in near.items() if found}
 

@@ -1,6 +1,6 @@
 """An LRU cache of channels to participants, one per address.
 
-A static participant has one channel per connection configuration. It gets a new channel when its certificates change,
+A static participant has one channel per connection configuration. A change of certificates opens new channels,
 and calls in flight finish on the old one.
 """
 
@@ -18,8 +18,9 @@ from amends_coordinator.calls.call_stream import CallStreams
 from amends_coordinator.calls.tls import Credentials, SecretError, Secrets, open_channel, read_credentials
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Hashable, Sequence
 
+    from amends._tls import TlsMaterial, WatchedFiles
     from amends_coordinator.ports.connections import StaticConnection
     from amends_coordinator.ports.ledger import InstanceRow
 
@@ -92,13 +93,21 @@ class Channels:
         payload_limit_bytes: the maximum message size.
         connect_gate_s: how long a call waits for a ready channel before it counts as not sent.
         secrets: certificates and tokens for static participants.
+        tls: certificates for self-registering participants. None means plaintext.
     """
 
-    def __init__(self, *, payload_limit_bytes: int, connect_gate_s: float, secrets: Secrets) -> None:
+    def __init__(
+        self,
+        *,
+        payload_limit_bytes: int,
+        connect_gate_s: float,
+        secrets: Secrets,
+        tls: WatchedFiles[TlsMaterial] | None = None,
+    ) -> None:
         self._limit_bytes = payload_limit_bytes
         self._gate_s = connect_gate_s
-        self._secrets = secrets
-        self._connections: OrderedDict[str | tuple[StaticConnection, tuple[bytes, ...]], Connection] = OrderedDict()
+        self._secrets, self._tls = secrets, tls
+        self._connections: OrderedDict[Hashable, Connection] = OrderedDict()
         self._closing: set[asyncio.Task[None]] = set()
 
     def ready_now(self, instances: Sequence[InstanceRow]) -> Connection | None:
@@ -141,14 +150,19 @@ class Channels:
                 return self._to_static(instance.connection)
             except SecretError:
                 return None
-        connection = self._connections.get(instance.address)
+        tls = None if self._tls is None else self._tls.get()
+        key = instance.address if tls is None else (instance.address, tls)
+        connection = self._connections.get(key)
         if connection is None:
             options = channel_options(instance.address, self._limit_bytes)
-            connection = Connection(grpc.aio.insecure_channel(instance.address, options=options))
-            self._connections[instance.address] = connection
+            if tls is None:
+                channel = grpc.aio.insecure_channel(instance.address, options=options)
+            else:
+                channel = grpc.aio.secure_channel(instance.address, tls.for_channel(), options=options)
+            connection = self._connections[key] = Connection(channel)
             self._close_oldest()
         else:
-            self._connections.move_to_end(instance.address)
+            self._connections.move_to_end(key)
         return connection
 
     def _to_static(self, config: StaticConnection) -> Connection:

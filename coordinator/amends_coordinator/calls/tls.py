@@ -5,18 +5,17 @@ Secrets are files in one directory and are reloaded when they change. Errors and
 
 from __future__ import annotations
 
-import codecs
 import re
-import ssl
 import stat
 import time
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import grpc.aio
 
+from amends._tls import as_utf8, has_ca_certificates, is_key_pair
 from amends_coordinator.ports.connections import SECRET_NAME
 
 if TYPE_CHECKING:
@@ -89,38 +88,15 @@ def _errors(checks: Mapping[str, Callable[[], object]]) -> dict[str, str]:
 
 def check_files(tls: TlsOptions, secrets: Secrets) -> None:
     """Raise `SecretError` for invalid certificates or keys. gRPC would report only a failed connection."""
-    if tls.ca_file and not _has_ca_certificates(secrets.content(tls.ca_file)):
+    if tls.ca_file and not has_ca_certificates(secrets.content(tls.ca_file)):
         raise SecretError(f"{tls.ca_file} in the secrets directory contains no PEM CA certificates")
     if tls.client_certificate_file:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         chain, key = secrets.path(tls.client_certificate_file), secrets.path(tls.client_key_file)
-        try:
-            context.load_cert_chain(chain, key, password=_no_password)
-        except (ssl.SSLError, OSError, ValueError) as error:
+        if not is_key_pair(chain, key):
             raise SecretError(
                 f"{tls.client_certificate_file} and {tls.client_key_file} in the secrets directory must be a PEM "
                 "certificate chain and its key, without a password"
-            ) from error
-
-
-@lru_cache(maxsize=32)
-def _has_ca_certificates(content: bytes) -> bool:
-    """Return whether `content` has PEM certificates. Text between them may be non-ASCII.
-
-    Cached because parsing a system CA bundle blocks the event loop for 0.2 s. A participant with another invalid file
-    would trigger that on every call.
-    """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    try:
-        context.load_verify_locations(cadata=content.decode("latin-1").encode("ascii", "replace").decode("ascii"))
-    except (ssl.SSLError, ValueError):
-        return False
-    return True
-
-
-def _no_password() -> str:
-    """Stop OpenSSL from prompting on the terminal."""
-    raise ValueError("the key has a password")
+            )
 
 
 class SecretError(Exception):
@@ -191,7 +167,4 @@ def _content(path: Path, name: str, mode: int, size: int) -> bytes:
     if size > MAX_SECRET_BYTES:
         raise SecretError(f"{name} in the secrets directory has {size} bytes; the limit is {MAX_SECRET_BYTES}")
     with path.open("rb") as file:
-        content = file.read(MAX_SECRET_BYTES)
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # `>` in Windows PowerShell writes UTF-16
-        content = content.decode("utf-16", "replace").encode()
-    return content.replace(codecs.BOM_UTF8, b"")  # a bundle of concatenated files can contain several
+        return as_utf8(file.read(MAX_SECRET_BYTES))

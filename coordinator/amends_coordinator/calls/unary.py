@@ -18,6 +18,7 @@ from amends_coordinator.ports.participants import FULL
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from amends._tls import TlsMaterial, WatchedFiles
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import InstanceRow
     from amends_coordinator.ports.participants import CallRequest, Directory
@@ -37,7 +38,7 @@ class UnaryParticipants:
         call_streams: whether calls to SDK participants may be batched on streams.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword-only dependencies
         self,
         *,
         directory: Directory,
@@ -46,6 +47,7 @@ class UnaryParticipants:
         payload_limit_bytes: int,
         connect_gate_s: float,
         secrets: Secrets | None = None,
+        tls: WatchedFiles[TlsMaterial] | None = None,
         capacity: Capacity | None = None,
         call_streams: bool = True,
     ) -> None:
@@ -55,7 +57,10 @@ class UnaryParticipants:
         self._ledger_name = ledger_name
         self._limit_bytes = payload_limit_bytes
         self._channels = Channels(
-            payload_limit_bytes=payload_limit_bytes, connect_gate_s=connect_gate_s, secrets=secrets or Secrets("")
+            payload_limit_bytes=payload_limit_bytes,
+            connect_gate_s=connect_gate_s,
+            secrets=secrets or Secrets(""),
+            tls=tls,
         )
         self._round_robin: Counter[tuple[str, str]] = Counter()
         self._capacity = capacity or Capacity()

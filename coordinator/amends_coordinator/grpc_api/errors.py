@@ -14,6 +14,12 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no types
 
 from amends.v1.error_reason_pb2 import ErrorReason
+from amends_coordinator.auth.errors import (
+    KeysUnavailableError,
+    OverloadedError,
+    PermissionDeniedError,
+    UnauthenticatedError,
+)
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.definitions.errors import InvalidDefinitionError, PayloadError, Violation, quote
 from amends_coordinator.engine.registry.errors import (
@@ -145,6 +151,13 @@ def _too_many_watchers(error: TooManyWatchersError) -> list[Message]:
     return [quota, *_retry(error)]
 
 
+def _overloaded(error: OverloadedError) -> list[Message]:
+    quota, retry = error_details_pb2.QuotaFailure(), error_details_pb2.RetryInfo()
+    quota.violations.add(subject=error.setting, description=str(error))
+    retry.retry_delay.FromMilliseconds(int(error.retry_delay_s * 1_000) + 1)
+    return [quota, retry]
+
+
 to_status = cast("Callable[[status_pb2.Status], grpc.Status]", rpc_status.to_status)  # pyright: ignore[reportUnknownMemberType] see above
 _Code = grpc.StatusCode
 _UNAVAILABLE = "the ledger is unavailable; try again"
@@ -216,6 +229,10 @@ TABLE: Mapping[type[Exception], Rule] = {
     TooManyWatchersError: Rule(
         _Code.RESOURCE_EXHAUSTED, ErrorReason.ERROR_REASON_TOO_MANY_WATCHERS, _too_many_watchers
     ),
+    UnauthenticatedError: Rule(_Code.UNAUTHENTICATED, ErrorReason.ERROR_REASON_UNAUTHENTICATED),
+    PermissionDeniedError: Rule(_Code.PERMISSION_DENIED, ErrorReason.ERROR_REASON_PERMISSION_DENIED),
+    OverloadedError: Rule(_Code.RESOURCE_EXHAUSTED, ErrorReason.ERROR_REASON_OVERLOADED, _overloaded),
+    KeysUnavailableError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_JWKS_UNAVAILABLE, _retry),
     StoppingError: Rule(_Code.UNAVAILABLE, ErrorReason.ERROR_REASON_STOPPING, _retry, _STOPPING),
     UnreadableSagaError: Rule(_Code.DATA_LOSS, ErrorReason.ERROR_REASON_SAGA_UNREADABLE, message=_UNREADABLE),
     UnimplementedError: Rule(_Code.UNIMPLEMENTED, ErrorReason.ERROR_REASON_NOT_YET),

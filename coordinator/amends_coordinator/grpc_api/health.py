@@ -26,11 +26,12 @@ class Health:
     shutdown, because restarting the process does not bring a database back.
     """
 
-    def __init__(self, server: grpc.aio.Server, services: Iterable[str]) -> None:
+    def __init__(self, servers: Iterable[grpc.aio.Server], services: Iterable[str]) -> None:
         self._ready_names = (OVERALL, READINESS, *services)
         self._reported: dict[str, bool] = {}
         self._servicer = _health.aio.HealthServicer()
-        _health_grpc.add_HealthServicer_to_server(self._servicer, server)
+        for server in servers:
+            _health_grpc.add_HealthServicer_to_server(self._servicer, server)
 
     async def update(self, *, ledger: bool = True, sweeper: bool = True) -> None:
         """Report whether the ledger responds and the sweeper loop runs. Has no effect after `shut_down`."""

@@ -9,6 +9,8 @@ from google.protobuf.message import DecodeError
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_definition_pb2, saga_pb2
+from amends_coordinator.auth.caller import current_caller
+from amends_coordinator.auth.redaction import redact, redacted
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -19,6 +21,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.definitions.bindings.keys import key_uuid
+from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.connections import connection_message
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.ports.ledger import FoundLetter, UnreadableDefinitionError
@@ -96,7 +99,7 @@ def write_summary(
         message.client_driven = True
         message.idle_timeout.FromMicroseconds(saga.client.idle_timeout_us)
     elif stored.purged is None:
-        _write_any(message.input, definition.input_type, saga.input)
+        _write_any(message.input, definition.input_type, saga.input, definition.schema)
     if stored.purged is not None:
         message.purged = True
     if saga.labels:
@@ -112,7 +115,7 @@ def write_summary(
         _write_time(message.end_time, saga.ended_time)
     _write_time(message.deadline_time, saga.deadline_time)
     if saga.output is not None and definition.output_type is not None:
-        _write_any(message.output, definition.output_type, saga.output)
+        _write_any(message.output, definition.output_type, saga.output, definition.schema, result_of=plan.name)
 
 
 def _done_count(saga: Saga, steps_done: frozenset[StepName] | None) -> int:
@@ -143,7 +146,8 @@ def write_with_dead_letters(message: saga_pb2.Saga, stored: StoredSaga, definiti
         message.dead_letters.append(_dead_letter(stored, letter))
         if letter.report is not None and letter.step is not None:
             type_name = definition.request_type(letter.step, Direction.COMPENSATION)
-            _write_any(message.dead_letters[-1].compensation_request, type_name, letter.report)
+            schema = definition.schema_of(letter.step)
+            _write_any(message.dead_letters[-1].compensation_request, type_name, letter.report, schema)
 
 
 def definition_message(stored: StoredDefinition) -> saga_definition_pb2.SagaDefinition:
@@ -152,6 +156,10 @@ def definition_message(stored: StoredDefinition) -> saga_definition_pb2.SagaDefi
         message = saga_definition_pb2.SagaDefinition.FromString(stored.content)
     except DecodeError as error:
         raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
+    if current_caller.get().masked:  # literals are payloads too
+        schema = Schema(message.descriptors)
+        for part in (*message.steps, *message.on_compensated, message.output):
+            redact(part, schema)
     message.name = stored.name
     message.version = stored.version
     _write_time(message.create_time, stored.created_time)
@@ -206,9 +214,12 @@ def intent_message(
         participant=intent.participant,
     )
     if intent.attempt and not intent.by_client:  # zero attempts means that the request could not be built
-        _write_any(message.request, definition.request_type(intent.step, intent.direction), intent.request)
+        request_type = definition.request_type(intent.step, intent.direction)
+        _write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))
     if intent.response is not None:
-        _write_any(message.response, definition.response_type(intent.step, intent.direction), intent.response)
+        response_type = definition.response_type(intent.step, intent.direction)
+        schema = definition.schema_of(intent.step)
+        _write_any(message.response, response_type, intent.response, schema, result_of=stored.saga.plan.name)
     return message
 
 
@@ -312,7 +323,11 @@ def failure_message(failure: Failure) -> saga_pb2.Failure:
     )
 
 
-def _write_any(field: AnyMessage, type_name: str, value: bytes) -> None:
+def _write_any(field: AnyMessage, type_name: str, value: bytes, schema: Schema, *, result_of: str = "") -> None:
+    """Write a payload as the caller may see it. `result_of` names the definition if it is an output or a response."""
+    caller = current_caller.get()
+    if caller.masked and not (result_of and caller.receives_results_of(result_of)):
+        value = redacted(type_name, value, schema)
     field.type_url = f"{TYPE_PREFIX}{type_name}"
     field.value = value
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -12,6 +13,7 @@ from google.protobuf import empty_pb2, field_mask_pb2, struct_pb2, wrappers_pb2
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # has stubs, but no py.typed
 
 from amends.v1 import error_reason_pb2, operator_service_pb2, registry_service_pb2, saga_service_pb2
+from amends_coordinator.grpc_api.access import AccessControl, AccessRules
 from amends_coordinator.grpc_api.errors import status_of, to_status
 from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, service_handler
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
@@ -76,6 +78,9 @@ class ApiSettings:
     ledger_name: str
     payload_limit_bytes: int
     propagators: frozenset[str] = PROPAGATORS
+    health_port: int = 0
+    credentials: grpc.ServerCredentials | None = None
+    access: AccessRules = field(default_factory=AccessRules)
 
 
 class Api:
@@ -95,6 +100,7 @@ class Api:
         telemetry: Telemetry,
     ) -> None:
         self.tracker = RequestTracker()
+        self.access = AccessControl(settings.access, ledger=ledger, boundary=RequestBoundary(self.tracker, telemetry))
         handlers = all_handlers(
             tracker=self.tracker,
             runner=runner,
@@ -125,7 +131,8 @@ class ApiServer(grpc.GenericRpcHandler):
         self._api: Api | None = None
         self._needs_start = False
         self._server = grpc.aio.server(options=_options(settings))
-        self.health = Health(self._server, [service.full_name for service in PUBLIC_SERVICES])
+        self._probes = [grpc.aio.server(options=_options(settings))] if settings.health_port else []
+        self.health = Health([self._server, *self._probes], [service.full_name for service in PUBLIC_SERVICES])
         self._server.add_generic_rpc_handlers([self])
         self.port = 0
 
@@ -134,19 +141,20 @@ class ApiServer(grpc.GenericRpcHandler):
         if self._api is None:
             refuse: Any = _refuse_unavailable  # Any: the stubs only describe sync handlers
             return grpc.stream_stream_rpc_method_handler(refuse)
-        return next(filter(None, (each.service(handler_call_details) for each in self._api.handlers)), None)
+        found = next(filter(None, (each.service(handler_call_details) for each in self._api.handlers)), None)
+        return None if found is None else self._api.access.protect(handler_call_details.method[1:], found)
 
     def bind(self) -> int:
         """Bind the port, unless already bound, and return it. Raises `CannotListenError`."""
         if self.port:
             return self.port
-        host, port = self._settings.host, self._settings.port
-        _probe(host, port)
-        try:
-            self.port = self._server.add_insecure_port(target(host, port))
-        except RuntimeError as error:
-            raise CannotListenError(f"can't listen on port {port} of {host}; choose another address or port") from error
+        self.port = _listen(self._server, self._settings.host, self._settings.port, self._settings.credentials)
         self._needs_start = True
+        for server in self._probes:
+            try:
+                _listen(server, self._settings.host, self._settings.health_port, None)
+            except CannotListenError as error:
+                raise CannotListenError(f"AMENDS_HEALTH_PORT: {str(error).partition(';')[0]}") from error
         return self.port
 
     async def attach(self, api: Api | None) -> None:
@@ -155,7 +163,8 @@ class ApiServer(grpc.GenericRpcHandler):
         await self.health.update(ledger=api is not None, sweeper=api is not None)
         if self._needs_start:
             self._needs_start = False
-            await self._server.start()
+            for server in (self._server, *self._probes):
+                await server.start()
 
     async def stop(self, grace_s: float) -> None:
         """Refuse new requests, wait up to `grace_s` for those in flight, then close the port. Idempotent."""
@@ -164,7 +173,17 @@ class ApiServer(grpc.GenericRpcHandler):
             await self.attach(None)  # gRPC releases a port only if the server was started
         else:
             await self._api.tracker.close(grace_s=grace_s)
-        await self._server.stop(FLUSH_S)
+        await asyncio.gather(*(server.stop(FLUSH_S) for server in (self._server, *self._probes)))
+
+
+def _listen(server: grpc.aio.Server, host: str, port: int, credentials: grpc.ServerCredentials | None) -> int:
+    _probe(host, port)
+    try:
+        if credentials is None:
+            return server.add_insecure_port(target(host, port))
+        return server.add_secure_port(target(host, port), credentials)
+    except RuntimeError as error:
+        raise CannotListenError(f"can't listen on port {port} of {host}; choose another address or port") from error
 
 
 async def _refuse_unavailable(_: object, context: Context) -> None:

@@ -19,6 +19,8 @@ from amends.cli.commands.generate import generate
 from amends.cli.commands.node import dev, migrate, serve
 from amends.cli.commands.participant import participant_commands
 from amends.cli.commands.saga import saga_commands
+from amends.cli.commands.token import token_commands, whoami
+from amends.cli.connection import credential_options
 from amends.cli.errors import PlainErrors
 
 app = typer.Typer(
@@ -41,6 +43,8 @@ app.add_typer(saga_commands, name="saga")
 app.add_typer(definition_commands, name="definition")
 app.add_typer(participant_commands, name="participant")
 app.add_typer(deadletter_commands, name="deadletter")
+app.add_typer(token_commands, name="token")
+app.command()(whoami)
 
 
 def _installed() -> str:
@@ -58,11 +62,26 @@ def _print_version(wanted: bool) -> None:
 
 @app.callback()
 def options(
+    context: typer.Context,
+    *,
     show_version: Annotated[
         bool, typer.Option("--version", help="Print the version of amends.", is_eager=True, callback=_print_version)
     ] = False,
+    token_file: Annotated[
+        str | None, typer.Option(metavar="FILE", help="The bearer token (AMENDS_TOKEN_FILE, or AMENDS_TOKEN).")
+    ] = None,
+    ca_file: Annotated[str | None, typer.Option(metavar="FILE", help="The coordinator's CA (AMENDS_CA_FILE).")] = None,
+    cert_file: Annotated[
+        str | None, typer.Option(metavar="FILE", help="Client certificate (AMENDS_CERT_FILE).")
+    ] = None,
+    key_file: Annotated[str | None, typer.Option(metavar="FILE", help="Its key (AMENDS_KEY_FILE).")] = None,
+    tls: Annotated[bool | None, typer.Option("--tls/--no-tls", help="Force TLS on or off (AMENDS_TLS).")] = None,
+    reveal: Annotated[bool, typer.Option("--reveal", help="Show redacted fields. Needs the operator role.")] = False,
 ) -> None:
     """Declare the global options."""
+    files = {"token_file": token_file, "ca_file": ca_file, "cert_file": cert_file, "key_file": key_file}
+    previous = credential_options.set({**files, "tls": tls, "reveal": reveal})
+    context.call_on_close(lambda: credential_options.reset(previous))
 
 
 @app.command()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Annotated
 
@@ -13,9 +14,10 @@ import typer
 
 from amends._channel import check_target
 from amends._client.transport import Request, Response, Timeouts, Transport
+from amends._credentials import Credentials
 from amends._formats import cut
 from amends.cli.errors import CommandError
-from amends.errors import CoordinatorError, InvalidAddressError
+from amends.errors import CoordinatorError, CoordinatorUnavailableError, InvalidAddressError
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_pb2 import Saga
@@ -30,6 +32,8 @@ Coordinator = Annotated[
         envvar="AMENDS_COORDINATOR", metavar="HOST:PORT", help="Address of the coordinator, or a comma-separated list."
     ),
 ]
+credential_options: ContextVar[dict[str, object]] = ContextVar("credential_options")
+"""The global options of the running command, as overrides for `Credentials.from_env`."""
 
 SET_ADDRESS = "Set the address with --coordinator or AMENDS_COORDINATOR."
 TRANSPORT_ADVICE = {
@@ -39,6 +43,8 @@ TRANSPORT_ADVICE = {
     "UNKNOWN": "Check the address, then the logs of the coordinator and of any proxy.",
 }
 ADVICE = {
+    "UNAUTHENTICATED": "Set AMENDS_TOKEN or AMENDS_TOKEN_FILE. `amends token create` issues a token.",
+    "PERMISSION_DENIED": "`amends whoami` shows your roles.",
     "INVALID_PAYLOAD": "Send a message of the type that the definition names.",
     "SAGA_NOT_FOUND": "List sagas with `amends saga list`.",
     "DEFINITION_NOT_FOUND": "Check the name, or register the definition with `amends definition apply`.",
@@ -61,7 +67,8 @@ class Connection(Transport):
     """A transport to all public services. Calls fail fast, but waits and established watches survive outages."""
 
     def __init__(self, address: str) -> None:
-        super().__init__(address, Timeouts(call_s=CALL_TIMEOUT_S, unavailable_s=0))
+        credentials = Credentials.from_env(**credential_options.get({}))
+        super().__init__(address, Timeouts(call_s=CALL_TIMEOUT_S, unavailable_s=0), credentials=credentials)
         self.operator, self.registry = OperatorServiceStub(self.channel), RegistryServiceStub(self.channel)
         self.notices.warn = partial(typer.echo, err=True)
 
@@ -75,6 +82,9 @@ class Connection(Transport):
                     yield saga
                 if (limit := limit - len(page.sagas)) <= 0:
                     return
+
+    def _retry_limit_s(self, error: CoordinatorUnavailableError) -> float:
+        return CALL_TIMEOUT_S if error.reason == "OVERLOADED" else super()._retry_limit_s(error)
 
     def _error_prefix(self, doing: str) -> str:
         return ""  # the user has just typed the command

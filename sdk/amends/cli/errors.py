@@ -8,6 +8,7 @@ import typer
 from typer.core import TyperGroup
 
 from amends._formats import cut, escape
+from amends.errors import CredentialsError
 
 USAGE = 2
 """The exit code for unusable arguments."""
@@ -34,6 +35,9 @@ class PlainErrors(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         try:
             return super().invoke(ctx)
+        except CredentialsError as error:
+            typer.echo(escape(str(error)), err=True)
+            raise typer.Exit(1) from error
         except CommandError as error:
             typer.echo(str(error), err=True)
             raise typer.Exit(error.exit_code) from error

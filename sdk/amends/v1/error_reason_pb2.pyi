@@ -124,6 +124,14 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """ALREADY_EXISTS: The step already has a different signal, which stands. Example: a second approver declines."""
     ERROR_REASON_SIGNAL_NOT_EXPECTED: _ErrorReason.ValueType  # 36
     """FAILED_PRECONDITION: The step timed out or was skipped, or the saga no longer runs. The signal was not stored."""
+    ERROR_REASON_UNAUTHENTICATED: _ErrorReason.ValueType  # 50
+    """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
+    ERROR_REASON_PERMISSION_DENIED: _ErrorReason.ValueType  # 51
+    """PERMISSION_DENIED: The caller lacks a role or grant, or a participant's address is not on the allow-list."""
+    ERROR_REASON_OVERLOADED: _ErrorReason.ValueType  # 52
+    """RESOURCE_EXHAUSTED: The caller reached the limit in `QuotaFailure`. Retry after the delay in `RetryInfo`."""
+    ERROR_REASON_JWKS_UNAVAILABLE: _ErrorReason.ValueType  # 53
+    """UNAVAILABLE: The coordinator cannot fetch the keys that verify JWTs. Retry after the delay in `RetryInfo`."""
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """Why a request failed. `ErrorInfo.reason` holds the value's name without the `ERROR_REASON_` prefix."""
@@ -230,4 +238,12 @@ ERROR_REASON_SIGNAL_CONFLICT: ErrorReason.ValueType  # 35
 """ALREADY_EXISTS: The step already has a different signal, which stands. Example: a second approver declines."""
 ERROR_REASON_SIGNAL_NOT_EXPECTED: ErrorReason.ValueType  # 36
 """FAILED_PRECONDITION: The step timed out or was skipped, or the saga no longer runs. The signal was not stored."""
+ERROR_REASON_UNAUTHENTICATED: ErrorReason.ValueType  # 50
+"""UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
+ERROR_REASON_PERMISSION_DENIED: ErrorReason.ValueType  # 51
+"""PERMISSION_DENIED: The caller lacks a role or grant, or a participant's address is not on the allow-list."""
+ERROR_REASON_OVERLOADED: ErrorReason.ValueType  # 52
+"""RESOURCE_EXHAUSTED: The caller reached the limit in `QuotaFailure`. Retry after the delay in `RetryInfo`."""
+ERROR_REASON_JWKS_UNAVAILABLE: ErrorReason.ValueType  # 53
+"""UNAVAILABLE: The coordinator cannot fetch the keys that verify JWTs. Retry after the delay in `RetryInfo`."""
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015

@@ -75,6 +75,11 @@ class OperatorServiceStub(object):
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.ListNodesRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_operator__service__pb2.ListNodesResponse.FromString,
                 _registered_method=True)
+        self.GetCaller = channel.unary_unary(
+                '/amends.v1.OperatorService/GetCaller',
+                request_serializer=amends_dot_v1_dot_operator__service__pb2.GetCallerRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_operator__service__pb2.GetCallerResponse.FromString,
+                _registered_method=True)
 
 
 class OperatorServiceServicer(object):
@@ -147,6 +152,13 @@ class OperatorServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetCaller(self, request, context):
+        """Returns the caller's name and roles. Any role may call it. Safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_OperatorServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -184,6 +196,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     servicer.ListNodes,
                     request_deserializer=amends_dot_v1_dot_operator__service__pb2.ListNodesRequest.FromString,
                     response_serializer=amends_dot_v1_dot_operator__service__pb2.ListNodesResponse.SerializeToString,
+            ),
+            'GetCaller': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetCaller,
+                    request_deserializer=amends_dot_v1_dot_operator__service__pb2.GetCallerRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_operator__service__pb2.GetCallerResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -381,6 +398,33 @@ class OperatorService(object):
             '/amends.v1.OperatorService/ListNodes',
             amends_dot_v1_dot_operator__service__pb2.ListNodesRequest.SerializeToString,
             amends_dot_v1_dot_operator__service__pb2.ListNodesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetCaller(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.OperatorService/GetCaller',
+            amends_dot_v1_dot_operator__service__pb2.GetCallerRequest.SerializeToString,
+            amends_dot_v1_dot_operator__service__pb2.GetCallerResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -52,6 +52,8 @@ class OperatorServiceStub:
     """Lists audit entries, newest first. Safe to retry."""
     ListNodes: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.ListNodesRequest, _operator_service_pb2.ListNodesResponse]
     """Lists the coordinator nodes that have used this ledger, newest first. Safe to retry."""
+    GetCaller: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.GetCallerRequest, _operator_service_pb2.GetCallerResponse]
+    """Returns the caller's name and roles. Any role may call it. Safe to retry."""
 
 class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
     """Manages dead letters and exposes the audit log and coordinator nodes.
@@ -133,5 +135,13 @@ class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_operator_service_pb2.ListNodesRequest, _abc.Awaitable[_operator_service_pb2.ListNodesResponse]],
     ) -> _abc.Awaitable[_operator_service_pb2.ListNodesResponse]:
         """Lists the coordinator nodes that have used this ledger, newest first. Safe to retry."""
+
+    @_abc_1.abstractmethod
+    def GetCaller(
+        self,
+        request: _operator_service_pb2.GetCallerRequest,
+        context: _aio.ServicerContext[_operator_service_pb2.GetCallerRequest, _abc.Awaitable[_operator_service_pb2.GetCallerResponse]],
+    ) -> _abc.Awaitable[_operator_service_pb2.GetCallerResponse]:
+        """Returns the caller's name and roles. Any role may call it. Safe to retry."""
 
 def add_OperatorServiceServicer_to_server(servicer: OperatorServiceServicer, server: _aio.Server) -> None: ...

@@ -12,6 +12,8 @@ from msgspec.structs import replace
 
 from amends.v1 import saga_definition_pb2 as definition_pb
 from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.auth.caller import current_caller
+from amends_coordinator.auth.policy import require_plan, require_start
 from amends_coordinator.core.client_driven import announced_effect, effect_deadline
 from amends_coordinator.core.guards import has_outcome
 from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
@@ -95,7 +97,9 @@ class TemplateCache:
             self._cache = LRUCache(CACHED_TEMPLATES)
         self._announced = announced
         stored = await self._stored(requested.shape(), partial(requested.template, announced))
-        return tuple(requested.instantiate(self._definitions.compiled(stored)))
+        compiled = self._definitions.compiled(stored)
+        require_plan(current_caller.get().principal, compiled.plan)  # all callers share the cache
+        return tuple(requested.instantiate(compiled))
 
     async def _stored(self, shape: bytes, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
         cache, key = self._cache, hashlib.sha256(shape).digest()
@@ -160,6 +164,7 @@ class ClientDrivenService:
         )
         token = request.request_id or self._sagas.new_token()
         stored = await self._sagas.open(start, token=token, idle_timeout_us=idle_timeout_us)
+        require_start(current_caller.get().principal, stored.saga.plan.name)  # another caller may just have created it
         session = stored.saga.client
         if session is None or (request.name and stored.saga.plan.name != start.definition.name):
             raise SagaIdInUseError(stored.saga.id, "definition" if session is None else "name")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 from amends.v1 import operator_service_pb2 as pb
+from amends_coordinator.auth.caller import current_caller
+from amends_coordinator.auth.principals import Role
 from amends_coordinator.core.model.ids import DeadLetterId
 from amends_coordinator.core.model.states import Direction, Resolution
 from amends_coordinator.definitions.errors import quote
@@ -152,6 +154,12 @@ class OperatorService:
             next_page_token="" if last is None else page_token((last.started_time, last.node_id)),
         )
 
+    async def GetCaller(self, _request: pb.GetCallerRequest, _: Context) -> pb.GetCallerResponse:
+        principal = current_caller.get().principal
+        if principal is None:
+            return pb.GetCallerResponse(roles=sorted(Role))
+        return pb.GetCallerResponse(authenticated=True, name=principal.name, roles=sorted(principal.roles))
+
     async def _letter(self, letter_id: DeadLetterId) -> FoundLetter:
         found = await self._ledger.load_dead_letter(letter_id)
         if found is None:
@@ -205,4 +213,6 @@ def command_actor(checks: Checks, request: _Command, context: Context, *, reason
         (str(value) for key, value in context.invocation_metadata() or () if key == CLAIM_KEY), ""
     )
     checks.free_text("claimed_actor" if request.claimed_actor else CLAIM_KEY, claim, limit_bytes=CLAIM_LIMIT_BYTES)
-    return Actor(actor=f"unauthenticated:{context.peer()}", claimed_actor=claim, reason=request.reason)
+    principal = current_caller.get().principal
+    actor = f"unauthenticated:{context.peer()}" if principal is None else principal.name
+    return Actor(actor=actor, claimed_actor=claim, reason=request.reason)

@@ -7,6 +7,8 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.auth.caller import current_caller
+from amends_coordinator.auth.policy import require_plan
 from amends_coordinator.core.model.ids import DefinitionVersion
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.definitions.validation.registration import resolve
@@ -185,5 +187,5 @@ class SagaService:
             content=resolved.SerializeToString(deterministic=True),
             created_time=self._clock.now(),
         )
-        self._definitions.compiled(candidate)
+        require_plan(current_caller.get().principal, self._definitions.compiled(candidate).plan)
         return candidate

@@ -17,6 +17,7 @@ import grpc
 from amends._batching import CAPACITY, FRAME_BYTES, ServerStream
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1.saga_service_pb2 import StartSagaRequest
+from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.definitions.errors import Violation
 from amends_coordinator.grpc_api.handlers import parse_request
 from amends_coordinator.grpc_api.trace_context import trace_context
@@ -103,6 +104,7 @@ class _Stream(ServerStream[_Result]):
     async def _run_start(self, start_id: int, data: bytes, trace: TraceContext) -> None:
         """Handle one start. Cancellation drops the response but does not stop a saga that is being stored."""
         try:
+            current_caller.get().usage.count_request()
             self._boundary.tracker.enter()
             try:
                 response = await self._starts.start(parse_request(StartSagaRequest, data), trace)

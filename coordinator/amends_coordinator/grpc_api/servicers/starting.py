@@ -6,6 +6,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.auth.caller import current_caller
+from amends_coordinator.auth.policy import require_start
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.engine.hashing import is_hash_of
@@ -44,8 +46,11 @@ class StartHandler:
 
     async def start(self, request: pb.StartSagaRequest, trace: TraceContext) -> pb.StartSagaResponse:
         """Start a saga, or return an existing one with the same definition name and input. Safe to cancel."""
+        caller = current_caller.get()
+        require_start(caller.principal, request.definition_name)
         wait_s = self._check(request)
-        started, definition = await self._store(request, trace.restricted_to(self._propagators))
+        with caller.usage.pending_starts:
+            started, definition = await self._store(request, trace.restricted_to(self._propagators))
         stored = started.stored
         response = pb.StartSagaResponse(started=started.started)
         if wait_s is None:

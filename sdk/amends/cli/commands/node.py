@@ -27,7 +27,9 @@ def serve(
     host: Annotated[str | None, typer.Option(help="The address to listen on (AMENDS_HOST).")] = None,
     port: Port = None,
     ledger_url: LedgerUrl = None,
-    insecure: Annotated[bool | None, typer.Option("--insecure", help="Allow a non-loopback host without TLS.")] = None,
+    insecure: Annotated[
+        bool | None, typer.Option("--insecure", help="Allow a non-loopback host without TLS or authentication.")
+    ] = None,
     log_level: Annotated[str | None, typer.Option(metavar="LEVEL", help="debug, info, warning or error.")] = None,
     log_format: Annotated[str | None, typer.Option(metavar="FORMAT", help="console or json.")] = None,
 ) -> None:

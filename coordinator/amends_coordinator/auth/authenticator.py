@@ -1,0 +1,60 @@
+"""Maps a bearer token or a client certificate to a principal."""
+
+from __future__ import annotations
+
+import time
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING
+
+from amends._tls import WatchedFiles
+from amends_coordinator.auth.errors import UnauthenticatedError
+from amends_coordinator.auth.principals import AuthFile, Principal
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from amends_coordinator.auth.jwts import JwtVerifier
+
+
+class Authenticator:
+    """Looks callers up in the current auth file. Both methods raise `UnauthenticatedError`."""
+
+    def __init__(self, auth_file: str, jwts: JwtVerifier | None = None) -> None:
+        self._file = WatchedFiles((auth_file,), partial(AuthFile, auth_file))
+        self._jwts = jwts
+
+    async def by_header(self, values: Sequence[str]) -> Principal:
+        """Authenticate the values of the `authorization` header."""
+        words = " ".join(values).split()
+        if len(words) != 2 or words[0].lower() != "bearer":
+            raise UnauthenticatedError("send exactly one `authorization: Bearer TOKEN` header")
+        token, now_s = words[1], time.time()
+        if (entry := self._file.get().by_token(token)) is not None:
+            if entry.is_expired(now_s):
+                raise UnauthenticatedError("the token has expired")
+            return Principal(entry.name, (entry,))
+        if self._jwts is None or token.count(".") != 2:
+            raise UnauthenticatedError("the token is unknown or revoked")
+        claims = await self._jwts.verify(token)
+        entries = self._file.get().by_jwt(claims.subject, claims.groups)
+        # An entry's name has no colon, so a subject cannot pose as one in the audit log.
+        return Principal(f"jwt:{claims.subject}", tuple(each for each in entries if not each.is_expired(now_s)))
+
+    def by_certificate(self, pem: bytes, names: Sequence[str]) -> Principal:
+        """Authenticate a client certificate that the TLS handshake verified. `pem` is empty if there is none."""
+        if not pem:
+            raise UnauthenticatedError("this coordinator requires credentials; send `authorization: Bearer TOKEN`")
+        now_s = time.time()
+        if _expiry_s(pem) <= now_s:  # a connection can outlive its certificate
+            raise UnauthenticatedError("the client certificate has expired")
+        entries = tuple(each for each in self._file.get().by_certificate(names) if not each.is_expired(now_s))
+        if not entries:
+            raise UnauthenticatedError(f"no principal has the certificate {', '.join(names)}; add one, or send a token")
+        return Principal(entries[0].name, entries)
+
+
+@lru_cache(maxsize=1_024)
+def _expiry_s(pem: bytes) -> float:
+    from cryptography import x509  # slow to import, and needed only with mutual TLS
+
+    return x509.load_pem_x509_certificate(pem).not_valid_after_utc.timestamp()

@@ -1,0 +1,170 @@
+"""Verifies JSON Web Tokens against the public keys in a JWKS file or at a JWKS URL."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, cast
+
+import jwt
+import requests
+import structlog
+from cachetools import LRUCache
+
+from amends._tls import CredentialsError, WatchedFiles
+from amends_coordinator.auth.errors import KeysUnavailableError, UnauthenticatedError
+
+_log: Any = structlog.get_logger("amends.auth")
+
+RSA_ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
+ALGORITHMS = frozenset((*RSA_ALGORITHMS, "ES256", "ES384", "ES512", "EdDSA"))
+"""Public-key algorithms only. With HMAC, anyone who can read the key set could sign a token."""
+
+CLOCK_SKEW_S = 60  # applies to `nbf` and `iat`, but not to `exp`
+FETCH_TIMEOUT_S = 3.0
+MIN_REFRESH_S = 5.0  # limits the fetches that tokens with unknown key ids can cause
+REFRESH_S = 300.0
+MAX_KEY_AGE_S = 3_600.0  # how long keys stay valid while the URL fails
+
+_PROBLEMS: dict[type[Exception], str] = {
+    jwt.ExpiredSignatureError: "has expired",
+    jwt.ImmatureSignatureError: "is not valid yet",
+    jwt.InvalidAudienceError: "has the wrong audience",
+    jwt.InvalidIssuerError: "has the wrong issuer",
+    jwt.MissingRequiredClaimError: "needs the claims aud, exp, iss and sub",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Claims:
+    subject: str
+    groups: frozenset[str]
+    expires_s: float
+
+
+class KeySet:
+    """Signing keys and the tokens they have verified. Replacing the keys therefore empties the cache."""
+
+    def __init__(self, source: str, content: bytes) -> None:
+        self.keys: list[jwt.PyJWK] = []
+        self.verified: LRUCache[str, Claims] = LRUCache(4_096)
+        try:
+            for data in json.loads(content)["keys"]:
+                self._add(data)
+        except (ValueError, LookupError, TypeError, AttributeError):
+            raise CredentialsError(f'{source} is not a JSON Web Key Set: expected {{"keys": [...]}}') from None
+        if not self.keys:
+            raise CredentialsError(f"{source} has no public RSA, EC or EdDSA signing key")
+
+    def candidates(self, header: dict[str, Any]) -> list[jwt.PyJWK]:
+        named = [key for key in self.keys if key.key_id is None or header.get("kid") in (None, key.key_id)]
+        return [key for key in named if key.algorithm_name == header.get("alg")]
+
+    def _add(self, data: dict[str, Any]) -> None:
+        """Skip what cannot verify a signature: providers publish encryption keys in the same set."""
+        if data.get("use", "sig") == "sig" and "d" not in data:
+            for algorithm in RSA_ALGORITHMS if data.get("kty") == "RSA" and "alg" not in data else (None,):
+                with suppress(jwt.PyJWTError, NotImplementedError):
+                    if (key := jwt.PyJWK(data, algorithm)).algorithm_name in ALGORITHMS:
+                        self.keys.append(key)
+
+
+class _RemoteKeys:
+    """Caches the keys of a URL. A token with a known key never waits for a fetch."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        self._keys: KeySet | None = None
+        self._fetched_s = self._tried_s = -math.inf
+        self._task: asyncio.Task[None] | None = None
+
+    def get(self) -> KeySet | None:
+        age_s = time.monotonic() - self._fetched_s
+        if age_s > REFRESH_S:
+            self.refresh()
+        return self._keys if age_s < MAX_KEY_AGE_S else None
+
+    def refresh(self) -> asyncio.Task[None]:
+        if self._task is None or (self._task.done() and time.monotonic() - self._tried_s >= MIN_REFRESH_S):
+            self._task = asyncio.create_task(self._refresh(), name="fetch JWKS")
+        return self._task
+
+    async def _refresh(self) -> None:
+        try:
+            self._keys = await asyncio.wait_for(asyncio.to_thread(self._fetch), 2 * FETCH_TIMEOUT_S)
+            self._fetched_s = time.monotonic()
+        except (OSError, CredentialsError) as error:
+            # The text of a requests error contains the URL, which may hold a secret.
+            _log.warning("cannot fetch JWKS", error=type(error).__name__ if isinstance(error, OSError) else str(error))
+        finally:
+            self._tried_s = time.monotonic()
+
+    def _fetch(self) -> KeySet:
+        with requests.Session() as session:
+            session.trust_env = self._url.startswith("https:")  # a plain URL is loopback, which no proxy may see
+            response = session.get(self._url, timeout=FETCH_TIMEOUT_S, allow_redirects=False)
+        if response.status_code != 200:
+            raise CredentialsError(f"AMENDS_JWKS returned HTTP {response.status_code}")
+        return KeySet("AMENDS_JWKS", response.content)
+
+
+class JwtVerifier:
+    """Checks a JWT's signature, issuer, audience and lifetime. The constructor raises `CredentialsError`."""
+
+    def __init__(self, jwks: str, *, issuer: str, audience: str, groups_claim: str) -> None:
+        self._source: _RemoteKeys | WatchedFiles[KeySet] = (
+            _RemoteKeys(jwks) if "://" in jwks else WatchedFiles((jwks,), partial(KeySet, jwks))
+        )
+        self._issuer, self._audience, self._groups_claim = issuer, audience, groups_claim
+
+    async def verify(self, token: str) -> Claims:
+        """Return the claims, or raise `UnauthenticatedError` or `KeysUnavailableError`."""
+        keys = self._source.get()
+        claims = None if keys is None else keys.verified.get(token)
+        try:
+            claims = claims or await self._decode(token, keys)
+        except (jwt.PyJWTError, ValueError, TypeError, OverflowError, RecursionError) as error:
+            raise UnauthenticatedError(f"the JWT {_PROBLEMS.get(type(error), 'is malformed')}") from None
+        if claims.expires_s <= time.time():
+            raise UnauthenticatedError("the JWT has expired")
+        return claims
+
+    async def _decode(self, token: str, keys: KeySet | None) -> Claims:
+        header = jwt.get_unverified_header(token)
+        if isinstance(self._source, _RemoteKeys) and (keys is None or not keys.candidates(header)):
+            await asyncio.shield(self._source.refresh())
+            keys = self._source.get()
+        if keys is None:
+            raise KeysUnavailableError("the coordinator cannot fetch the JWT signing keys; see its log")
+        for key in keys.candidates(header):
+            with suppress(jwt.InvalidSignatureError):
+                payload = jwt.decode(
+                    token,
+                    key,
+                    algorithms=[key.algorithm_name],
+                    issuer=[self._issuer],
+                    audience=self._audience,
+                    leeway=CLOCK_SKEW_S,
+                    options={"require": ["exp", "sub"]},
+                )
+                if not (0 < len(payload["sub"]) <= 255 and payload["sub"].isprintable()):
+                    raise UnauthenticatedError("the JWT's subject must have 1 to 255 printable characters")
+                claims = keys.verified[token] = Claims(payload["sub"], self._groups(payload), float(payload["exp"]))
+                return claims
+        raise UnauthenticatedError("the JWT is not signed by a known key")
+
+    def _groups(self, payload: dict[str, Any]) -> frozenset[str]:
+        """Read a claim by its name, which may be a URL, or by a dotted path such as `realm_access.roles`."""
+        claim = self._groups_claim
+        value: object = payload
+        for part in [claim] if claim in payload else claim.split("."):
+            value = cast("dict[str, object]", value).get(part) if isinstance(value, dict) else None
+        if isinstance(value, str):  # only scopes are separated by spaces; a group's name may contain them
+            return frozenset(value.split() if claim in {"scope", "scp"} else [value])
+        items = cast("list[object]", value) if isinstance(value, list) else []
+        return frozenset(item for item in items if isinstance(item, str))

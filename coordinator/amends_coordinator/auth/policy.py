@@ -1,0 +1,165 @@
+"""The authorization policy of every RPC. With authentication on, a method that is missing here is denied."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from google.protobuf.message import Message
+
+from amends.v1.saga_definition_pb2 import Call
+from amends_coordinator.auth.errors import PermissionDeniedError
+from amends_coordinator.auth.principals import Role
+from amends_coordinator.definitions.protobuf.fields import is_map
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from amends_coordinator.auth.principals import Principal
+    from amends_coordinator.core.model.plan import Plan
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """Who may call a method.
+
+    Attributes:
+        roles: The roles that may send any request.
+        scoped: A role that may send only the requests that its grants cover. An initiator always needs the definition
+            of the saga in `saga_id`, and the service of every `Call` in the request.
+        check: Checks further grants of the scoped role against the request.
+        creates: The saga in `saga_id` need not exist. If it does and the request has no `name`, `check` is skipped.
+        results: A caller that may start the saga receives its results unmasked.
+    """
+
+    roles: frozenset[Role]
+    scoped: Role | None = None
+    check: Callable[[Principal, Any], None] | None = None
+    creates: bool = False
+    results: bool = False
+
+
+def require_start(principal: Principal | None, definition: str) -> None:
+    """Authorize one start. `StartHandler` calls this, because a start stream carries many."""
+    if principal is not None and Role.OPERATOR not in principal.roles:
+        principal.require("definitions", definition)
+
+
+def require_plan(principal: Principal | None, plan: Plan) -> None:
+    """Authorize the calls of a resolved plan. Method annotations can add calls that the request did not name."""
+    if principal is not None and Role.OPERATOR not in principal.roles:
+        for step in plan.by_name.values():
+            for call in (step.action, step.compensation, step.lookup):
+                if call is not None and call.method:
+                    principal.require("calls", call.method.partition("/")[0])
+
+
+def require_calls(principal: Principal, request: Message) -> None:
+    """Require the service of every `Call` inside a request."""
+    for method in _methods(request):
+        principal.require("calls", method.removeprefix("/").partition("/")[0])
+
+
+def _methods(message: Message) -> Iterator[str]:
+    if isinstance(message, Call) and message.method:
+        yield message.method
+    for field, value in message.ListFields():
+        if field.message_type is not None and field.message_type.file.package == "amends.v1" and not is_map(field):
+            for item in [value] if isinstance(value, Message) else value:
+                yield from _methods(item)
+
+
+def _definition(name_in: Callable[[Any], str]) -> Callable[[Principal, Any], None]:
+    return lambda principal, request: principal.require("definitions", name_in(request))
+
+
+def _list_sagas(principal: Principal, request: Any) -> None:
+    if not request.definition_name:
+        raise PermissionDeniedError(f"{principal.name} needs the viewer role to list sagas without a definition filter")
+    principal.require("definitions", request.definition_name)
+
+
+def _execute_step(principal: Principal, request: Any) -> None:
+    require_calls(principal, Call(method=request.method))
+
+
+def _register_participant(principal: Principal, request: Any) -> None:
+    if request.HasField("connection"):
+        raise PermissionDeniedError("registering a static participant needs the operator role")
+    principal.require("participants", request.name)
+    for service in request.services:
+        principal.require("serves", service)
+
+
+def _deregister_participant(principal: Principal, request: Any) -> None:
+    if not request.instance_id:
+        raise PermissionDeniedError("removing a static participant needs the operator role")
+    principal.require("participants", request.name)
+
+
+_OPERATORS = frozenset({Role.OPERATOR})
+_VIEWERS = _OPERATORS | {Role.VIEWER}
+
+OPERATE = Policy(_OPERATORS)
+VIEW = Policy(_VIEWERS)
+ANY_ROLE = Policy(frozenset(Role))
+VIEW_SAGA = Policy(_VIEWERS, Role.INITIATOR)
+CHANGE_SAGA = Policy(_OPERATORS, Role.INITIATOR)
+DRIVE_SAGA = Policy(_OPERATORS, Role.INITIATOR, results=True)
+START = Policy(_OPERATORS | {Role.INITIATOR}, results=True)  # see `require_start`
+
+_BY_SERVICE = {
+    "amends.v1.SagaService": {
+        "RegisterSagaDefinition": Policy(_OPERATORS, Role.INITIATOR, _definition(lambda r: r.definition.name)),
+        "GetSagaDefinition": Policy(_VIEWERS, Role.INITIATOR, _definition(lambda r: r.name)),
+        "ListSagaDefinitions": VIEW,
+        "StartSaga": START,
+        "GetSaga": VIEW_SAGA,
+        "GetSagaPayload": VIEW_SAGA,
+        "ListSagas": Policy(_VIEWERS, Role.INITIATOR, _list_sagas),
+        "WaitSaga": Policy(_VIEWERS, Role.INITIATOR, results=True),
+        "WatchSaga": VIEW_SAGA,
+        "AbortSaga": CHANGE_SAGA,
+        "SignalSaga": CHANGE_SAGA,
+        "OpenSaga": Policy(
+            _OPERATORS, Role.INITIATOR, _definition(lambda r: f"client:{r.name or 'saga'}"), creates=True, results=True
+        ),
+        "ExecuteStep": Policy(_OPERATORS, Role.INITIATOR, _execute_step, results=True),
+        "AnnounceStep": DRIVE_SAGA,
+        "ReportStep": DRIVE_SAGA,
+        "CommitSaga": DRIVE_SAGA,
+        "KeepSagaAlive": CHANGE_SAGA,
+    },
+    "amends.v1.RegistryService": {
+        "RegisterParticipant": Policy(_OPERATORS, Role.PARTICIPANT, _register_participant),
+        "DeregisterParticipant": Policy(_OPERATORS, Role.PARTICIPANT, _deregister_participant),
+        "ListParticipants": VIEW,
+    },
+    "amends.v1.OperatorService": {
+        "ListDeadLetters": VIEW,
+        "RetryDeadLetter": OPERATE,
+        "ResolveDeadLetter": OPERATE,
+        "RunSagaNow": OPERATE,
+        "TerminateSaga": OPERATE,
+        "ListAuditEntries": VIEW,
+        "ListNodes": VIEW,
+        "GetCaller": ANY_ROLE,
+    },
+    "amends.internal.v1alpha1.StartService": {"OpenStarts": START},
+    "grpc.reflection.v1.ServerReflection": {"ServerReflectionInfo": ANY_ROLE},
+    "grpc.reflection.v1alpha.ServerReflection": {"ServerReflectionInfo": ANY_ROLE},
+}
+POLICIES: Mapping[str, Policy] = {
+    f"{service}/{method}": policy for service, methods in _BY_SERVICE.items() for method, policy in methods.items()
+}
+
+
+def policy_for(principal: Principal, method: str) -> Policy:
+    """Return the policy of "package.Service/Method", or raise `PermissionDeniedError` if no role matches it."""
+    policy = POLICIES.get(method)
+    if policy is None:
+        raise PermissionDeniedError(f"{method} has no authorization policy")
+    accepted = policy.roles if policy.scoped is None else policy.roles | {policy.scoped}
+    if accepted.isdisjoint(principal.roles):
+        raise PermissionDeniedError(f"{principal.name} needs the {' or '.join(sorted(accepted))} role to call {method}")
+    return policy

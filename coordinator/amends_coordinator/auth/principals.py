@@ -1,0 +1,174 @@
+"""Principals with their roles and grants, and the TOML auth file that lists them."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import secrets
+import tomllib
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from enum import StrEnum
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
+
+from amends._tls import CredentialsError, as_utf8
+from amends_coordinator.auth.errors import PermissionDeniedError
+from amends_coordinator.definitions.errors import quote
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from pathlib import Path
+
+TOKEN_PREFIX = "amends_"  # noqa: S105 - lets secret scanners recognise a token
+
+
+class Role(StrEnum):
+    VIEWER = "viewer"
+    INITIATOR = "initiator"
+    OPERATOR = "operator"
+    PARTICIPANT = "participant"
+
+
+Grant = Literal["definitions", "calls", "participants", "serves"]
+GRANT_ROLES: Mapping[Grant, Role] = {
+    "definitions": Role.INITIATOR,
+    "calls": Role.INITIATOR,
+    "participants": Role.PARTICIPANT,
+    "serves": Role.PARTICIPANT,
+}
+"""`calls` and `serves` are separate, so that a service that may call payments cannot also register as payments."""
+
+
+def _as_list(value: object) -> object:
+    return [value] if isinstance(value, str) else value
+
+
+Names = Annotated[tuple[Annotated[str, Field(min_length=1)], ...], BeforeValidator(_as_list)]
+
+
+class Entry(BaseModel):
+    """One `[[principal]]` table. Several may share a name, as they do while a token is rotated."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    name: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._@+-]{0,127}$")
+    roles: Annotated[frozenset[Role], BeforeValidator(_as_list)]
+    definitions: Names = ()
+    calls: Names = ()
+    participants: Names = ()
+    serves: Names = ()
+    token_sha256: str = Field(default="", pattern=r"^[0-9A-Fa-f]{64}$")
+    certificates: Names = ()
+    jwt_subjects: Names = ()
+    jwt_groups: Names = ()
+    expires: datetime | None = None
+
+    def is_expired(self, now_s: float) -> bool:
+        """A time without an offset is UTC."""
+        return self.expires is not None and self.expires.replace(tzinfo=self.expires.tzinfo or UTC).timestamp() <= now_s
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if not (self.token_sha256 or self.certificates or self.jwt_subjects or self.jwt_groups):
+            raise ValueError("needs token_sha256, certificates, jwt_subjects or jwt_groups")
+        for grant, role in GRANT_ROLES.items():
+            if getattr(self, grant) and role not in self.roles:
+                raise ValueError(f"`{grant}` needs the {role} role")
+            if role in self.roles and grant != "calls" and not getattr(self, grant):
+                raise ValueError(f"the {role} role needs `{grant}`: a list of names, or '*' for all")
+        if any("/" in service for service in (*self.calls, *self.serves)):
+            raise ValueError("`calls` and `serves` take services, such as shop.v1.Payments, not methods")
+        return self
+
+
+@dataclass(frozen=True, slots=True)
+class Principal:
+    """An authenticated caller, with the combined roles and grants of the entries that match it."""
+
+    name: str
+    entries: tuple[Entry, ...]
+
+    @property
+    def roles(self) -> frozenset[Role]:
+        return frozenset(role for entry in self.entries for role in entry.roles)
+
+    def is_granted(self, grant: Grant, name: str) -> bool:
+        return any(fnmatchcase(name, pattern) for entry in self.entries for pattern in getattr(entry, grant))
+
+    def require(self, grant: Grant, name: str) -> None:
+        """Raise `PermissionDeniedError` unless the grant covers `name`."""
+        if not self.is_granted(grant, name):
+            raise PermissionDeniedError(f"the `{grant}` grant of {self.name} does not include {quote(name)}")
+
+
+class _Document(BaseModel):
+    model_config = ConfigDict(extra="forbid")
+
+    principal: list[Entry] = []
+
+
+class AuthFile:
+    """A parsed auth file. The constructor raises `CredentialsError`."""
+
+    def __init__(self, path: str, content: bytes) -> None:
+        try:
+            self.entries = _Document.model_validate(tomllib.loads(content.decode())).principal
+        except ValidationError as error:
+            raise CredentialsError(f"{path}: {_describe(error)}") from None
+        except ValueError as error:
+            raise CredentialsError(f"{path} is not valid TOML: {error}") from None
+        self._by_hash = {entry.token_sha256.lower(): entry for entry in self.entries if entry.token_sha256}
+        if len(self._by_hash) < sum(bool(entry.token_sha256) for entry in self.entries):
+            raise CredentialsError(f"{path}: two principals have the same token_sha256")
+
+    def by_token(self, token: str) -> Entry | None:
+        return self._by_hash.get(token_hash(token))
+
+    def by_certificate(self, names: Sequence[str]) -> list[Entry]:
+        return [entry for entry in self.entries if any(name in entry.certificates for name in names)]
+
+    def by_jwt(self, subject: str, groups: frozenset[str]) -> list[Entry]:
+        return [each for each in self.entries if subject in each.jwt_subjects or not groups.isdisjoint(each.jwt_groups)]
+
+
+def token_hash(token: str) -> str:
+    """Hash a token. It has 256 random bits, so a salt or a slow hash would add nothing."""
+    return hashlib.sha256(token.encode(errors="replace")).hexdigest()
+
+
+def create_token(path: Path, **fields: Any) -> str:
+    """Append an `Entry` to the auth file and return its new token. Raises `CredentialsError` and changes nothing."""
+    token = TOKEN_PREFIX + secrets.token_urlsafe(32)
+    given = {key: value for key, value in fields.items() if value} | {"token_sha256": token_hash(token)}
+    try:
+        Entry.model_validate(given)
+    except ValidationError as error:
+        raise CredentialsError(_describe(error)) from None
+    lines = [
+        f"{key} = {value.isoformat() if isinstance(value, datetime) else json.dumps(value, ensure_ascii=False)}\n"
+        for key, value in given.items()
+    ]
+    table = "".join(["\n[[principal]]\n", *lines]).encode(errors="replace")
+    try:
+        # One append keeps the file's comments and owner, and is safe beside another append.
+        with open(path, "a+b", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            file.seek(0)
+            if AuthFile(str(path), as_utf8(file.read() + table)).by_token(token) is None:
+                raise CredentialsError(f"cannot append to {path}; save it as UTF-8")
+            file.write(table)
+    except OSError as error:
+        raise CredentialsError(f"cannot write {path}: {error.strerror}") from None
+    return token
+
+
+def _describe(error: ValidationError) -> str:
+    """List the problems without their values, which may be pasted tokens."""
+    problems: list[str] = []
+    for each in error.errors():
+        place = " ".join(f"#{part + 1}" if isinstance(part, int) else part for part in each["loc"])
+        problems.append(f"{place}: {each['msg'].removeprefix('Value error, ')}".removeprefix(": "))
+    return "; ".join(problems)

@@ -1,0 +1,76 @@
+"""Masks the payload fields that are marked `[debug_redact = true]`.
+
+A string becomes "[REDACTED]" and any other field is cleared. Data that cannot be inspected is dropped too: unknown
+fields, which a newer proto may mark, bytes that do not parse, and the content of an `Any` of an unknown type.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import DecodeError, Message
+
+from amends_coordinator.definitions.errors import DescriptorError
+from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
+from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import Descriptor
+
+    from amends_coordinator.definitions.protobuf.schema import Schema
+
+MASK = "[REDACTED]"
+MAX_DEPTH = 100  # protobuf's own limit restarts inside each `Any`
+_ANY = "google.protobuf.Any"
+
+_types: WeakKeyDictionary[Schema, dict[str, tuple[type[Message], bool]]] = WeakKeyDictionary()
+"""Each type's class, and whether it can hold a marked field. Most cannot, and their fields are not visited."""
+
+
+def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> bytes:
+    """Return a masked copy of a serialized message."""
+    known = _types.setdefault(schema, {})
+    try:
+        if type_name not in known:
+            descriptor = schema.message(type_name)
+            known[type_name] = message_class(descriptor), any(map(_may_be_marked, reachable_types(descriptor)))
+        kind, sensitive = known[type_name]
+        message = kind.FromString(value)
+    except (DecodeError, DescriptorError):
+        return b""
+    message.DiscardUnknownFields()
+    if sensitive:
+        redact(message, schema, depth)
+    return message.SerializePartialToString(deterministic=True)
+
+
+def redact(message: Any, schema: Schema, depth: int = 0) -> None:  # Any: the class is built at run time
+    """Mask a message in place."""
+    if depth > MAX_DEPTH:
+        message.Clear()
+    elif message.DESCRIPTOR.full_name == _ANY:
+        message.value = redacted(message.type_url.rpartition("/")[2], message.value, schema, depth + 1)
+    for field, value in message.ListFields():
+        if field.GetOptions().debug_redact:
+            _mask(message, field)
+        elif field.message_type is not None:
+            items: Any = value.values() if is_map(field) else value if is_repeated(field) else [value]
+            for item in items:
+                if isinstance(item, Message):
+                    redact(item, schema, depth + 1)
+
+
+def _mask(message: Any, field: FieldDescriptor) -> None:
+    if field.is_extension:
+        message.ClearExtension(field)
+    elif field.type == FieldDescriptor.TYPE_STRING and not is_repeated(field):
+        setattr(message, field.name, MASK)
+    else:
+        message.ClearField(field.name)
+
+
+def _may_be_marked(descriptor: Descriptor) -> bool:
+    is_open = descriptor.full_name == _ANY or bool(descriptor.extension_ranges)
+    return is_open or any(field.GetOptions().debug_redact for field in descriptor.fields)

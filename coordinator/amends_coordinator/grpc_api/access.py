@@ -1,0 +1,187 @@
+"""Admits each RPC before its handler runs: authentication, rate limit, role, then grants.
+
+`ApiServer` wraps every handler here, so a new service is denied until `auth.policy` lists it. Only health checks are
+exempt. A stream is authenticated again every second, and ends once its credentials expire or change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import structlog
+from cachetools import LRUCache
+from google.protobuf import descriptor_pool
+from google.protobuf.message_factory import GetMessageClass
+
+from amends_coordinator.auth.caller import Caller, current_caller
+from amends_coordinator.auth.errors import PermissionDeniedError, UnauthenticatedError
+from amends_coordinator.auth.limits import Limits, UsageTable
+from amends_coordinator.auth.policy import policy_for, require_calls
+from amends_coordinator.auth.principals import Role
+from amends_coordinator.definitions.errors import quote
+from amends_coordinator.grpc_api.errors import SagaNotFoundError
+from amends_coordinator.grpc_api.handlers import parse_request
+from amends_coordinator.grpc_api.validation import Checks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from google.protobuf.message import Message
+
+    from amends_coordinator.auth.addresses import AllowList
+    from amends_coordinator.auth.authenticator import Authenticator
+    from amends_coordinator.auth.policy import Policy
+    from amends_coordinator.auth.principals import Principal
+    from amends_coordinator.grpc_api.handlers import Context, RequestBoundary
+    from amends_coordinator.ports.ledger import Ledger
+
+_log: Any = structlog.get_logger("amends.auth")
+
+REVEAL_KEY = "amends-reveal"
+RECHECK_INTERVAL_S = 1.0
+REGISTER_PARTICIPANT = "amends.v1.RegistryService/RegisterParticipant"
+
+_HANDLER_KINDS: dict[str, Callable[..., grpc.RpcMethodHandler[Any, Any]]] = {
+    "unary_unary": grpc.unary_unary_rpc_method_handler,
+    "unary_stream": grpc.unary_stream_rpc_method_handler,
+    "stream_unary": grpc.stream_unary_rpc_method_handler,
+    "stream_stream": grpc.stream_stream_rpc_method_handler,
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AccessRules:
+    """What a coordinator enforces. The defaults enforce nothing."""
+
+    authenticator: Authenticator | None = None
+    allow_list: AllowList | None = None
+    limits: Limits = field(default_factory=Limits)
+
+
+class AccessControl:
+    """Applies the rules to the calls of one incarnation."""
+
+    def __init__(self, rules: AccessRules, *, ledger: Ledger, boundary: RequestBoundary) -> None:
+        self._rules, self._ledger, self._boundary = rules, ledger, boundary
+        self._enabled = rules != AccessRules()
+        self._usage = UsageTable(rules.limits)
+        self._definition_names: LRUCache[str, str] = LRUCache(10_000)  # by saga id; a saga's definition never changes
+
+    def protect(self, method: str, handler: grpc.RpcMethodHandler[Any, Any]) -> grpc.RpcMethodHandler[Any, Any]:
+        """Wrap the handler of "package.Service/Method", which must take and return bytes."""
+        if not self._enabled:
+            return handler
+        kind = next(name for name in _HANDLER_KINDS if getattr(handler, name))
+        behaviour = getattr(handler, kind)
+
+        async def handle(request: Any, context: Context) -> object:
+            try:
+                caller = await self._admit(method, request, context)
+                current_caller.set(caller)  # each RPC runs in its own task
+                if kind == "unary_unary":
+                    return await behaviour(request, context)
+                with caller.usage.streams:
+                    return await self._stream(behaviour(request, context), caller.principal, context)
+            except grpc.aio.BaseError:
+                raise
+            except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
+                await self._boundary.refuse(context, error, method=method)
+
+        return _HANDLER_KINDS[kind](handle)
+
+    async def _admit(self, method: str, data: Any, context: Context) -> Caller:
+        principal = await self._authenticate(context)
+        usage = self._usage.of("" if principal is None else principal.name)
+        usage.count_request()
+        caller = Caller(usage=usage)
+        if principal is not None:
+            policy = policy_for(principal, method)
+            if policy.roles.isdisjoint(principal.roles):
+                await self._check_grants(principal, policy, _parse(method, data))
+            masked = not _reveals(principal, method, data, context)
+            caller = Caller(usage=usage, principal=principal, masked=masked, awaits_results=policy.results)
+        if method == REGISTER_PARTICIPANT and self._rules.allow_list is not None:
+            address = _parse(method, data).instance.address
+            if address and not self._rules.allow_list.allows(address):
+                raise PermissionDeniedError(f"AMENDS_PARTICIPANT_ALLOW_LIST does not include {quote(address)}")
+        return caller
+
+    async def _authenticate(self, context: Context) -> Principal | None:
+        """A token takes precedence over a certificate, so that a proxy or console can act for its user."""
+        authenticator = self._rules.authenticator
+        if authenticator is None:
+            return None
+        if values := _header(context, "authorization"):
+            return await authenticator.by_header(values)
+        pem = next(iter(context.auth_context().get("x509_pem_cert", ())), b"")
+        names = [name.decode(errors="replace") for name in context.peer_identities() or ()]
+        return authenticator.by_certificate(pem, names)
+
+    async def _check_grants(self, principal: Principal, policy: Policy, request: Any) -> None:
+        require_calls(principal, request)
+        if hasattr(request, "saga_id") and (request.saga_id or not policy.creates):
+            with suppress(*([SagaNotFoundError] if policy.creates else [])):
+                principal.require("definitions", await self._definition_of(request.saga_id))
+                if policy.creates and not request.name:
+                    return
+        if policy.check is not None:
+            policy.check(principal, request)
+
+    async def _definition_of(self, text: str) -> str:
+        if (name := self._definition_names.get(text)) is None:
+            checks = Checks()
+            saga_id = checks.saga_id("saga_id", text)
+            checks.raise_if_any()
+            if (stored := await self._ledger.load(saga_id)) is None:
+                raise SagaNotFoundError(saga_id)  # the handler must not run: another caller may create the saga first
+            name = self._definition_names[text] = stored.saga.plan.name
+        return name
+
+    async def _stream(self, work: Any, principal: Principal | None, context: Context) -> object:
+        serving = asyncio.create_task(
+            _write_all(work, context) if inspect.isasyncgen(work) else work, name="serve stream"
+        )
+        try:
+            while not (await asyncio.wait([serving], timeout=RECHECK_INTERVAL_S))[0]:
+                if await self._authenticate(context) != principal:
+                    raise UnauthenticatedError("the caller's roles or grants changed; open the stream again")
+            return serving.result()
+        finally:
+            serving.cancel()
+            await asyncio.gather(serving, return_exceptions=True)
+
+
+async def _write_all(responses: Any, context: Context) -> object:
+    async with aclosing(responses):
+        async for response in responses:
+            await context.write(response)
+    return None
+
+
+def _reveals(principal: Principal, method: str, data: object, context: Context) -> bool:
+    if not any(value.lower() in {"true", "1"} for value in _header(context, REVEAL_KEY)):
+        return False
+    if Role.OPERATOR not in principal.roles:
+        raise PermissionDeniedError(f"{principal.name} needs the operator role to reveal redacted fields")
+    saga_id = getattr(_parse(method, data), "saga_id", "") if isinstance(data, bytes) else ""
+    _log.info("redacted fields revealed", principal=principal.name, method=method, saga=quote(saga_id))
+    return True
+
+
+def _header(context: Context, name: str) -> list[str]:
+    return [str(value) for key, value in context.invocation_metadata() or () if key == name]
+
+
+def _parse(method: str, data: bytes) -> Any:  # Any: the request type depends on the method
+    return parse_request(_request_class(method), data)
+
+
+@cache
+def _request_class(method: str) -> type[Message]:
+    return GetMessageClass(descriptor_pool.Default().FindMethodByName(method.replace("/", ".")).input_type)

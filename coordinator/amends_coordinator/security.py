@@ -1,0 +1,62 @@
+"""Builds a process's TLS credentials and access rules from its settings."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends._tls import CredentialsError, server_credentials, watch_tls
+from amends_coordinator.auth.addresses import AllowList
+from amends_coordinator.auth.authenticator import Authenticator
+from amends_coordinator.auth.limits import Limits
+from amends_coordinator.grpc_api.access import AccessRules
+from amends_coordinator.settings import SettingsError
+
+if TYPE_CHECKING:
+    from amends_coordinator.auth.jwts import JwtVerifier
+    from amends_coordinator.settings import Settings
+
+
+class Security:
+    """Loaded once per process, so that a half-written file cannot stop a later incarnation. Raises `SettingsError`.
+
+    Attributes:
+        credentials: For the API's port. None means plaintext.
+        participant_tls: For calls to self-registering participants. None means plaintext.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        own = (settings.tls_cert_file, settings.tls_key_file)
+        client = (settings.participant_cert_file or own[0], settings.participant_key_file or own[1])
+        participant_ca = settings.participant_ca_file
+        try:
+            self.credentials = server_credentials(watch_tls(settings.tls_client_ca_file, *own)) if own[0] else None
+            self.participant_tls = watch_tls(participant_ca, *client) if participant_ca else None
+            self.rules = _access_rules(settings)
+        except CredentialsError as error:
+            raise SettingsError([str(error)]) from None
+
+
+def _access_rules(settings: Settings) -> AccessRules:
+    """Without authentication, a limit or allow-list applies only if it is set explicitly."""
+    values = settings.model_dump(
+        include={"max_requests_per_s", "max_streams", "max_pending_starts"}, exclude_unset=not settings.auth_file
+    )
+    allowed = settings.participant_allow_list or ("private" if settings.auth_file else "")
+    return AccessRules(
+        authenticator=Authenticator(settings.auth_file, _jwt_verifier(settings)) if settings.auth_file else None,
+        allow_list=AllowList(allowed) if allowed else None,
+        limits=Limits(**values),
+    )
+
+
+def _jwt_verifier(settings: Settings) -> JwtVerifier | None:
+    if not settings.jwks:
+        return None
+    from amends_coordinator.auth.jwts import JwtVerifier  # slow to import
+
+    return JwtVerifier(
+        settings.jwks,
+        issuer=settings.jwt_issuer,
+        audience=settings.jwt_audience,
+        groups_claim=settings.jwt_groups_claim,
+    )

@@ -1,0 +1,66 @@
+"""`amends token create` and `amends whoami`."""
+
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from amends._formats import escape
+from amends.cli.commands.node import coordinator_extra
+from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call
+from amends.cli.options import command_group, read_duration
+from amends.v1.operator_service_pb2 import GetCallerRequest
+
+token_commands = command_group("Create bearer tokens.")
+
+Names = list[str] | None
+
+
+@token_commands.command()
+def create(
+    name: Annotated[str, typer.Argument(help="The principal's name, as the audit log shows it.")],
+    *,
+    role: Annotated[list[str], typer.Option(metavar="NAME", help="viewer, initiator, operator or participant.")],
+    definitions: Annotated[Names, typer.Option(metavar="NAME", help="Sagas that an initiator may run.")] = None,
+    calls: Annotated[Names, typer.Option(metavar="SERVICE", help="Services that an initiator may call.")] = None,
+    participants: Annotated[
+        Names, typer.Option(metavar="NAME", help="Names that a participant may register. Default: its own.")
+    ] = None,
+    serves: Annotated[Names, typer.Option(metavar="SERVICE", help="Services that a participant may serve.")] = None,
+    expires_in: Annotated[str, typer.Option(metavar="DURATION", help="Such as 90d. Default: never.")] = "",
+    auth_file: Annotated[
+        Path, typer.Option(envvar="AMENDS_AUTH_FILE", metavar="FILE", help="Created if it is missing.")
+    ] = Path("auth.toml"),
+) -> None:
+    """Print a new token and add its hash to the auth file.
+
+    Roles and grants can be repeated or separated by commas, and grants accept `*`. To revoke a token, delete its table
+    from the file. A running coordinator applies changes within a second.
+    """
+    with coordinator_extra():
+        from amends_coordinator.auth.principals import create_token
+    now, roles = datetime.now(UTC).replace(microsecond=0), [each.lower() for each in _split(role)]
+    token = create_token(
+        auth_file.expanduser(),
+        name=name,
+        roles=roles,
+        definitions=_split(definitions),
+        calls=_split(calls),
+        participants=_split(participants) or ([name] if "participant" in roles else []),
+        serves=_split(serves),
+        expires=now + read_duration("--expires-in", expires_in) if expires_in else None,
+    )
+    typer.echo(f"Added {name} to {auth_file}. The token cannot be shown again.", err=True)
+    typer.echo(token)
+
+
+def whoami(coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
+    """Show the name and roles that your credentials have."""
+    caller = call(coordinator, lambda api: api.operator.GetCaller, GetCallerRequest())
+    known = escape(f"{caller.name}: {', '.join(caller.roles)}")
+    typer.echo(known if caller.authenticated else "anonymous: this coordinator does not authenticate")
+
+
+def _split(values: Names) -> list[str]:
+    return [part.strip() for value in values or () for part in value.split(",") if part.strip()]

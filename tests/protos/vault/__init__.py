@@ -1,0 +1,1 @@
+"""Protos of the security tests."""

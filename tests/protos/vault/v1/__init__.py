@@ -1,0 +1,1 @@
+"""Generated code for vault.v1."""
