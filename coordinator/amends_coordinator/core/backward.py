@@ -6,16 +6,18 @@ block older ones; under `HALT` it does. No compensation starts while an action o
 
 from __future__ import annotations
 
+from collections import Counter
 from enum import Enum
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.budget import stalled
+from amends_coordinator.core.flow import stop_flow
 from amends_coordinator.core.forward import deadline_of, retry_due_calls
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.effects import CancelCall, Finish
-from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState, StepKind
 from amends_coordinator.core.settle import new_intent, settle_action, settle_lookup, settle_unknown
 from amends_coordinator.core.transitions import IntentMove, SagaMove
@@ -44,6 +46,7 @@ def roll_back(draft: Draft, failure: Failure) -> None:
     """Start the rollback. Pending actions are settled or dropped instead of retried."""
     draft.change(failure=draft.saga.failure or failure, point_of_no_return_passed=False)
     draft.move_saga(SagaMove.ROLL_BACK)
+    stop_flow(draft)
     for intent in draft.intents:
         if intent.state is IntentState.PENDING:
             _stop_pending(draft, intent)
@@ -175,11 +178,14 @@ def _cancel_after_grace(draft: Draft) -> None:
 def _announce_compensations(draft: Draft, statuses: dict[StepName, UndoStatus]) -> None:
     """Walk the steps in reverse. A step that is not yet compensated blocks the steps it depends on."""
     blocked: set[StepName] = set()
+    running = Counter(declared_name(name) for name, state in statuses.items() if state is UndoStatus.IN_PROGRESS)
     halted = guards.parked_blocks_older(draft.plan.failure_policy) and UndoStatus.PARKED in statuses.values()
     for step in reversed(draft.plan.steps):
         state = statuses[step.name]
         is_blocked = any(name in blocked for name in draft.plan.dependents[step.name])
-        if state is UndoStatus.OWED and not is_blocked and not (halted and not _branch_started(draft, step)):
+        is_ready = state is UndoStatus.OWED and not is_blocked and not (halted and not _branch_started(draft, step))
+        if is_ready and (step.fan_out is None or guards.has_free_slot(step.fan_out, running[declared_name(step.name)])):
+            running[declared_name(step.name)] += 1
             draft.announce(
                 new_intent(draft, step, Direction.COMPENSATION), deadline_of(draft, step, Direction.COMPENSATION)
             )

@@ -20,9 +20,11 @@ from amends_coordinator.core.commands import (
     ResolveDeadLetter,
     RetryDeadLetter,
     RunNow,
+    Signal,
     Terminate,
 )
 from amends_coordinator.core.draft import INFORMATIONAL, Draft
+from amends_coordinator.core.flow import record_signal, stop_flow
 from amends_coordinator.core.forward import is_done
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.saga import Failure, Intent, Saga
@@ -75,7 +77,7 @@ def needs_lookup_first(saga: Saga, letter_id: DeadLetterId) -> bool:
 
 
 def decide_command(saga: Saga, command: Command) -> Decision:
-    """Decide a command. The decision has no effects and makes the saga due now.
+    """Decide a command. The decision has no effects and makes the saga due now, unless it repeats a signal.
 
     The caller must write it only if `saga` is still the stored version.
 
@@ -90,6 +92,9 @@ def decide_command(saga: Saga, command: Command) -> Decision:
             _request_lookup(draft, _open_letter(draft, command.letter))
         case ResolveDeadLetter():
             _resolve(draft, _open_letter(draft, command.letter), command)
+        case Signal():
+            if not record_signal(draft, command):
+                return draft.finished(saga.due_time)
         case RunNow():
             _run_now(draft)
         case Terminate():
@@ -149,7 +154,10 @@ def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool)
     window_ended = guards.key_expired(step.action, parked, draft.at.now)
     expired = window_ended and not forced
     once = step.at_most_once and parked.unsettled
-    if not (rolls_back or expired or once):
+    if step.has_flow and parked.attempt == 0 and not rolls_back:
+        _require_predecessors(draft, step)
+        draft.move(parked, IntentMove.QUEUE)  # its condition and concurrency limit still apply
+    elif not (rolls_back or expired or once):
         _require_predecessors(draft, step)
         _stop_lookup(draft, step)
         _call_again(draft, parked, key_expired=window_ended)
@@ -297,6 +305,7 @@ def _terminate(draft: Draft, command: Terminate) -> None:
         failure = Failure(step=None, reason="TERMINATED", status_code="", message=command.reason, time=draft.at.now)
         draft.change(failure=draft.saga.failure or failure)
         draft.move_saga(SagaMove.ROLL_BACK)
+        stop_flow(draft)
     for step in draft.plan.steps:
         _terminate_backward(draft, step)
     _resume_rollback(draft)
@@ -307,6 +316,8 @@ def _terminate_forward(draft: Draft, step: StepPlan) -> None:
     action = draft.intent(step.name, Direction.ACTION)
     if action is None:
         _park_terminated(draft, new_intent(draft, step, Direction.ACTION))
+    elif action.state is IntentState.QUEUED or (action.state is IntentState.WAITING and step.signal is not None):
+        _park_terminated(draft, action)
     elif action.state in (IntentState.PENDING, IntentState.UNKNOWN):
         _stop_lookup(draft, step)
         _park_terminated(draft, _cancel_attempt(draft, action))

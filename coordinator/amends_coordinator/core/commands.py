@@ -9,7 +9,7 @@ from amends_coordinator.core.model.states import FastStrEnum, Resolution
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.events import EventContext
-    from amends_coordinator.core.model.ids import DeadLetterId
+    from amends_coordinator.core.model.ids import DeadLetterId, StepName
 
 
 class Refusal(FastStrEnum):
@@ -25,6 +25,8 @@ class Refusal(FastStrEnum):
     PAST_POINT_OF_NO_RETURN = "the saga is past its point of no return"
     SAGA_ENDED = "the saga has ended"
     ACTION_HAPPENED = "the participant reports that the action happened"
+    SIGNAL_CONFLICT = "the step already has a different signal"
+    SIGNAL_NOT_EXPECTED = "the step can no longer use a signal"
     DRIVER_REPLACED = "another client drives the saga"
     STEP_NAME_IN_USE = "the step name was used for a different request"
     STEPS_OPEN = "a step has no outcome yet"
@@ -84,4 +86,13 @@ class Terminate:
     reason: str
 
 
-Command: TypeAlias = RetryDeadLetter | RequestLookup | ResolveDeadLetter | RunNow | Terminate
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Signal:
+    """Deliver a signal to a step that waits for one. `payload` is serialized deterministically."""
+
+    at: EventContext
+    step: StepName
+    payload: bytes
+
+
+Command: TypeAlias = Signal | RetryDeadLetter | RequestLookup | ResolveDeadLetter | RunNow | Terminate

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from amends_coordinator.core import client_driven, guards
 from amends_coordinator.core.backward import advance_rollback, grace_end, roll_back
 from amends_coordinator.core.draft import Draft
+from amends_coordinator.core.flow import advance_flow, signal_deadlines
 from amends_coordinator.core.forward import advance_forward, advance_on_compensated, waits_for_calls
 from amends_coordinator.core.model.answer import Answer, reclassify
 from amends_coordinator.core.model.effects import IgnoreLateAnswer, WakeAt
@@ -38,13 +39,14 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.core.settle import (
+    fail_step,
     give_up_action,
     give_up_lookup,
     settle_action,
     settle_compensation,
     settle_lookup,
 )
-from amends_coordinator.core.transitions import IllegalTransitionError, IntentMove
+from amends_coordinator.core.transitions import IllegalTransitionError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -140,13 +142,14 @@ def _fail_binding(draft: Draft, event: BindingFailed) -> None:
     message = f"the request can't be built: {event.message}"
     unsent = draft.put(intent, attempt=0, attempts=(), last_error=message)
     failure: Failure | None = None
-    if event.direction is ACTION and event.step not in draft.plan.forward_only:
-        draft.move(unsent, IntentMove.REJECT)
-        failure = Failure(step=event.step, reason="BINDING_FAILED", status_code="", message=message, time=draft.at.now)
+    if event.direction is ACTION:
+        failure = fail_step(draft, draft.plan.by_name[event.step], unsent, "BINDING_FAILED", message)
     elif event.direction is Direction.LOOKUP:
         failure = give_up_lookup(draft, draft.plan.by_name[event.step], unsent)
     else:
         draft.park(unsent, DeadLetterReason.REFUSED)
+    if failure is None and draft.plan.has_flow and draft.saga.state is RUNNING:
+        failure = advance_flow(draft, draft.saga.plan.steps)  # a best-effort step may have unblocked one that fails
     if failure is not None and _starts_rollback(draft, failure):
         _withdraw_attempts(draft, event.siblings)
         roll_back(draft, failure)
@@ -260,6 +263,8 @@ def _advance(draft: Draft) -> None:
         _give_up_expired(draft)
     if draft.saga.client is not None:
         client_driven.apply_timeouts(draft)
+    if draft.plan.has_flow and draft.saga.state is RUNNING:
+        _roll_back_for(draft, advance_flow(draft, draft.saga.plan.steps))
     state = draft.saga.state
     if state is RUNNING:
         advance_forward(draft)
@@ -267,6 +272,7 @@ def _advance(draft: Draft) -> None:
     if state is SagaState.COMPENSATING:
         advance_rollback(draft)
     if draft.saga.state is SagaState.COMPENSATED:
+        advance_flow(draft, draft.plan.on_compensated)
         advance_on_compensated(draft)
 
 
@@ -280,7 +286,7 @@ def _with_wake_up(draft: Draft) -> Decision:
 def _due_time(draft: Draft) -> Instant | None:
     saga = draft.saga
     state = saga.state
-    times: list[Instant] = []
+    times = signal_deadlines(draft) if draft.plan.has_flow else []
     if state is not RUNNING:
         if state is SagaState.COMMITTED or state is SagaState.COMPENSATION_FAILED:
             return None

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.decision import Decision, Records
 from amends_coordinator.core.model.effects import CALL_OF, Effect, Park
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
+from amends_coordinator.core.model.plan import Payloads
 from amends_coordinator.core.model.saga import (
     FIRST_ATTEMPTS_KEPT,
     LAST_ATTEMPTS_KEPT,
@@ -56,6 +57,7 @@ class IntentChanges(TypedDict, total=False):
     refusals: int
     spent_us: int
     unsent_us: int
+    request: bytes
     response: bytes | None
     last_error: str
     last_code: str
@@ -101,6 +103,17 @@ class Draft:
         self._letters_changed: dict[DeadLetterId, None] = {}
         self._effects: list[Effect] = []
         self._progressed = False
+        if self.plan.fan_outs:
+            self.expand_plan()
+
+    def expand_plan(self) -> None:
+        """Add the items of started fan-outs to `plan`. The saga keeps its declared plan."""
+        groups = (self.intent(name, ACTION) for name in self.saga.plan.fan_outs)
+        self.plan = self.saga.plan.expanded(tuple(0 if group is None else group.item_count for group in groups))
+
+    @property
+    def payloads(self) -> Payloads:
+        return Payloads(self.saga.input, {action.step: action for action in self.actions})
 
     @property
     def intents(self) -> tuple[Intent, ...]:

@@ -34,7 +34,9 @@ def advance_forward(draft: Draft) -> None:
     retry_due_calls(draft)
     if draft.saga.client is not None and not draft.saga.client.committing:
         return
-    if _start_ready_steps(draft, draft.plan.commit_steps if isinstance(draft.plan, ClientPlan) else draft.plan.steps):
+    if _start_ready_steps(
+        draft, draft.plan.commit_steps if isinstance(draft.plan, ClientPlan) else draft.saga.plan.steps
+    ):
         draft.change(point_of_no_return_passed=True)
         draft.move_saga(SagaMove.EVERY_STEP_DONE)
         draft.effect(Finish(SagaState.COMMITTED))
@@ -81,8 +83,8 @@ def deadline_of(draft: Draft, step: StepPlan, direction: Direction) -> Instant:
 
 
 def is_done(plan: Plan, action: Intent) -> bool:
-    """Whether later steps may start: the action succeeded, or an operator confirmed or waived it."""
-    if action.state is IntentState.SUCCEEDED:
+    """Whether later steps may start: the action succeeded or was bypassed, or an operator confirmed or waived it."""
+    if action.state is IntentState.SUCCEEDED or action.bypassed:
         return True
     is_settled = action.resolution is Resolution.HAPPENED or action.step in plan.forward_only
     return action.state is IntentState.RESOLVED and is_settled
@@ -100,7 +102,12 @@ def _start_ready_steps(draft: Draft, steps: tuple[StepPlan, ...]) -> bool:
     return is_all_done
 
 
-def _start_step(draft: Draft, step: StepPlan) -> None:
+def pass_point_of_no_return(draft: Draft, step: StepPlan) -> None:
+    """Set the point of no return if the saga has reached a step that cannot be undone."""
     if step.kind in _IRREVERSIBLE and draft.saga.state is RUNNING:
         draft.change(point_of_no_return_passed=True)
+
+
+def _start_step(draft: Draft, step: StepPlan) -> None:
+    pass_point_of_no_return(draft, step)
     draft.announce(new_intent(draft, step, ACTION), deadline_of(draft, step, ACTION))

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.client import ClientSession
     from amends_coordinator.core.model.events import AttemptEnded
     from amends_coordinator.core.model.ids import Instant, StepName
-    from amends_coordinator.core.model.plan import CallPlan, Plan, StepPlan
+    from amends_coordinator.core.model.plan import CallPlan, ForEachPlan, Plan, StepPlan
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 
 ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED})
@@ -208,3 +208,8 @@ def client_awaits_call(pending: Iterable[Intent]) -> bool:
 def report_is_usable(action: Intent, compensation: Intent | None) -> bool:
     """Whether a report can still settle its effect. The request of a written compensation never changes."""
     return compensation is None and action.state in (IntentState.PENDING, IntentState.UNKNOWN, IntentState.PARKED)
+
+
+def has_free_slot(for_each: ForEachPlan, running: int) -> bool:
+    """Whether a fan-out may start another item's action or compensation (L2)."""
+    return running < for_each.concurrency

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.budget import Charge, backoff_us, charge
+from amends_coordinator.core.budget import Charge, backoff_us, charge, stalled
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Failure, Intent
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, OnUnknown, Outcome, StepKind
@@ -21,17 +21,23 @@ from amends_coordinator.core.transitions import IntentMove
 if TYPE_CHECKING:
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.answer import Answer
-    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.plan import PollPlan, StepPlan
 
 
 def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> Failure | None:
     """Apply an action's answer."""
     if answer.outcome is Outcome.SUCCEEDED:
+        aborts = answer.abort_reason is not None and guards.soft_abort_applies(draft.plan, step)
+        if step.poll is not None and not aborts and not step.poll.is_done(answer.response or b""):
+            return _poll_again(draft, step, step.poll, intent)
         return _action_succeeded(draft, step, intent, answer)
     if answer.outcome is not Outcome.NOT_SENT and answer.status_code in step.action.already_done_codes:
         # An effect exists. The lookup tells whether it is ours; if not, this was a refusal.
         draft.move(intent, IntentMove.GIVEN_UP)
         schedule_lookup(draft, step)
+        return None
+    if step.best_effort and guards.is_proof(intent, answer.outcome):
+        draft.move(intent, IntentMove.FAIL, unsettled=False)
         return None
     if guards.may_be_rejected(draft.plan, step) and guards.is_proof(intent, answer.outcome):
         draft.move(intent, IntentMove.REJECT, unsettled=False)
@@ -41,7 +47,8 @@ def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) 
     if draft.saga.state in guards.ROLLING_BACK and not intent.unsettled:
         draft.move(intent, IntentMove.DROP)
         return None
-    if not charged.spent and guards.may_repeat_action(draft.saga.state, step, intent, draft.at.now):
+    spent = charged.spent or (step.best_effort and stalled(intent, step.action.retry))
+    if not spent and guards.may_repeat_action(draft.saga.state, step, intent, draft.at.now):
         schedule_retry(draft, intent, charged.delay_us)
         return None
     return give_up_action(draft, step, intent, answer)
@@ -49,13 +56,49 @@ def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) 
 
 def give_up_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> Failure | None:
     """Stop retrying an action."""
-    if not guards.may_be_rejected(draft.plan, step):
-        draft.park(intent, reason_to_park(answer))
+    if step.best_effort or not guards.may_be_rejected(draft.plan, step):
+        _park_or_fail(draft, step, intent, reason_to_park(answer))
         return None
     if not intent.unsettled or step.kind is StepKind.READ_ONLY:
         draft.move(intent, IntentMove.REJECT)
         return failure_of(draft, intent, answer)
     return settle_unknown(draft, step, intent)
+
+
+def fail_step(
+    draft: Draft,
+    step: StepPlan,
+    action: Intent,
+    reason: str,
+    message: str,
+    letter: DeadLetterReason = DeadLetterReason.REFUSED,
+) -> Failure | None:
+    """End an action that had no effect, for a reason other than a participant's answer."""
+    action = draft.put(action, last_error=message)
+    if step.best_effort or step.name in draft.plan.forward_only:
+        _park_or_fail(draft, step, action, letter)
+        return None
+    draft.move(action, IntentMove.REJECT)
+    return Failure(step=step.name, reason=reason, status_code="", message=message, time=draft.at.now)
+
+
+def _park_or_fail(draft: Draft, step: StepPlan, action: Intent, reason: DeadLetterReason) -> None:
+    if step.best_effort:
+        draft.move(action, IntentMove.FAIL)
+    else:
+        draft.park(action, reason)
+
+
+def _poll_again(draft: Draft, step: StepPlan, poll: PollPlan, action: Intent) -> Failure | None:
+    """Charge an unfinished poll to the action's budget. The last poll is made when the budget ends."""
+    spent_us = action.spent_us + (0 if draft.at.interrupted else max(0, draft.at.now - action.attempt_start_time))
+    delay_us = min(poll.interval_us, step.action.retry.total_timeout_us - spent_us)
+    action = draft.put(action, refusals=0, unsent_us=0, unsettled=False, last_error="", last_code="")
+    if delay_us <= 0:
+        message = "the operation did not finish within the step's timeout"
+        return fail_step(draft, step, action, "POLL_TIMED_OUT", message, DeadLetterReason.BUDGET_SPENT)
+    schedule_retry(draft, draft.put(action, spent_us=spent_us + delay_us), delay_us)
+    return None
 
 
 def settle_unknown(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
@@ -92,7 +135,7 @@ def settle_lookup(draft: Draft, step: StepPlan, lookup: Intent, answer: Answer) 
         return _settle_not_found(draft, step, lookup, action, answer)
     charged = charge(lookup, step.call(Direction.LOOKUP).retry, answer, draft.at)
     lookup = _apply_charge(draft, lookup, answer, charged)
-    if not charged.spent:
+    if not (charged.spent or (step.best_effort and stalled(lookup, step.action.retry))):
         schedule_retry(draft, lookup, charged.delay_us)
         return None
     return give_up_lookup(draft, step, lookup)
@@ -124,10 +167,10 @@ def settle_compensation(draft: Draft, step: StepPlan, intent: Intent, answer: An
         schedule_retry(draft, intent, charged.delay_us)
 
 
-def new_intent(draft: Draft, step: StepPlan, direction: Direction) -> Intent:
+def new_intent(draft: Draft, step: StepPlan, direction: Direction, state: IntentState = IntentState.PENDING) -> Intent:
     now = draft.at.now
     method = step.call(direction).method
-    return Intent(step=step.name, direction=direction, method=method, created_time=now, updated_time=now)
+    return Intent(step=step.name, direction=direction, method=method, state=state, created_time=now, updated_time=now)
 
 
 def schedule_retry(draft: Draft, intent: Intent, delay_us: int) -> None:
@@ -214,7 +257,7 @@ def _repeat_refused_action(draft: Draft, step: StepPlan, action: Intent, answer:
     if action.state is IntentState.UNKNOWN and not charged.spent:
         schedule_retry(draft, draft.move(action, IntentMove.CALL_AGAIN), charged.delay_us)
     elif action.state is IntentState.UNKNOWN:
-        draft.park(action, DeadLetterReason.REFUSED)
+        _park_or_fail(draft, step, action, DeadLetterReason.REFUSED)
     return None
 
 
@@ -231,7 +274,7 @@ def _apply_charge(draft: Draft, intent: Intent, answer: Answer, charged: Charge)
 def _decide_unknown(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
     """Park or compensate an action whose outcome cannot be determined."""
     if not guards.may_be_rejected(draft.plan, step):
-        draft.park(action, DeadLetterReason.BUDGET_SPENT)
+        _park_or_fail(draft, step, action, DeadLetterReason.BUDGET_SPENT)
         return None
     if not guards.may_be_guessed(step) or step.on_unknown is OnUnknown.PARK:
         draft.park(action, DeadLetterReason.OUTCOME_UNKNOWN)

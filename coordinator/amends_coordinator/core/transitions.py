@@ -30,6 +30,12 @@ class IntentMove(FastStrEnum):
     DROP = "the call had no effect and is no longer needed"
     CALL_AGAIN = "the call is retried"
     RESOLVE = "an operator resolved the call"
+    QUEUE = "an operator retried the step, or its signal arrived"
+    START = "the step may run"
+    SKIP = "the step's condition is false"
+    WAIT = "the step needs its signal or its items"
+    COMPLETE = "the step is done without a call"
+    FAIL = "a best-effort step did not succeed"
 
 
 SAGA_TRANSITIONS: dict[tuple[SagaState, SagaMove], SagaState] = {
@@ -63,6 +69,23 @@ INTENT_TRANSITIONS: dict[tuple[IntentState, IntentMove], IntentState] = {
     (IntentState.PARKED, IntentMove.DROP): IntentState.DROPPED,
     # A lookup can run again after NOT_FOUND.
     (IntentState.REJECTED, IntentMove.CALL_AGAIN): IntentState.PENDING,
+    (IntentState.PENDING, IntentMove.FAIL): IntentState.FAILED,
+    (IntentState.UNKNOWN, IntentMove.FAIL): IntentState.FAILED,
+    # A conditional, fan-out, undo-only or waiting step begins as QUEUED.
+    (IntentState.PARKED, IntentMove.QUEUE): IntentState.QUEUED,
+    (IntentState.QUEUED, IntentMove.START): IntentState.PENDING,
+    (IntentState.QUEUED, IntentMove.SKIP): IntentState.SKIPPED,
+    (IntentState.QUEUED, IntentMove.WAIT): IntentState.WAITING,
+    (IntentState.QUEUED, IntentMove.COMPLETE): IntentState.SUCCEEDED,
+    (IntentState.QUEUED, IntentMove.REJECT): IntentState.REJECTED,
+    (IntentState.QUEUED, IntentMove.FAIL): IntentState.FAILED,
+    (IntentState.QUEUED, IntentMove.PARK): IntentState.PARKED,
+    (IntentState.QUEUED, IntentMove.DROP): IntentState.DROPPED,
+    (IntentState.WAITING, IntentMove.COMPLETE): IntentState.SUCCEEDED,
+    (IntentState.WAITING, IntentMove.REJECT): IntentState.REJECTED,
+    (IntentState.WAITING, IntentMove.FAIL): IntentState.FAILED,
+    (IntentState.WAITING, IntentMove.PARK): IntentState.PARKED,
+    (IntentState.WAITING, IntentMove.DROP): IntentState.DROPPED,
 }
 
 

@@ -28,6 +28,7 @@ from amends_coordinator.core.model.client import (
 )
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import ACTION, Direction
+from amends_coordinator.definitions.bindings.builders import rename_sources
 from amends_coordinator.definitions.compiled import CompiledDefinition, calls_of
 from amends_coordinator.definitions.errors import InvalidDefinitionError, PayloadError, Violation, quote
 from amends_coordinator.definitions.protobuf.descriptors import message_class
@@ -70,7 +71,7 @@ class RequestedSteps:
         if role is not StepRole.COMMIT:
             self._steps[0].name = TEMPLATE_STEP
             for call in _all_calls(self._definition):
-                _rename_sources(call.request, self._names[0], TEMPLATE_STEP)
+                rename_sources(call.request, self._names[0], TEMPLATE_STEP)
 
     def shape(self) -> bytes:
         """Return everything that determines the template. Of the literals, that is only which fields are set."""
@@ -165,13 +166,6 @@ def _field_numbers(data: bytes) -> bytes:
     return repr(sorted({fields[index].field_number for index in range(len(fields))})).encode()
 
 
-def _rename_sources(template: pb.MessageTemplate, old: str, new: str) -> None:
-    for binding in template.bindings:
-        for source in (binding.step_request, binding.step_response):
-            if source.step == old:
-                source.step = new
-
-
 class ClientDefinition(CompiledDefinition):
     """The definition of client-driven sagas. `for_saga` returns a view that knows one saga's steps."""
 
@@ -201,7 +195,7 @@ class ClientDefinition(CompiledDefinition):
         template, name = self._template(step)
         request = copy.deepcopy(template.request_template(name, direction))
         request.literals.value = getattr(added, _LITERALS[direction])
-        _rename_sources(request, name, step)
+        rename_sources(request, name, step)
         return template.builder_like(name, direction, step=step, request=request).build(saga)
 
     def participant(self, saga: Saga, step: StepName) -> str:

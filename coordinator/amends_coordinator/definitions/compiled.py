@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -10,11 +11,18 @@ from google.protobuf.message import DecodeError, EncodeError
 
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
-from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.ids import StepName, declared_name
 from amends_coordinator.core.model.states import Direction
-from amends_coordinator.definitions.bindings.builders import BindingScope, BindingTarget, Builder, StepMessages
+from amends_coordinator.definitions.bindings.builders import (
+    BindingScope,
+    BindingTarget,
+    Builder,
+    StepMessages,
+    rename_sources,
+)
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
-from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, quote
+from amends_coordinator.definitions.bindings.flow import FlowReaders
+from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
 from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import PathError
@@ -57,10 +65,15 @@ class CompiledDefinition:
             ledger_name=ledger_name,
             input=schema.message(definition.input_type),
             steps={step: types for (step, direction), types in self._types.items() if direction is Direction.ACTION},
+            flow=FlowReaders(definition, schema),
         )
         self._scope = scope
         self._requests = dict(_requests(definition, self.plan, self._types))
-        self._builders = {key: Builder(request, place, scope) for key, (request, place) in self._requests.items()}
+        self._builders = {
+            key: Builder(request, place, scope)
+            for key, (request, place) in self._requests.items()
+            if key[0] not in self.plan.fan_outs
+        }
         self._output = _output_builder(definition, schema, scope)
         self._chosen = ChosenParticipants((*definition.steps, *definition.on_compensated), scope.input)
         self._named = {name: step.participant for name, step in self.plan.by_name.items() if name not in self._chosen}
@@ -93,6 +106,10 @@ class CompiledDefinition:
     def bind(self, saga: Saga, step: StepName, direction: Direction) -> bytes:
         """Build a call's request deterministically. Raises `BindingError` if the call or a source is missing."""
         builder = self._builders.get((step, direction))
+        if builder is None and (group := declared_name(step)) in self.plan.fan_outs:
+            request = deepcopy(self.request_template(group, direction))
+            rename_sources(request, group, step)
+            builder = self.builder_like(group, direction, step=step, request=request)
         if builder is None:
             raise BindingError(f"step {step} of definition {self.name} has no {direction.value.lower()}")
         return builder.build(saga)
@@ -103,7 +120,7 @@ class CompiledDefinition:
         An oversized action fails safely while the saga can still roll back. Every other call must be delivered, and
         may combine several accepted payloads. Its limit only protects the coordinator's memory.
         """
-        if direction is Direction.ACTION and step not in self.plan.forward_only:
+        if direction is Direction.ACTION and declared_name(step) not in self.plan.forward_only:
             return payload_limit_bytes
         return max(64 << 20, 4 * payload_limit_bytes)
 
@@ -118,14 +135,30 @@ class CompiledDefinition:
                 f"definition {self.name} takes a {self.input_type}, not a {quote(type_name)}; send that type"
             )
         try:
-            return self._parse_input(value).SerializeToString(deterministic=True)
+            parsed = self._parse_input(value)
+            self._scope.flow.check_item_counts(parsed)
+            return parsed.SerializeToString(deterministic=True)
         except DecodeError as error:
             raise PayloadError(f"the bytes don't parse as {self.input_type}; send a message of that type") from error
         except EncodeError as error:
             raise PayloadError(f"{error}; fill them") from error
 
+    def canonical_signal(self, step: str, type_name: str, value: bytes) -> bytes:
+        """Reserialize a signal so that equal signals have equal bytes. Raises `PayloadError` if it is invalid."""
+        waits = [each.name for each in self.plan.steps if each.signal is not None]
+        if step not in waits:
+            raise PayloadError(f"{self.name} has no signal {quote(step)}; its signals: {listing(waits)}", path="step")
+        wanted = self._types[StepName(step), Direction.ACTION].response
+        if type_name != wanted.full_name:
+            raise PayloadError(f"step {step} waits for a {wanted.full_name}, not {quote(type_name)}", path="payload")
+        try:
+            return message_class(wanted).FromString(value).SerializeToString(deterministic=True)
+        except (DecodeError, EncodeError) as error:
+            raise PayloadError(f"the bytes are not a valid {wanted.full_name}", path="payload") from error
+
     def participant(self, saga: Saga, step: StepName) -> str:
         """Return a step's participant, or "" if any may serve it. Raises `PayloadError` for a corrupt input."""
+        step = declared_name(step)
         named = self._named.get(step)
         return self._chosen.of(step, saga.input) if named is None else named
 
@@ -135,15 +168,15 @@ class CompiledDefinition:
 
     def request_type(self, step: StepName, direction: Direction) -> str:
         """Full name of the request's message type. `KeyError`: the step has no such call."""
-        return self._types[step, direction].request.full_name
+        return self._types[declared_name(step), direction].request.full_name
 
     def response_type(self, step: StepName, direction: Direction) -> str:
         """Full name of the response's message type. `KeyError`: the step has no such call."""
-        return self._types[step, direction].response.full_name
+        return self._types[declared_name(step), direction].response.full_name
 
     def parser(self, step: StepName, direction: Direction) -> Callable[[bytes], bool]:
         """Return a predicate that tests whether bytes parse as a call's response type."""
-        return self._parsers[step, direction]
+        return self._parsers[declared_name(step), direction]
 
 
 def compile_definition(
@@ -182,7 +215,8 @@ def _parses(parse: Callable[[bytes], Message], data: bytes) -> bool:
 
 def calls_of(step: pb.Step) -> Iterator[tuple[Direction, pb.Call]]:
     """Yield the calls that a step has."""
-    yield Direction.ACTION, step.action
+    if not (step.undo_only or step.HasField("signal")):
+        yield Direction.ACTION, step.action
     if step.HasField("compensation"):
         yield Direction.COMPENSATION, step.compensation
     if step.HasField("lookup"):
@@ -193,6 +227,9 @@ def _call_types(
     definition: pb.SagaDefinition, schema: Schema
 ) -> Iterator[tuple[tuple[StepName, Direction], StepMessages]]:
     for step in (*definition.steps, *definition.on_compensated):
+        if step.HasField("signal"):
+            signal = schema.message(step.signal.message_type)
+            yield (StepName(step.name), Direction.ACTION), StepMessages(request=signal, response=signal)
         for direction, call in calls_of(step):
             method = schema.method(call.method)
             messages = StepMessages(request=method.input_type, response=method.output_type)
@@ -209,7 +246,7 @@ def _requests(
         name = StepName(step.name)
         is_on_compensated = name not in main_steps
         for direction, call in calls_of(step):
-            call_plan = plan.by_name[name].call(direction)
+            call_plan = plan.by_name[name].calling.call(direction)
             own = frozenset({name} if call_plan.by_key or direction is Direction.LOOKUP else ())
             place = BindingTarget(
                 target=types[name, direction].request,

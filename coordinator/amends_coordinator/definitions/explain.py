@@ -17,8 +17,10 @@ from google.protobuf.json_format import MessageToDict
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.plan import MAX_ITEMS
 from amends_coordinator.core.model.states import Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.builders import source_of
+from amends_coordinator.definitions.bindings.flow import as_binding
 from amends_coordinator.definitions.errors import Violation, clip
 from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
@@ -54,19 +56,20 @@ class CallExplanation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepExplanation:
-    """The explanation of one step. `key`, `participant` and `when_unknown` are display text."""
+    """The explanation of one step. `key`, `participant`, `when_unknown` and `flow` are display text."""
 
     path: str
     name: str
     kind: StepKind
     after: tuple[str, ...]
-    action: CallExplanation
+    action: CallExplanation | None
     compensation: CallExplanation | None
     lookup: CallExplanation | None
     guarantee: Guarantee
     key: str
     participant: str
     when_unknown: tuple[str, ...]
+    flow: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,20 +110,51 @@ def explain(resolved: pb.SagaDefinition) -> Explanation:
 
 def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> Iterator[StepExplanation]:
     for index, step in enumerate(steps):
-        planned = plan.by_name[StepName(step.name)]
+        planned = plan.by_name[StepName(step.name)].calling
         yield StepExplanation(
             path=f"{path}[{index}]",
             name=step.name,
             kind=planned.kind,
             after=tuple(step.after),
-            action=_call(step.action, schema),
+            action=_call(step.action, schema) if step.HasField("action") else None,
             compensation=_call(step.compensation, schema) if step.HasField("compensation") else None,
             lookup=_call(step.lookup, schema) if step.HasField("lookup") else None,
             guarantee=planned.guarantee,
-            key=_key(step, planned),
-            participant=_participant(step),
-            when_unknown=tuple(when_unknown(planned, plan)),
+            key=_key(step, planned) if step.HasField("action") else "",
+            participant="" if step.HasField("signal") else _participant(step),
+            when_unknown=tuple(when_unknown(planned, plan)) if step.HasField("action") else (),
+            flow=tuple(_flow(step, plan)),
         )
+
+
+def _flow(step: pb.Step, plan: Plan) -> Iterator[str]:
+    """Describe when and how often a step runs."""
+    failure = "it is parked for an operator" if step.name in plan.forward_only else "the saga rolls back"
+    failure = "it is marked failed" if step.best_effort else failure
+    if step.HasField("when"):
+        yield f"only if {condition_text(step.when)}; else it is skipped, and fields that read it stay empty"
+    if step.undo_only:
+        yield "undo-only: every rollback runs its compensation"
+    if step.HasField("for_each"):
+        items = _origin(as_binding(step.for_each))
+        yield f"once per item of {items}, {step.for_each.concurrency} at a time, for at most {MAX_ITEMS} items"
+    if step.HasField("signal"):
+        timeout = readable(step.signal.timeout.ToMicroseconds())
+        yield f"waits for a {step.signal.message_type} signal; after {timeout} {failure}"
+    if step.signal.HasField("rejected_if"):
+        yield f"if {condition_text(step.signal.rejected_if)}, {failure}"
+    if step.HasField("poll"):
+        every, timeout = (readable(d.ToMicroseconds()) for d in (step.poll.interval, step.action.retry.total_timeout))
+        yield f"every {every} until {condition_text(step.poll.until)}; after {timeout} {failure}"
+    if step.best_effort:
+        yield "best effort: the saga continues if it fails"
+
+
+def condition_text(condition: pb.Condition) -> str:
+    """Describe a condition, such as "input.car is set"."""
+    field = f"response.{condition.response}" if condition.response else _origin(as_binding(condition))
+    test = "set" if condition.present else " or ".join(map(clip, condition.values)) or "true"
+    return f"{field} is {'not ' if condition.negated else ''}{test}"
 
 
 def _call(call: pb.Call, schema: Schema) -> CallExplanation:
@@ -187,7 +221,9 @@ def when_unknown(step: StepPlan, plan: Plan) -> Iterator[str]:
     window = f", at most {readable(window_us)} after the first call" if window_us else ""
     retried = f"retried with the same key for {readable(retry.total_timeout_us)}{window}"
     yield "not retried (at_most_once)" if step.at_most_once else retried
-    if step.name in plan.forward_only:
+    if step.best_effort:
+        yield "else it is marked failed, and the saga continues"
+    elif step.name in plan.forward_only:
         state = "COMPENSATED" if step in plan.on_compensated else "RUNNING"
         yield f"else parked for an operator; the saga stays {state}"
     elif step.kind is StepKind.READ_ONLY:
@@ -247,6 +283,8 @@ def _origin(binding: pb.Binding) -> str:
         kind, step, path = copied
         message = f"{step}.{kind.removeprefix('step_')}" if step else kind
         return f"{message}.{path}" if path else message
+    if binding.HasField("item"):
+        return f"item.{binding.item}".rstrip(".")
     if binding.HasField("saga"):
         return f"saga.{pb.SagaField.Name(binding.saga).removeprefix('SAGA_FIELD_').removeprefix('SAGA_').lower()}"
     if binding.HasField("failure"):
@@ -267,17 +305,23 @@ def _literals(template: pb.MessageTemplate, target: Descriptor, pool: Descriptor
 
 
 def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterator[Violation]:
+    polls = [step for step in resolved.steps if step.HasField("poll")]
+    polled = {each.step_response.step for step in polls for each in step.action.request.bindings}
+    polled |= {name for step in polls for name in (step.name, step.for_each.step_response.step)}
     for path, steps in (("steps", resolved.steps), ("on_compensated", resolved.on_compensated)):
         for index, step in enumerate(steps):
-            for field, text in _step_warnings(step, plan.by_name[StepName(step.name)], schema):
-                yield Violation(f"{path}[{index}].{field}", text)
+            for field, text in _step_warnings(step, plan.by_name[StepName(step.name)].calling, schema):
+                if not (field == "action.method" and step.name in polled):
+                    yield Violation(f"{path}[{index}].{field}", text)
 
 
 def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator[tuple[str, str]]:
     action = method_name(step.action)
     calls = {"action": step.action, "compensation": step.compensation, "lookup": step.lookup}
     if planned.guarantee is Guarantee.NONE and planned.kind is not StepKind.READ_ONLY:
-        weak = next(call for call in calls.values() if call.guarantee == annotations_pb2.GUARANTEE_NONE)
+        weak = next(
+            (call for call in calls.values() if call.guarantee == annotations_pb2.GUARANTEE_NONE), step.compensation
+        )
         yield (
             "guarantee",
             (
@@ -309,6 +353,7 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
                 (
                     f"{method_name(call)} returns google.longrunning.Operation, which counts as success even if"
                     " unfinished or holds an error; call a method that waits for the result"
+                    + (", or add a poll step" if field == "action" else "")
                 ),
             )
 

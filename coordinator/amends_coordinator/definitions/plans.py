@@ -5,20 +5,25 @@ A definition stored by an earlier release lacks newer fields, and keeps the beha
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.plan import (
+    NO_CALL,
     NOTHING_TO_UNDO_CODES,
     REJECTED_CODES,
     CallPlan,
     Plan,
+    PollPlan,
     RetryPlan,
+    SignalPlan,
     StepPlan,
 )
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
+from amends_coordinator.definitions.bindings.flow import FlowReaders, response_test
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.codes import code_name
 from amends_coordinator.definitions.validation.step_calls import annotation_of
@@ -34,19 +39,23 @@ def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan
     schema = schema or Schema(definition.descriptors)
     policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy)
     read = frozenset(_steps_whose_response_is_read(definition))
+    flow = FlowReaders(definition, schema)
     return Plan(
         name=definition.name,
         version=DefinitionVersion(definition.version),
-        steps=tuple(_step_plan(step, read, schema) for step in definition.steps),
+        steps=tuple(_with_flow(_step_plan(step, read, schema), step, flow, schema) for step in definition.steps),
         timeout_us=definition.timeout.ToMicroseconds(),
         failure_policy=FailurePolicy(policy.removeprefix("COMPENSATION_FAILURE_POLICY_")),
-        on_compensated=tuple(_step_plan(step, read, schema) for step in definition.on_compensated),
+        on_compensated=tuple(
+            _with_flow(_step_plan(step, read, schema), step, flow, schema) for step in definition.on_compensated
+        ),
     )
 
 
 def _steps_whose_response_is_read(definition: pb.SagaDefinition) -> Iterator[str]:
     templates = [definition.output]
     for step in (*definition.steps, *definition.on_compensated):
+        yield from (step.when.step_response.step, step.for_each.step_response.step)
         templates += step.action.request, step.compensation.request, step.lookup.request
     for template in templates:
         yield from (each.step_response.step for each in template.bindings if each.HasField("step_response"))
@@ -61,7 +70,7 @@ def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
         name=StepName(step.name),
         kind=kind,
         after=tuple(StepName(name) for name in step.after),
-        action=_call_plan(step.action, step, schema),
+        action=_call_plan(step.action, step, schema) if step.action.method else NO_CALL,
         compensation=_compensation_plan(step, guarantee, schema) if step.HasField("compensation") else None,
         lookup=_call_plan(step.lookup, step, schema) if has_lookup else None,
         participant=step.participant,
@@ -71,7 +80,23 @@ def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
         settle_delay_us=step.settle_delay.ToMicroseconds() if step.HasField("settle_delay") else None,
         at_most_once=step.at_most_once,
         response_read=step.name in read,
+        best_effort=step.best_effort,
+        undo_only=step.undo_only,
     )
+
+
+def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema) -> StepPlan:
+    if step.HasField("poll"):
+        is_done = response_test(step.poll.until, schema.method(step.action.method).output_type)
+        plan = replace(plan, poll=PollPlan(interval_us=step.poll.interval.ToMicroseconds(), is_done=is_done))
+    if step.HasField("signal"):
+        signal, message = step.signal, schema.message(step.signal.message_type)
+        rejects = response_test(signal.rejected_if, message) if signal.HasField("rejected_if") else None
+        plan = replace(plan, signal=SignalPlan(timeout_us=signal.timeout.ToMicroseconds(), rejects=rejects))
+    if step.HasField("for_each"):
+        items = flow.items(step.name)
+        plan = plan.fanned_out(step.for_each.concurrency, lambda payloads: len(items(payloads)))
+    return replace(plan, when=flow.condition(step.when)) if step.HasField("when") else plan
 
 
 def _guarantee(step: pb.Step) -> Guarantee:

@@ -77,10 +77,15 @@ def read_payload(argument: str, option: str) -> Json:
         raise CommandError(f"Cannot read {option} from {argument[1:]!r}: {error.strerror or error}") from error
 
 
-def pack_payload(definition: SagaDefinition, value: Json, *, response_of: str = "") -> Any:
-    """Convert decoded JSON to the saga's input, or to the response of a method ("package.Service/Method")."""
+def pack_payload(definition: SagaDefinition, value: Json, *, response_of: str = "", signal: str = "") -> Any:
+    """Convert decoded JSON to the saga's input, the response of a "package.Service/Method", or a step's signal."""
     pool, option = pool_of(definition), "--response" if response_of else "--input"
     name = response_of.replace("/", ".") or definition.input_type
+    if signal:
+        types = {step.name: step.signal.message_type for step in definition.steps if step.HasField("signal")}
+        if signal not in types:
+            raise CommandError(f"The saga has no signal {signal!r}.", f"Its signals: {', '.join(types) or 'none'}.")
+        name, option = types[signal], "--payload"
     try:
         kind = pool.FindMethodByName(name).output_type if response_of else pool.FindMessageTypeByName(name)
     except KeyError as error:

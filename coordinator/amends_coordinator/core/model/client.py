@@ -127,6 +127,10 @@ class ClientPlan(Plan):
         return True  # checking the pending calls is cheaper than checking every step
 
     @cached_property
+    def has_flow(self) -> bool:
+        return False
+
+    @cached_property
     def forward_only(self) -> frozenset[StepName]:
         steps = (*self.commit_steps, *self.on_compensated)
         return frozenset(step.name for step in steps if step.kind is StepKind.RETRIABLE)

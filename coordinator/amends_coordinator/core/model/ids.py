@@ -8,7 +8,7 @@ SagaId = NewType("SagaId", str)
 """Chosen by the initiator, `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`, or a UUIDv7."""
 
 StepName = NewType("StepName", str)
-"""`[a-z][a-z0-9_]{0,63}`, unique in its saga. It contains no slash, so idempotency keys never collide."""
+"""`[a-z][a-z0-9_]{0,63}`, plus `.N` for a fan-out's item. It has no slash, so idempotency keys never collide."""
 
 NodeId = NewType("NodeId", str)
 """One incarnation of a coordinator process."""
@@ -24,3 +24,13 @@ DeadLetterId = NewType("DeadLetterId", str)
 
 Instant = NewType("Instant", int)
 """A point in time: microseconds since 1970-01-01T00:00:00Z. Durations are plain `int` microseconds, named `…_us`."""
+
+
+def item_name(step: StepName, index: int) -> StepName:
+    """Return the step name of one item of a fan-out."""
+    return StepName(f"{step}.{index}")
+
+
+def declared_name(step: str) -> StepName:
+    """Return the name that a step, or the fan-out of an item, has in the definition."""
+    return StepName(step.partition(".")[0])

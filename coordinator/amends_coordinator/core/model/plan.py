@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from functools import cached_property
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field, replace
+from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName, declared_name, item_name
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
 
 if TYPE_CHECKING:
-    from collections.abc import Set
+    from collections.abc import Callable, Mapping, Set
 
 REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"})
 """Codes that gRPC libraries never generate, so they are the participant's own refusal."""
 
 NOTHING_TO_UNDO_CODES = frozenset({"NOT_FOUND"})
+
+MAX_ITEMS = 1_000
+"""The most items of one fan-out. Each decision visits all of them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,6 +63,57 @@ class CallPlan:
         return self.by_key or not self.needs_response
 
 
+NO_CALL = CallPlan(
+    method="",
+    timeout_us=0,
+    retry=RetryPlan(initial_delay_us=0, maximum_delay_us=0, total_timeout_us=0, maximum_refusals=0),
+)
+"""The action of an undo-only step, a wait, or a fan-out as a whole."""
+
+
+class StoredCall(Protocol):
+    """The part of an intent that conditions and lists read."""
+
+    @property
+    def response(self) -> bytes | None: ...
+    @property
+    def bypassed(self) -> bool: ...
+    @property
+    def item_count(self) -> int: ...
+
+
+class Payloads(NamedTuple):
+    """A saga's input, and its actions by step name."""
+
+    input: bytes
+    actions: Mapping[StepName, StoredCall]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForEachPlan:
+    """A fan-out. `item` is the plan of each item, and `count` reads the length of the list."""
+
+    item: StepPlan
+    concurrency: int
+    count: Callable[[Payloads], int] = field(compare=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SignalPlan:
+    """A wait for a signal. `rejects` tests the signal's payload."""
+
+    timeout_us: int
+    rejects: Callable[[bytes], bool] | None = field(default=None, compare=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PollPlan:
+    """Repeats an action until `is_done` accepts its response."""
+
+    interval_us: int
+    is_done: Callable[[bytes], bool] = field(compare=False)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepPlan:
     """One step.
@@ -71,6 +125,8 @@ class StepPlan:
         settle_delay_us: How long after the last attempt's deadline an unsealed NOT_FOUND is trusted. None means never.
         at_most_once: The action is not retried after an unknown outcome.
         response_read: A later step, the compensation or the saga's output reads the action's response.
+        when: A pure function that decides whether the step runs.
+        fan_out: The fan-out that this step is an item of.
     """
 
     name: StepName
@@ -86,6 +142,35 @@ class StepPlan:
     settle_delay_us: int | None = None
     at_most_once: bool = False
     response_read: bool = False
+    when: Callable[[Payloads], bool] | None = field(default=None, compare=False)
+    best_effort: bool = False
+    undo_only: bool = False
+    for_each: ForEachPlan | None = None
+    fan_out: ForEachPlan | None = None
+    signal: SignalPlan | None = None
+    poll: PollPlan | None = None
+
+    @property
+    def has_flow(self) -> bool:
+        """Whether `core.flow` starts this step."""
+        return self.undo_only or any(each is not None for each in (self.when, self.for_each, self.fan_out, self.signal))
+
+    @property
+    def calling(self) -> StepPlan:
+        """The plan that has this step's calls: its own, or that of its items."""
+        return self if self.for_each is None else self.for_each.item
+
+    def fanned_out(self, concurrency: int, count: Callable[[Payloads], int]) -> StepPlan:
+        """Return a fan-out whose items each run this step."""
+        return StepPlan(
+            name=self.name,
+            kind=self.kind,
+            after=self.after,
+            action=NO_CALL,
+            participant=self.participant,
+            best_effort=self.best_effort,
+            for_each=ForEachPlan(item=self, concurrency=concurrency, count=count),
+        )
 
     def call(self, direction: Direction) -> CallPlan:
         """Return the plan of one direction, or raise `KeyError` if the step has none."""
@@ -95,6 +180,16 @@ class StepPlan:
         if plan is None:
             raise KeyError(f"step {self.name} has no {direction}")
         return plan
+
+
+class _StepIndex(dict[StepName, StepPlan]):
+    """Also resolves the items of a fan-out, for readers of a plan that is not expanded."""
+
+    def __missing__(self, name: StepName) -> StepPlan:
+        group = self.get(declared_name(name))
+        if group is None or group.for_each is None:
+            raise KeyError(name)
+        return replace(group.for_each.item, name=name, fan_out=group.for_each)
 
 
 @dataclass(frozen=True)
@@ -117,7 +212,27 @@ class Plan:
     @cached_property
     def by_name(self) -> dict[StepName, StepPlan]:
         """All steps by name, including `on_compensated`."""
-        return {step.name: step for step in (*self.steps, *self.on_compensated)}
+        return _StepIndex((step.name, step) for step in (*self.steps, *self.on_compensated))
+
+    @cached_property
+    def has_flow(self) -> bool:
+        return any(step.has_flow for step in self.by_name.values())
+
+    @cached_property
+    def fan_outs(self) -> tuple[StepName, ...]:
+        return tuple(step.name for step in self.steps if step.for_each is not None) if self.has_flow else ()
+
+    @cached_property
+    def expanded(self) -> Callable[[tuple[int, ...]], Plan]:
+        """Maps the item counts of `fan_outs` to a plan with one step per item. Each fan-out depends on its items."""
+        return lru_cache(maxsize=64)(self._expand)
+
+    def _expand(self, counts: tuple[int, ...]) -> Plan:
+        count_of, steps = dict(zip(self.fan_outs, counts, strict=True)), list[StepPlan]()
+        for step in self.steps:
+            names = [item_name(step.name, index) for index in range(count_of.get(step.name, 0))]
+            steps += (*(self.by_name[name] for name in names), replace(step, after=(*step.after, *names)))
+        return replace(self, steps=tuple(steps))
 
     @cached_property
     def has_idempotency_window(self) -> bool:
@@ -126,7 +241,11 @@ class Plan:
 
     @cached_property
     def first_steps(self) -> tuple[StepPlan, ...]:
-        return tuple(step for step in self.steps if not step.after)
+        return tuple(
+            step.calling
+            for step in self.steps
+            if step.calling.action.method and all(self.by_name[name].undo_only for name in step.after)
+        )
 
     @cached_property
     def point_of_no_return(self) -> StepName | None:
@@ -150,7 +269,11 @@ class Plan:
     @cached_property
     def dependents(self) -> dict[StepName, tuple[StepName, ...]]:
         """For each step, the steps that directly depend on it."""
-        return {s.name: tuple(d.name for d in self.steps if s.name in d.after) for s in self.steps}
+        found: dict[StepName, list[StepName]] = {step.name: [] for step in self.steps}
+        for step in self.steps:
+            for name in step.after:
+                found[name].append(step.name)
+        return {name: tuple(names) for name, names in found.items()}
 
     @cached_property
     def descendants(self) -> dict[StepName, frozenset[StepName]]:

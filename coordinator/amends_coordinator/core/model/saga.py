@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from amends_coordinator.core.model.ids import DeadLetterId, IdempotencyKey, Instant, NodeId, SagaId, StepName
+from amends_coordinator.core.model.plan import Payloads
 from amends_coordinator.core.model.states import (
     ACTION,
     PENDING,
@@ -32,8 +33,9 @@ LAST_ATTEMPTS_KEPT = 20
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})
 
-STEP_DONE = frozenset({IntentState.SUCCEEDED, IntentState.RESOLVED})
-"""The states of an action that succeeded or that an operator resolved."""
+_BYPASSED = frozenset({IntentState.SKIPPED, IntentState.FAILED})
+STEP_DONE = _BYPASSED | {IntentState.SUCCEEDED, IntentState.RESOLVED}
+"""The states of an action that counts as done."""
 
 
 def idempotency_key(saga_id: SagaId, step: StepName, direction: Direction) -> IdempotencyKey:
@@ -70,7 +72,8 @@ class Intent(Struct, frozen=True, kw_only=True):
     Attributes:
         participant: The target of the latest attempt, or "" if none or several serve the method.
         attempt: The latest attempt's number, from 1. It is 0 if none was announced or the request could not be built.
-        next_attempt_time: The end of the backoff. A `PENDING` intent without it is in flight.
+        next_attempt_time: The end of the backoff. A `PENDING` intent without it is in flight. For a `WAITING` intent,
+            when the wait times out.
         unsettled: An attempt had an unknown outcome that nothing has since proven.
         spent_us: The time charged to the budget.
         unsent_us: How long no attempt could be sent.
@@ -108,6 +111,16 @@ class Intent(Struct, frozen=True, kw_only=True):
     def by_client(self) -> bool:
         """Whether this is an effect that the client performs, rather than a call."""
         return not self.method
+
+    @property
+    def bypassed(self) -> bool:
+        """Whether the saga continued without this step: it was skipped, or is best-effort and failed."""
+        return self.state in _BYPASSED
+
+    @property
+    def item_count(self) -> int:
+        """The number of items of a fan-out, which its intent stores in place of a request."""
+        return int(self.request or 0)
 
     @property
     def attempt_start_time(self) -> Instant:
@@ -221,13 +234,17 @@ class Saga(Struct, frozen=True, kw_only=True):
         return [intent for intent in self.intents if intent.state is PENDING]
 
     @property
+    def payloads(self) -> Payloads:
+        return Payloads(self.input, {intent.step: intent for intent in self.intents if intent.direction is ACTION})
+
+    @property
     def begun(self) -> bool:
         """Whether the saga has had its first decision."""
         return bool(self.intents) or self.state is not RUNNING
 
     @property
     def steps_done(self) -> frozenset[StepName]:
-        """The steps whose action succeeded or was resolved, including those compensated since."""
+        """The steps whose action is done, including those compensated since."""
         actions = (intent for intent in self.intents if intent.direction is ACTION)
         return frozenset(intent.step for intent in actions if intent.state in STEP_DONE)
 

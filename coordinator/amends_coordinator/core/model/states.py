@@ -40,6 +40,10 @@ class IntentState(FastStrEnum):
     PARKED = "PARKED"
     RESOLVED = "RESOLVED"
     DROPPED = "DROPPED"
+    SKIPPED = "SKIPPED"
+    FAILED = "FAILED"
+    WAITING = "WAITING"
+    QUEUED = "QUEUED"
 
 
 class Direction(FastStrEnum):

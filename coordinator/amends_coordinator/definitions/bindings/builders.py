@@ -20,11 +20,12 @@ from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import find_path
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from google.protobuf.descriptor import Descriptor
 
     from amends_coordinator.core.model.saga import Failure, Saga
+    from amends_coordinator.definitions.bindings.flow import FlowReaders
 
 Root: TypeAlias = "Callable[[Saga], Message | None]"
 Put: TypeAlias = "Callable[[Saga, Message], None]"
@@ -73,6 +74,7 @@ class BindingScope:
     ledger_name: str
     input: Descriptor
     steps: Mapping[StepName, StepMessages]
+    flow: FlowReaders
 
 
 class Builder:
@@ -86,7 +88,7 @@ class Builder:
             _put(binding, place, scope.ledger_name)
             for binding in template.bindings
             if binding.WhichOneof("source") in ("saga", "failure")
-        )
+        ) + tuple(_fan_out_puts(template, place, scope.flow))
 
     def build(self, saga: Saga) -> bytes:
         """Return the serialized message.
@@ -145,7 +147,7 @@ def _copies(
     moves: dict[tuple[str, str], list[Move]] = {}
     for binding in template.bindings:
         found = source_of(binding)
-        if found is not None:
+        if found is not None and found[1] not in scope.flow.fan_outs:
             kind, step, path = found
             source = find_path(_source_type(kind, StepName(step), scope), path)
             copy = move(source, find_path(place.target, binding.target))
@@ -180,12 +182,55 @@ def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) 
     optional = step in (place.may_lack_request if part == "request" else place.may_lack_response)
 
     def read(saga: Saga) -> Message | None:
-        payload: bytes | None = getattr(saga.intent(step, Direction.ACTION), part, None)
+        action = saga.intent(step, Direction.ACTION)
+        if action is not None and action.bypassed:
+            return None
+        payload: bytes | None = getattr(action, part, None)
         if payload is None and not optional:
             raise BindingError(f"cannot build {place}: step {step} has no {part}")
         return None if payload is None else parse(payload)
 
     return read
+
+
+def _fan_out_puts(template: pb.MessageTemplate, place: BindingTarget, flow: FlowReaders) -> Iterator[Put]:
+    """Compile the bindings that read the current item, or all items of another step as a list."""
+    for binding in template.bindings:
+        found = source_of(binding)
+        if binding.HasField("item"):
+            yield _item_put(binding, place, flow)
+        elif found is not None and found[1] in flow.fan_outs:
+            yield _list_put(binding, found, place, flow)
+
+
+def _item_put(binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> Put:
+    step, _, index = str(place.step).partition(".")
+    items, item_type, target = flow.items(step), flow.item_type(step), find_path(place.target, binding.target)
+    if item_type is None:
+        write = writer(target)
+        return lambda saga, built: write(built, items(saga.payloads)[int(index)])
+    copy = move(find_path(item_type, binding.item), target)
+    return lambda saga, built: copy(items(saga.payloads)[int(index)], built)
+
+
+def _list_put(binding: pb.Binding, source: tuple[str, str, str], place: BindingTarget, flow: FlowReaders) -> Put:
+    kind, step, path = source
+    values, write = flow.values(step, path, kind.removeprefix("step_")), writer(find_path(place.target, binding.target))
+    ignored = (TypeError, ValueError) if place.step is None else ()  # as in `_best_effort`
+
+    def put(saga: Saga, built: Message) -> None:
+        with suppress(*ignored):
+            write(built, values(saga.payloads))
+
+    return put
+
+
+def rename_sources(template: pb.MessageTemplate, old: str, new: str) -> None:
+    """Make a template read another step."""
+    for binding in template.bindings:
+        for source in (binding.step_request, binding.step_response):
+            if source.step == old:
+                source.step = new
 
 
 def _put(binding: pb.Binding, place: BindingTarget, ledger_name: str) -> Put:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends.v1 import saga_definition_pb2 as pb
@@ -28,10 +28,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepTypes:
-    """The types of a step's action, or None if its method is invalid."""
+    """The types of a step's action, or None if its method is invalid or the step `lacks` that source."""
 
     request: Descriptor | None = None
     response: Descriptor | None = None
+    lacks: tuple[str, ...] = ()
+    fans_out: bool = False
+    item: Shape | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,8 +83,10 @@ def source_shape(
     if kind is None:
         violations.add(
             path,
-            "a source is required: input, step_request, step_response, saga, failure or default_value",
+            "a source is required: input, step_request, step_response, item, saga, failure or default_value",
         )
+    if kind == "item":
+        return _item(binding.item, scope, f"{path}.item", violations)
     if kind == "failure":
         return _failure(binding, scope, f"{path}.failure", violations), None
     if kind != "saga":
@@ -123,6 +128,30 @@ def _copied(
         )
     if message is None:
         return None, None
+    shape, field = _field(source, message, place, violations)
+    if shape is None or source.step in ("", scope.own) or not scope.steps[source.step].fans_out:
+        return shape, field
+    if shape.form != "single":
+        violations.add(place, f"{source.step} has one {shape} per item, and lists cannot nest; read the whole message")
+        return None, None
+    return replace(shape, form="repeated"), None
+
+
+def _item(path: str, scope: Scope, place: str, violations: ViolationList) -> tuple[Shape | None, SourceField | None]:
+    own = scope.steps.get(scope.own, StepTypes())
+    if not own.fans_out:
+        violations.add(place, "only the calls of a for_each step have an item")
+    if own.item is None or not path:
+        return own.item, None
+    if own.item.message is None:
+        violations.add(place, f"the item is of type {own.item}, which has no field {quote(path)}; use an empty path")
+        return None, None
+    return _field(SourceField("item", scope.own, path, ""), own.item.message, place, violations)
+
+
+def _field(
+    source: SourceField, message: Descriptor, place: str, violations: ViolationList
+) -> tuple[Shape | None, SourceField | None]:
     try:
         fields = find_path(message, source.path)
     except PathError as error:
@@ -158,6 +187,8 @@ def _step_message(source: SourceField, scope: Scope, path: str, violations: Viol
             f"the lookup of {source.step} runs when the response is missing; bind a request field or saga.action_key",
         )
         return None
+    if source.kind in types.lacks:
+        violations.add(path, f"{source.step} makes no forward call and has no {source.kind.removeprefix('step_')}")
     return types.request if source.kind == "step_request" else types.response
 
 

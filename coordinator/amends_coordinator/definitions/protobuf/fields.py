@@ -6,6 +6,7 @@ full name. A list fits only a list, and a map only a map.
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -14,7 +15,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from amends_coordinator.definitions.errors import DefinitionError, did_you_mean, listing, quote
 
 if TYPE_CHECKING:
-    from google.protobuf.descriptor import Descriptor
+    from google.protobuf.descriptor import Descriptor, EnumDescriptor
 
 SCALARS = {
     FieldDescriptor.TYPE_INT32: "int32",
@@ -49,6 +50,8 @@ class Shape:
     form: str
     name: str
     key: str = ""
+    message: Descriptor | None = dataclasses.field(default=None, compare=False)
+    enum: EnumDescriptor | None = dataclasses.field(default=None, compare=False)
 
     def __str__(self) -> str:
         if self.form == "map":
@@ -61,7 +64,7 @@ STRING = Shape(form="single", name="string")
 
 def message_shape(message: Descriptor) -> Shape:
     """The shape of a whole message."""
-    return Shape(form="single", name=message.full_name)
+    return Shape(form="single", name=message.full_name, message=message)
 
 
 def field_shape(field: FieldDescriptor) -> Shape:
@@ -69,7 +72,12 @@ def field_shape(field: FieldDescriptor) -> Shape:
     if is_map(field) and field.message_type is not None:
         entry = field.message_type.fields_by_name
         return Shape(form="map", key=_value_name(entry["key"]), name=_value_name(entry["value"]))
-    return Shape(form="repeated" if is_repeated(field) else "single", name=_value_name(field))
+    return Shape(
+        form="repeated" if is_repeated(field) else "single",
+        name=_value_name(field),
+        message=field.message_type,
+        enum=field.enum_type,
+    )
 
 
 def mismatch(source: Shape, target: Shape) -> str | None:

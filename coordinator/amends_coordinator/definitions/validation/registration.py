@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
@@ -43,6 +44,7 @@ from amends_coordinator.definitions.validation.durations import (
     DurationRule,
     fill_retry,
 )
+from amends_coordinator.definitions.validation.flow import check_flow_sources, check_form, fill_flow
 from amends_coordinator.definitions.validation.step_calls import CallResolver, fill_options
 from amends_coordinator.definitions.validation.step_order import fill_order
 from amends_coordinator.definitions.validation.templates import (
@@ -131,7 +133,7 @@ def _schema_for(definition: pb.SagaDefinition, sets: Sequence[FileDescriptorSet]
                 if method.name == name:
                     options = method.options.Extensions[annotations_pb2.step]
                     wanted += (each for each in (options.compensation, options.lookup) if isinstance(each, str))
-    wanted += (definition.input_type, definition.output_type)
+    wanted += (definition.input_type, definition.output_type, *(step.signal.message_type for step in steps))
     sources: list[list[FileDescriptorProto]] = []
     provided: set[str] = set()
     for name in dict.fromkeys(wanted):
@@ -165,12 +167,15 @@ class _Resolution:
         order = fill_order(definition, self._violations)
         for index, step in enumerate(definition.steps):
             path = f"steps[{index}]"
-            self._types.setdefault(step.name, self._calls.fill(step, path))
+            check_form(step, path, self._violations)
+            self._types.setdefault(step.name, self._fill_calls(step, path))
+            fill_flow(step, definition, path, self._violations, forward_only=order.is_forward_only(index))
             fill_options(step, path, self._violations)
             check_chosen(step, self._input, path, self._violations)
             self._fill_budgets(step, LONG_BUDGET if order.is_forward_only(index) else SHORT_BUDGET, path)
         for index, step in enumerate(definition.on_compensated):
             path = f"on_compensated[{index}]"
+            check_form(step, path, self._violations)
             self._types.setdefault(step.name, self._calls.fill_on_compensated(step, path))
             fill_options(step, path, self._violations)
             check_chosen(step, self._input, path, self._violations)
@@ -196,8 +201,16 @@ class _Resolution:
         rule = DurationRule(path="timeout", default_us=SAGA_TIMEOUT_US, longest_us=30 * DAY_US)
         rule.fill(definition.timeout, violations, given=definition.HasField("timeout"))
 
+    def _fill_calls(self, step: pb.Step, path: str) -> StepTypes:
+        if step.HasField("signal"):
+            signal = self._message(step.signal.message_type, f"{path}.signal.message_type")
+            return StepTypes(response=signal, lacks=("step_request",))
+        return replace(self._calls.fill(step, path), fans_out=step.HasField("for_each"))
+
     def _fill_budgets(self, step: pb.Step, budget: Budget, path: str) -> None:
-        fill_retry(step.action.retry, budget, f"{path}.action.retry", self._violations)
+        if step.HasField("action"):
+            budget = SHORT_BUDGET if step.best_effort else budget
+            fill_retry(step.action.retry, budget, f"{path}.action.retry", self._violations)
         if step.HasField("compensation"):
             fill_retry(step.compensation.retry, LONG_BUDGET, f"{path}.compensation.retry", self._violations)
         if step.HasField("lookup"):
@@ -211,17 +224,22 @@ class _Resolution:
         for index, step in enumerate(self._definition.on_compensated):
             readable = steps | order.on_compensated.names_before(index)
             scope = self._scope(readable, own=step.name, knows_failure=True)
+            check_flow_sources(step, scope, f"on_compensated[{index}]", self._violations)
             self._resolve_action(step.action, scope, f"on_compensated[{index}].action.request")
 
     def _resolve_step(self, step: pb.Step, before: frozenset[str], path: str) -> None:
-        own = self._types[step.name]
-        self._resolve_action(step.action, self._scope(before, own=step.name), f"{path}.action.request")
+        item = check_flow_sources(step, self._scope(before, own=step.name), path, self._violations)
+        own = self._types[step.name] = replace(self._types[step.name], item=item)
+        if step.HasField("action"):
+            self._resolve_action(step.action, self._scope(before, own=step.name), f"{path}.action.request")
         request = ("step_request", step.name, own.request)
         response = ("step_response", step.name, own.response)
         readable = before | {step.name}
         if step.HasField("compensation"):
             scope = self._scope(readable, own=step.name, knows_failure=True)
-            self._resolve(step.compensation, scope, (response, request), f"{path}.compensation")
+            self._resolve(
+                step.compensation, scope, () if step.undo_only else (response, request), f"{path}.compensation"
+            )
         if step.HasField("lookup"):
             # A lookup runs when the response is missing, so it can only copy from the request.
             scope = self._scope(readable, own=step.name, awaits_response=True)

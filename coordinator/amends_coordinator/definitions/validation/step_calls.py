@@ -54,6 +54,10 @@ class CallResolver:
 
     def fill(self, step: pb.Step, path: str) -> StepTypes:
         """Validate a step's methods and fill in its compensation, lookup and call defaults."""
+        if step.undo_only:
+            self._check_guarantee(step.guarantee, f"{path}.guarantee")
+            self._fill_compensation(step, None, f"{path}.compensation", "")
+            return StepTypes(lacks=("step_request", "step_response"))
         action = self._method(step.action.method, f"{path}.action.method", "")
         options = annotation_of(action) if action is not None else None
         annotation = f" (named by the annotation of {step.action.method})"

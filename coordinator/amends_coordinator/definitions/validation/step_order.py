@@ -91,7 +91,8 @@ def _check_names(step: pb.Step, path: str, first_use: dict[str, str], violations
 
 def _fill_kind(step: pb.Step, path: str, violations: ViolationList) -> None:
     if step.kind == pb.STEP_KIND_UNSPECIFIED:
-        step.kind = pb.STEP_KIND_COMPENSATABLE
+        waits = step.HasField("signal") or step.HasField("poll")
+        step.kind = pb.STEP_KIND_READ_ONLY if waits else pb.STEP_KIND_COMPENSATABLE
     elif step.kind not in pb.StepKind.values():
         known = choices("STEP_KIND_", dict(pb.StepKind.items()))
         violations.add(path, f"unknown kind {int(step.kind)}; choose one of {known}")

@@ -94,6 +94,8 @@ def _response(coordinator: str, letter_id: str, argument: str) -> Any:
         raise CommandError(f"saga {saga_id} has no dead letter {cut(letter_id, 256)}.", ADVICE["DEAD_LETTER_NOT_FOUND"])
     if letter.direction != DIRECTION_ACTION:
         raise CommandError("--response applies only to the dead letter of an action. Leave it out.")
+    if not letter.method and not saga.client_driven:
+        raise CommandError("This step makes no call.", "Leave --response out, or use `amends saga signal` for a wait.")
     request = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
     definition = call(coordinator, lambda api: api.sagas.GetSagaDefinition, request).definition
     return pack_payload(definition, value, response_of=letter.method)

@@ -21,7 +21,14 @@ from amends.errors import CoordinatorUnavailableError
 from amends.keys import new_saga_id
 from amends.v1.operator_service_pb2 import RunSagaNowRequest, TerminateSagaRequest
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import AbortSagaRequest, GetSagaDefinitionRequest, ListSagasRequest, StartSagaRequest
+from amends.v1.saga_service_pb2 import (
+    AbortSagaRequest,
+    GetSagaDefinitionRequest,
+    GetSagaRequest,
+    ListSagasRequest,
+    SignalSagaRequest,
+    StartSagaRequest,
+)
 
 SagaId = Annotated[str, typer.Argument(metavar="ID", help="The saga's id.", show_default=False)]
 
@@ -140,6 +147,24 @@ def abort(saga_id: SagaId, reason: Reason, coordinator: Coordinator = DEFAULT_CO
     """Roll a saga back. This fails past the point of no return, and is safe to repeat."""
     request = AbortSagaRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
     _report(call(coordinator, lambda api: api.sagas.AbortSaga, request).saga, "abort accepted")
+
+
+@saga_commands.command()
+def signal(
+    saga_id: SagaId,
+    step: Annotated[str, typer.Argument(metavar="STEP", help="The step that takes the signal.")],
+    payload: Annotated[str, typer.Option(metavar="JSON|@FILE", help="The signal. @- reads standard input.")],
+    reason: Reason = "",
+    coordinator: Coordinator = DEFAULT_COORDINATOR,
+) -> None:
+    """Send a signal, such as an approval, to a saga. It may arrive early, and is safe to repeat."""
+    value = read_payload(payload, "--payload")
+    saga = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
+    lookup = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
+    definition = call(coordinator, lambda api: api.sagas.GetSagaDefinition, lookup).definition
+    request = SignalSagaRequest(saga_id=saga_id, step=step, reason=reason, claimed_actor=login_name())
+    request.payload.CopyFrom(pack_payload(definition, value, signal=step))
+    _report(call(coordinator, lambda api: api.sagas.SignalSaga, request).saga, "signal accepted")
 
 
 @saga_commands.command()

@@ -120,9 +120,14 @@ def _steps(explanation: Explanation) -> Iterator[Text]:
 def _step(step: StepExplanation, kind: str) -> Iterator[Text]:
     waits = f"after {', '.join(step.after)}" if step.after else "at once"
     yield Text.assemble("  ", (step.name, "bold"), f", {kind}, {waits}")
+    for index, sentence in enumerate(step.flow):
+        yield _labelled("" if index else "runs", sentence)
+    if step.action is None and step.compensation is None:
+        return
     for label, call in (("action", step.action), ("undo", step.compensation), ("lookup", step.lookup)):
         yield from _call(label, call)
-    yield _labelled("key", step.key)
+    if step.key:
+        yield _labelled("key", step.key)
     yield _labelled("served by", step.participant)
     for index, sentence in enumerate(step.when_unknown):
         yield _labelled("" if index else "if unknown", sentence)

@@ -1,0 +1,151 @@
+"""Conditions, fan-out, undo-only steps and signals.
+
+These rules make no call. They run before a decision announces anything and only mark actions as due, so a failure here
+can roll the saga back without withdrawing a call.
+
+Each such step has an action intent, even if it has no method. A signal is that intent's response. A fan-out's intent
+stores the item count, from which `Draft` derives one ordinary step per item.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.forward import is_done, pass_point_of_no_return
+from amends_coordinator.core.model.ids import Instant, item_name
+from amends_coordinator.core.model.plan import MAX_ITEMS
+from amends_coordinator.core.model.states import ACTION, PENDING, RUNNING, DeadLetterReason, IntentState
+from amends_coordinator.core.settle import fail_step, new_intent
+from amends_coordinator.core.transitions import IntentMove
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.commands import Signal
+    from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.plan import ForEachPlan, SignalPlan, StepPlan
+    from amends_coordinator.core.model.saga import Failure, Intent
+
+QUEUED, WAITING = IntentState.QUEUED, IntentState.WAITING
+
+
+def advance_flow(draft: Draft, steps: tuple[StepPlan, ...]) -> Failure | None:
+    """Start, skip or finish the declared steps that need these rules. A failure asks the caller to roll back."""
+    for step in steps:
+        if not step.has_flow or not all(_is_done(draft, name) for name in step.after):
+            continue
+        queued = _queued(draft, step)
+        failure = None if queued is None else _start(draft, step, queued)
+        action = draft.intent(step.name, ACTION)
+        if action is not None and action.state is WAITING:
+            if step.signal is not None:
+                failure = _advance_wait(draft, step, step.signal, action)
+            elif step.for_each is not None:
+                _advance_items(draft, step.for_each, action)
+        if failure is not None:
+            return failure
+    return None
+
+
+def stop_flow(draft: Draft) -> None:
+    """Drop all waits for a rollback. Undo-only steps are owed even if the saga never had its first decision (S4)."""
+    if not draft.plan.has_flow:
+        return
+    for step in draft.plan.steps:
+        if step.undo_only and (queued := _queued(draft, step)) is not None:
+            _start(draft, step, queued)
+    for action in draft.actions:
+        if action.state in (QUEUED, WAITING):
+            draft.move(action, IntentMove.DROP)
+
+
+def record_signal(draft: Draft, signal: Signal) -> bool:
+    """Store a signal for the driver to act on. Return False if it is already stored.
+
+    Raises:
+        CommandRefusedError: The step has another signal or can no longer use one.
+    """
+    saga, step = draft.saga, draft.plan.by_name[signal.step]
+    action = draft.intent(step.name, ACTION) or new_intent(draft, step, ACTION, QUEUED)
+    if action.response == signal.payload:
+        return False
+    if action.response is not None:
+        raise CommandRefusedError(Refusal.SIGNAL_CONFLICT, f"step {step.name} already has a different signal")
+    if saga.state is not RUNNING or saga.abort_requested:
+        state = "aborted" if saga.state is RUNNING else saga.state
+        raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"saga {saga.id} is {state} and takes no more signals")
+    if action.state is IntentState.PARKED:
+        action = draft.move(action, IntentMove.QUEUE)
+    if action.state not in (QUEUED, WAITING):
+        raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} is already {action.state}")
+    draft.put(action, response=signal.payload)
+    return True
+
+
+def signal_deadlines(draft: Draft) -> list[Instant]:
+    """Return when each current wait times out."""
+    times = (action.next_attempt_time for action in draft.actions if action.state is WAITING)
+    return [time for time in times if time is not None]
+
+
+def _is_done(draft: Draft, name: StepName) -> bool:
+    action = draft.intent(name, ACTION)
+    return action is not None and is_done(draft.plan, action)
+
+
+def _queued(draft: Draft, step: StepPlan) -> Intent | None:
+    """Return the stored or new intent of a step that has not started."""
+    action = draft.intent(step.name, ACTION) or new_intent(draft, step, ACTION, QUEUED)
+    return action if action.state is QUEUED else None
+
+
+def _start(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
+    pass_point_of_no_return(draft, step)  # even if the step is skipped, because later steps are never rejected
+    if step.when is not None and not step.when(draft.payloads):
+        draft.move(action, IntentMove.SKIP)
+    elif step.undo_only:
+        draft.move(action, IntentMove.COMPLETE)
+    elif step.signal is not None:
+        draft.move(action, IntentMove.WAIT, last_error="")
+    elif step.for_each is None:
+        _schedule(draft, action)
+    elif (count := step.for_each.count(draft.payloads)) <= MAX_ITEMS:
+        draft.move(action, IntentMove.WAIT, request=b"%d" % count)
+        draft.expand_plan()
+    else:
+        return fail_step(draft, step, action, "TOO_MANY_ITEMS", f"the list has {count} items; the limit is {MAX_ITEMS}")
+    return None
+
+
+def _schedule(draft: Draft, action: Intent) -> None:
+    draft.put(draft.move(action, IntentMove.START), next_attempt_time=draft.at.now)
+
+
+def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Intent) -> Failure | None:
+    """A stored signal wins over the timeout, however late the driver sees it (S12)."""
+    latest = Instant(draft.at.now + signal.timeout_us)
+    if action.response is not None:
+        if signal.rejects is not None and signal.rejects(action.response):
+            return fail_step(draft, step, action, "SIGNAL_REJECTED", "the signal matches rejected_if")
+        draft.move(action, IntentMove.COMPLETE)
+    elif action.next_attempt_time is None or action.next_attempt_time > latest:  # new, or set by a clock that was ahead
+        draft.put(action, next_attempt_time=latest)
+    elif action.next_attempt_time <= draft.at.now:
+        message = "no signal arrived within the step's timeout"
+        return fail_step(draft, step, action, "SIGNAL_TIMED_OUT", message, DeadLetterReason.BUDGET_SPENT)
+    return None
+
+
+def _advance_items(draft: Draft, for_each: ForEachPlan, group: Intent) -> None:
+    names = (item_name(group.step, index) for index in range(group.item_count))
+    left = {name: draft.intent(name, ACTION) for name in names if not _is_done(draft, name)}
+    if not left:
+        draft.move(group, IntentMove.COMPLETE)
+    running = sum(action is not None and action.state in (PENDING, IntentState.UNKNOWN) for action in left.values())
+    for name in left:
+        if not guards.has_free_slot(for_each, running):
+            return
+        if (queued := _queued(draft, draft.plan.by_name[name])) is not None:
+            _schedule(draft, queued)
+            running += 1

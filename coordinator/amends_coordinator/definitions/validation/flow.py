@@ -1,0 +1,160 @@
+"""Validates conditions, fan-out, best-effort and undo-only steps, signals and polling."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.definitions.bindings.flow import as_binding
+from amends_coordinator.definitions.bindings.sources import source_shape
+from amends_coordinator.definitions.errors import did_you_mean, listing, quote
+from amends_coordinator.definitions.protobuf.fields import STRING, PathError, Shape, field_shape, find_path
+from amends_coordinator.definitions.validation.durations import HOUR_US, SECOND_US, DurationRule, readable
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import Descriptor
+
+    from amends_coordinator.definitions.bindings.sources import Scope
+    from amends_coordinator.definitions.errors import ViolationList
+
+DEFAULT_CONCURRENCY, MAX_CONCURRENCY = 8, 64
+POLL_INTERVAL_US = 10 * SECOND_US
+LONGEST_FAN_OUT_NAME = 60
+"""Leaves room for ".999" in the ledger's step column."""
+
+FORMS = ("for_each", "undo_only", "signal", "poll")
+_COMMON = frozenset({"name", "kind", "after", "after_none", "when"})
+_ALLOWED_FIELDS = {
+    "signal": _COMMON | {"signal", "best_effort"},
+    "undo_only": _COMMON | {"undo_only", "compensation", "participant", "participant_input", "guarantee", "on_unknown"},
+}
+_ALLOWED_KINDS = {
+    "for_each": ("COMPENSATABLE", "READ_ONLY", "RETRIABLE"),
+    "best_effort": ("READ_ONLY", "RETRIABLE"),
+    "undo_only": ("COMPENSATABLE",),
+    "signal": ("READ_ONLY",),
+    "poll": ("READ_ONLY",),
+}
+_BOOL = Shape(form="single", name="bool")
+
+
+def check_form(step: pb.Step, path: str, violations: ViolationList) -> None:
+    """Report fields that do not apply to a step's form, kind or list."""
+    given = [field.name for field, _ in step.ListFields()]
+    for name in given:
+        kinds = _ALLOWED_KINDS.get(name, ())
+        if name in FORMS and path.startswith("on_compensated"):
+            violations.add(f"{path}.{name}", "not allowed on an on_compensated step")
+        elif kinds and step.kind not in [pb.StepKind.Value(f"STEP_KIND_{kind}") for kind in kinds]:
+            violations.add(f"{path}.{name}", f"only allowed on a step of kind {' or '.join(kinds)}")
+        for other in given:
+            if other not in _ALLOWED_FIELDS.get(name, given):
+                violations.add(f"{path}.{other}", f"not allowed with `{name}`; remove it")
+
+
+def fill_flow(
+    step: pb.Step, definition: pb.SagaDefinition, path: str, violations: ViolationList, *, forward_only: bool
+) -> None:
+    """Validate and fill the limits of a step's form, before its retry budget is filled."""
+    if step.undo_only:
+        _check_undo_only(step, definition, path, violations)
+    if step.HasField("for_each"):
+        _fill_for_each(step, path, violations)
+    if step.HasField("signal"):
+        _fill_timeout(step.signal, definition, f"{path}.signal.timeout", violations)
+        if forward_only and step.signal.HasField("rejected_if") and not step.best_effort:
+            problem = "nothing is rejected after the point of no return; move the step earlier, or set best_effort"
+            violations.add(f"{path}.signal.rejected_if", problem)
+    if step.HasField("poll"):
+        rule = DurationRule(path=f"{path}.poll.interval", default_us=POLL_INTERVAL_US, longest_us=HOUR_US)
+        rule.fill(step.poll.interval, violations, given=step.poll.HasField("interval"))
+        _fill_timeout(step.action.retry, definition, f"{path}.action.retry.total_timeout", violations)
+
+
+def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: ViolationList) -> Shape | None:
+    """Validate the fields that a step's conditions and `for_each` read. Return the type of an item, if any."""
+    if step.HasField("when") and (shape := _shape(step.when, scope, f"{path}.when", violations)):
+        _check_test(step.when, shape, f"{path}.when", violations)
+    response = scope.steps[step.name].response
+    if step.HasField("poll"):
+        check_response_condition(step.poll.until, response, f"{path}.poll.until", violations)
+    if step.signal.HasField("rejected_if"):
+        check_response_condition(step.signal.rejected_if, response, f"{path}.signal.rejected_if", violations)
+    if step.HasField("for_each") and (shape := _shape(step.for_each, scope, f"{path}.for_each", violations)):
+        if shape.form == "repeated":
+            return replace(shape, form="single")
+        violations.add(f"{path}.for_each", f"the field is of type {shape}; name a repeated field")
+    return None
+
+
+def check_response_condition(
+    condition: pb.Condition, response: Descriptor | None, path: str, violations: ViolationList
+) -> None:
+    """Validate a condition on a step's own response. `response` is None if it was already reported as invalid."""
+    if not condition.response:
+        violations.add(f"{path}.response", "required; name a field of the step's own response")
+    elif response is not None:
+        try:
+            _check_test(condition, field_shape(find_path(response, condition.response)[-1]), path, violations)
+        except PathError as error:
+            violations.add(f"{path}.response", str(error))
+
+
+def _shape(source: pb.Condition | pb.ForEach, scope: Scope, path: str, violations: ViolationList) -> Shape | None:
+    binding = as_binding(source)
+    if binding.WhichOneof("source") is None:
+        violations.add(path, "a source is required: input or step_response")
+        return None
+    return source_shape(binding, scope, path, violations)[0]
+
+
+def _check_test(condition: pb.Condition, shape: Shape, path: str, violations: ViolationList) -> None:
+    condition.values[:] = sorted(set(condition.values))
+    if not condition.values:
+        if not condition.present and shape != _BOOL:
+            violations.add(path, f"the field is of type {shape}; name a bool field, or set `present` or `values`")
+    elif condition.present:
+        violations.add(f"{path}.values", "`present` and `values` are mutually exclusive")
+    elif shape.enum is not None and shape.form == "single":
+        known = [value.name for value in shape.enum.values]
+        for name in condition.values:
+            if name not in known:
+                instead = did_you_mean(name, known) or f"; choose from: {listing(known)}"
+                violations.add(f"{path}.values", f"{shape} has no value {quote(name)}{instead}")
+    elif shape != STRING:
+        violations.add(f"{path}.values", f"the field is of type {shape}; name an enum or string field")
+
+
+def _check_undo_only(step: pb.Step, definition: pb.SagaDefinition, path: str, violations: ViolationList) -> None:
+    if not step.HasField("compensation"):
+        violations.add(f"{path}.compensation", "required for an undo-only step")
+    elif step.compensation.by_key:
+        violations.add(f"{path}.compensation.by_key", "an undo-only step has no action key; bind the request instead")
+    if any(each.name in step.after and not each.undo_only for each in definition.steps):
+        violations.add(f"{path}.after", "an undo-only step may depend only on other undo-only steps; list it first")
+
+
+def _fill_for_each(step: pb.Step, path: str, violations: ViolationList) -> None:
+    concurrency = step.for_each.concurrency = step.for_each.concurrency or DEFAULT_CONCURRENCY
+    if not 1 <= concurrency <= MAX_CONCURRENCY:
+        violations.add(f"{path}.for_each.concurrency", f"must be from 1 to {MAX_CONCURRENCY}, got {concurrency}")
+    if len(step.name) > LONGEST_FAN_OUT_NAME:
+        violations.add(f"{path}.name", f"a for_each step's name has at most {LONGEST_FAN_OUT_NAME} characters")
+
+
+def _fill_timeout(
+    holder: pb.Signal | pb.RetryPolicy, definition: pb.SagaDefinition, path: str, violations: ViolationList
+) -> None:
+    """Limit a wait to the saga's timeout, which would otherwise end it early."""
+    if violations.at("timeout"):
+        return
+    limit_us = definition.timeout.ToMicroseconds()
+    if isinstance(holder, pb.Signal):
+        timeout, given = holder.timeout, holder.HasField("timeout")
+    else:
+        timeout, given = holder.total_timeout, holder.HasField("total_timeout")
+    if timeout.seconds > definition.timeout.seconds:
+        violations.add(path, f"the wait is longer than the saga's timeout ({readable(limit_us)}); raise that timeout")
+    else:
+        DurationRule(path=path, default_us=limit_us, longest_us=limit_us).fill(timeout, violations, given=given)
