@@ -63,6 +63,7 @@ nav:
       - guides/outbox.md
       - guides/testing.md
       - guides/deployment.md
+      - guides/high-availability.md
       - guides/inspecting.md
       - guides/dead-letters.md
       - guides/alerts.md

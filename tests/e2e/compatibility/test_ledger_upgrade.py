@@ -13,9 +13,13 @@ from google.protobuf.json_format import MessageToDict
 from amends import Committed, Compensated, CompensationFailed, Retry, SagaClient
 from amends.v1 import operator_service_pb2 as operator_pb2
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends_coordinator.ledger.factory import upgrade
+from amends_coordinator.ports.ledger import LedgerLockedError, LedgerSchemaError
 from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.ledger.rigs import assert_round_trip
+from tests.support.ledger.servers import ask, open_server
 from tests.support.release import python_path
-from tests.support.scenarios.processes import participant
+from tests.support.scenarios.processes import coordinator, participant
 from tests.support.scenarios.sagas import Scene, steps
 from tests.support.waiting import eventually
 
@@ -118,3 +122,27 @@ async def test_released_ledger_opens_and_its_sagas_finish(release, ledger_url, t
         await scene.close()
     effects = Counter(entry.saga_id for entry in scene.journal.read() if entry.event == "effect")
     assert effects == dict.fromkeys([*SAGAS, "new"], 2)
+
+
+async def test_released_coordinator_never_runs_beside_new_nodes(release, postgres_database, tmp_path):
+    """S7: an application's table keeps `alembic_version` in place, so the release's own schema check passes."""
+    url = postgres_database
+    await migrate(url, python_path(release))
+    ask(url, "CREATE TABLE application (id integer)")
+    old = coordinator(tmp_path, AMENDS_LEDGER_URL=url, PYTHONPATH=python_path(release))
+    await old.start()
+    try:
+        with pytest.raises(LedgerSchemaError, match="amends migrate"):
+            await open_server(url)
+        with pytest.raises(LedgerLockedError):
+            upgrade(url)
+        await old.kill()
+        upgrade(url)
+        new, _ = await open_server(url)
+        with pytest.raises(AssertionError, match='column "revision"'):
+            await old.start()
+    finally:
+        await old.kill()
+    assert ask(url, "SELECT fenced FROM node ORDER BY started_time") == [(True,), (False,)]
+    await assert_round_trip(new)
+    await new.close()

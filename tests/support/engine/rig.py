@@ -204,6 +204,7 @@ async def rig(
     plant: Callable[[str], None] = lambda _: None,
     node: NodeId = NODE,
     clock: SystemClock | None = None,
+    check_leaks: bool = True,
     **settings: float,
 ) -> AsyncGenerator[Rig]:
     """Run an engine, then stop it and check that it leaked no task."""
@@ -231,4 +232,4 @@ async def rig(
         with suppress(NodeFencedError):
             await ledger.close()
     left = asyncio.all_tasks() - before - {running}
-    assert not left, f"left behind: {left}"
+    assert not (check_leaks and left), f"left behind: {left}"
