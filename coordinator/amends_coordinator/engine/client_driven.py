@@ -116,7 +116,9 @@ class ClientRunner:
         A full node admits the saga too. Otherwise its heartbeats would fail and the saga would roll back (S12).
         """
         stored = _client_driven(saga_id, await self._context.ledger.load(saga_id))
-        if stored.owner != self._context.node:
+        # After a node dies, all its clients poll here. Futile takeovers would occupy the ledger's writer.
+        is_calling = any(intent.in_flight and not intent.by_client for intent in stored.saga.intents)
+        if stored.owner is None or (stored.owner != self._context.node and not is_calling):
             stored = _client_driven(saga_id, await self._context.ledger.take_over(saga_id))
         if stored.owner == self._context.node:
             await self._supervisor.adopt(stored)

@@ -126,3 +126,27 @@ async def test_slots_and_registrations_are_visible_to_peers(ledger, peer):
     await ledger.put_participant(row, instance)
     assert await peer.registry_changes({"p": after(0)}) == ({"p"}, [row], [instance])
     assert not (await peer.registry_changes({"p": after(1)})).changed
+
+
+async def test_progress_restarts_the_crash_count(rig, ledger):
+    """S12: the node may crash before it calls `clear_crashes`."""
+    await ledger.start(new(saga("a"), owner=None))
+    for number in (1, 2):
+        node = await opened(rig, f"crashing-{number}")
+        (found,) = await claim(node)
+        await node.append(write(replace(found.saga, progress_time=after(number)), found.version))
+        rig.fence(f"crashing-{number}")
+        await node.close()
+        await ledger.release_orphans()
+    assert (await ledger.load("a")).crash_count == 1
+
+
+@pytest.mark.parametrize("rig", ["postgresql"], indirect=True)
+async def test_heartbeat_overtakes_a_backlog_of_tasks(ledger):
+    done = []
+    tasks = [asyncio.create_task(ledger.put_slots({})) for _ in range(5)]
+    tasks.append(asyncio.create_task(ledger.heartbeat(after(1))))
+    for task in tasks:
+        task.add_done_callback(done.append)
+    await asyncio.gather(*tasks)
+    assert done[0] is tasks[-1]

@@ -79,7 +79,7 @@ def fold_statements(statements: Iterable[str]) -> Iterable[str]:
         elif words[:2] == ["ALTER", "TABLE"]:
             table = f"CREATE TABLE {words[2]}"
             column = statement.rstrip(" (").partition(" ADD COLUMN ")[2]
-            made[table] = normal(f"{made[table].removesuffix(')')}, {column})")
+            made[table] = normal(f"{made[table]}, {column})")
         elif words[:2] == ["DROP", "INDEX"]:
             made.pop(f"CREATE INDEX {words[2].rstrip(' (')}")
         else:

@@ -258,3 +258,10 @@ async def test_nodes_share_a_capacity_without_exceeding_it(cluster, capacity):
 @pytest.mark.parametrize(("demand", "shares"), [((0, 0, 0), (3, 3, 3)), ((1, 9, 9), (1, 4, 4)), ((0, 0, 6), (1, 1, 7))])
 def test_capacity_is_divided_by_demand(demand, shares):
     assert divide(9, dict(enumerate(demand)), seed="") == dict(enumerate(shares))
+
+
+def test_no_slot_is_granted_without_a_lease():
+    """S7: a queued call must not leave a node that may have been fenced."""
+    instance = InstanceRow(participant="p", instance_id="1", address="a", capacity=0, lease_end_time=0)
+    capacity = SharedCapacity(MemoryLedger(), node="x", clock=None, holds_lease=[False, True].pop)
+    assert [capacity.has_room(instance) for _ in range(2)] == [True, False]

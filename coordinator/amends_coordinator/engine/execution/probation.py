@@ -38,7 +38,7 @@ class Probation:
         if before is None or before.version == stored.version:
             return
         if saga.progress_time != before.saga.progress_time or not any(
-            each.in_flight and each.method for each in saga.intents
+            each.in_flight and not each.by_client for each in saga.intents
         ):
             self.clear(saga.id)
 

@@ -99,8 +99,10 @@ class MemoryClusterStore(MemoryAccess):
                 record.stored = replace(stored, saga=saga, version=stored.version + 1, owner=None)
                 record.goes_first = True
                 if crashed:
-                    record.stored = replace(record.stored, crash_count=stored.crash_count + 1)
-                    queues = (name for count, name in CRASH_QUEUES.items() if record.stored.crash_count >= count)
+                    crashes = stored.crash_count + 1 if record.crash_progress_time == saga.progress_time else 1
+                    record.crash_progress_time = saga.progress_time
+                    record.stored = replace(record.stored, crash_count=crashes)
+                    queues = (name for count, name in CRASH_QUEUES.items() if crashes >= count)
                     record.waits_for = next(queues, record.waits_for)
         for owner in owners:
             self.store.nodes[owner].fenced = self.store.nodes[owner].released = True

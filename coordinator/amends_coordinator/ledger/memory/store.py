@@ -46,6 +46,7 @@ class Record:
     goes_first: bool = False
     waits_for: str = ""
     last_write: Write | None = None
+    crash_progress_time: Instant | None = None
 
     @property
     def is_suspect(self) -> bool:

@@ -163,7 +163,8 @@ class SqlLedger:
             await access.writer.run_unfenced(
                 lambda connection: membership.register(connection, self._dialect, node, lease_s), wait_briefly=False
             )
-            await access.run_in_slices(membership.release_orphans)
+            # Heartbeats have not begun, so a node with peers leaves further slices to the sweepers.
+            await (access.writer.run if self.shared else access.run_in_slices)(membership.release_orphans)
         except BaseException:
             await access.stop()
             raise
@@ -196,7 +197,7 @@ class SqlLedger:
 
     async def heartbeat(self, now: Instant) -> None:
         access = self._opened()
-        await access.writer.run(lambda connection: membership.heartbeat(connection, access.node, now))
+        await access.writer.run(lambda connection: membership.heartbeat(connection, access.node, now), urgent=True)
 
     async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
         access = self._opened()

@@ -96,9 +96,11 @@ def fence_incompatible(connection: Connection, dialect: SqlDialect) -> None:
 def release_orphans(connection: Connection) -> bool:
     """Release a slice of the sagas of fenced nodes, and return whether there may be more."""
     owners = connection.execute(select(node.c.node_id).where(node.c.fenced, ~node.c.released)).scalars().all()
-    crashes = saga.c.crash_count + 1
+    crashes = case((saga.c.progress_time == saga.c.crash_progress_time, saga.c.crash_count + 1), else_=1)
     queue = case(*((crashes >= count, name) for count, name in CRASH_QUEUES.items()), else_=saga.c.waits_for)
-    return bool(owners) and _release(connection, owners, crash_count=crashes, waits_for=queue)
+    return bool(owners) and _release(
+        connection, owners, crash_count=crashes, crash_progress_time=saga.c.progress_time, waits_for=queue
+    )
 
 
 def retire(connection: Connection, node_id: NodeId) -> bool:

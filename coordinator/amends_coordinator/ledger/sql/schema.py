@@ -214,6 +214,7 @@ saga = Table(
     _added_flag("purged", "Whether retention has emptied it: only this row is left."),
     Column("baggage", Text(), nullable=False, server_default="", comment="The starter's W3C baggage."),
     _added("crash_count", Integer(), "0", "How many owners in a row crashed before it made progress."),
+    _instant("crash_progress_time", "Its progress_time at the last crash (UTC); null: no crash.", nullable=True),
     Column("client_session", Text(), nullable=True, comment="A client-driven saga's driver and idle timeout, as JSON."),
     ForeignKeyConstraint(
         ["definition_name", "definition_version"], ["saga_definition.name", "saga_definition.version"]

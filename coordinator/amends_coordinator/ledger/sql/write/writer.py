@@ -88,6 +88,8 @@ class _Task:
     run: Callable[[Connection], object]
     needs_fence: bool
     wait_briefly: bool = True
+    urgent: bool = False
+    """Whether it goes ahead of other tasks. A backlog must not delay heartbeats."""
 
 
 class _Stop:
@@ -139,16 +141,16 @@ class Writer:
         self._put(Decision(future, time.monotonic(), content, content.saga.id))
         return future
 
-    def run(self, task: Callable[[Connection], T]) -> asyncio.Future[T]:
+    def run(self, task: Callable[[Connection], T], *, urgent: bool = False) -> asyncio.Future[T]:
         """Queue a task with its own transaction. It may run more than once, and fails if the node is fenced."""
         future: asyncio.Future[T] = self._loop.create_future()
-        self._put(_Task(future, time.monotonic(), task, needs_fence=True))
+        self._put(_Task(future, time.monotonic(), task, needs_fence=True, urgent=urgent))
         return future
 
     def run_unfenced(self, task: Callable[[Connection], T], *, wait_briefly: bool = True) -> asyncio.Future[T]:
-        """Queue a task without the fencing check, for registering and fencing."""
+        """Queue an urgent task without the fencing check, for membership."""
         future: asyncio.Future[T] = self._loop.create_future()
-        self._put(_Task(future, time.monotonic(), task, needs_fence=False, wait_briefly=wait_briefly))
+        self._put(_Task(future, time.monotonic(), task, needs_fence=False, urgent=True, wait_briefly=wait_briefly))
         return future
 
     async def stop(self) -> None:
@@ -206,7 +208,9 @@ class Writer:
                 if isinstance(item, Decision):
                     self._decisions.add(item)
                 elif isinstance(item, _Task):
-                    self._tasks.append(item)
+                    self._tasks.insert(
+                        sum(task.urgent for task in self._tasks) if item.urgent else len(self._tasks), item
+                    )
                 else:
                     self._running = False
 

@@ -21,6 +21,8 @@ COLUMNS = (
 def upgrade() -> None:
     for table, name, kind, default, comment in COLUMNS:
         op.add_column(table, sa.Column(name, kind, nullable=False, server_default=default, comment=comment))
+    progress = "Its progress_time at the last crash (UTC); null: no crash."
+    op.add_column("saga", sa.Column("crash_progress_time", sa.DateTime(timezone=True), comment=progress))
     # A single-node release fences every other node when it starts. Without this default it cannot register.
     with op.batch_alter_table("node") as node:
         node.alter_column("revision", server_default=None)
