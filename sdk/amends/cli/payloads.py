@@ -36,6 +36,15 @@ UNPRINTABLE = re.compile(r"[\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u20
 REGISTER_AGAIN = "Register the definition again."
 
 
+def step_definitions(saga: Saga) -> dict[str, tuple[str, str]]:
+    """Return the name and version of the definition that has each started step's types."""
+    declared = (saga.definition_name, saga.definition_version)
+    return {
+        each.step: ("client::step", each.template_version) if each.template_version else declared
+        for each in saga.intents
+    }
+
+
 def pool_of(definition: SagaDefinition) -> DescriptorPool:
     """Build a pool of the definition's types. Raise `CommandError` if its descriptors are inconsistent."""
     pool = DescriptorPool()
@@ -77,17 +86,22 @@ def read_payload(argument: str, option: str) -> Json:
         raise CommandError(f"Cannot read {option} from {argument[1:]!r}: {error.strerror or error}") from error
 
 
-def pack_payload(definition: SagaDefinition, value: Json, *, response_of: str = "", signal: str = "") -> Any:
+def pack_payload(
+    definition: SagaDefinition, value: Json, *, response_of: str = "", request_of: str = "", signal: str = ""
+) -> Any:
     """Convert decoded JSON to the saga's input, the response of a "package.Service/Method", or a step's signal."""
-    pool, option = pool_of(definition), "--response" if response_of else "--input"
-    name = response_of.replace("/", ".") or definition.input_type
+    pool, option = pool_of(definition), "--response" if response_of or request_of else "--input"
+    name = (response_of or request_of).replace("/", ".") or definition.input_type
     if signal:
         types = {step.name: step.signal.message_type for step in definition.steps if step.HasField("signal")}
         if signal not in types:
             raise CommandError(f"The saga has no signal {signal!r}.", f"Its signals: {', '.join(types) or 'none'}.")
         name, option = types[signal], "--payload"
     try:
-        kind = pool.FindMethodByName(name).output_type if response_of else pool.FindMessageTypeByName(name)
+        if request_of:
+            kind = pool.FindMethodByName(name).input_type
+        else:
+            kind = pool.FindMethodByName(name).output_type if response_of else pool.FindMessageTypeByName(name)
     except KeyError as error:
         raise CommandError(f"Definition {definition.name!r} has no descriptor for {name}.", REGISTER_AGAIN) from error
     payload = Any()
@@ -116,10 +130,16 @@ class SagaEncoder:
         pool, bare = await self._pool(saga.definition_name, saga.definition_version), Saga()
         bare.CopyFrom(saga)
         own = _pop_payloads(bare, ("input", "output"), pool)
-        of_intents = [_pop_payloads(intent, ("request", "response"), pool) for intent in bare.intents]
+        steps = step_definitions(saga) if saga.client_driven else {}
+        templates = {key: await self._pool(*key) for key in set(steps.values())}
+        pools = {step: templates[key] for step, key in steps.items()}
+        nested = [_pop_payloads(each, ("request", "response"), pools.get(each.step, pool)) for each in bare.intents]
+        nested += (
+            _pop_payloads(each, ("compensation_request",), pools.get(each.step, pool)) for each in bare.dead_letters
+        )
         result = json_format.MessageToDict(bare) | own
-        for intent, payloads in zip(result.get("intents", []), of_intents, strict=True):
-            intent.update(payloads)
+        for row, payloads in zip((*result.get("intents", []), *result.get("deadLetters", [])), nested, strict=True):
+            row.update(payloads)
         if saga.labels:
             result["labels"] = dict(sorted(saga.labels.items()))
         return dump_json(result, indent=indent)
@@ -134,7 +154,11 @@ class SagaEncoder:
 
 
 def _pop_payloads(message: Message, fields: tuple[str, ...], pool: DescriptorPool) -> dict[str, Json]:
-    payloads = {field: _payload_json(getattr(message, field), pool) for field in fields if message.HasField(field)}
+    payloads = {
+        message.DESCRIPTOR.fields_by_name[field].json_name: _payload_json(getattr(message, field), pool)
+        for field in fields
+        if message.HasField(field)
+    }
     for field in fields:
         message.ClearField(field)
     return payloads

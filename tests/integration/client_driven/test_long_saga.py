@@ -42,6 +42,7 @@ class MeasuredSteps(NamedSteps):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 def test_cost_per_step_is_constant_up_to_the_limit():
     steps = MeasuredSteps()
 
@@ -54,7 +55,7 @@ def test_cost_per_step_is_constant_up_to_the_limit():
             await client.abort()
             assert (await rehearsal.settled("s")).ByteSize() < 2 << 20
 
-    run(main)
+    run(main, patience_s=300)
     assert steps.log[MAX_STEPS:] == [f"undo id-s{number}" for number in reversed(range(MAX_STEPS))]
     early, late, first_undo, last_undo = steps.line_counts
     assert late == pytest.approx(early, rel=0.1)

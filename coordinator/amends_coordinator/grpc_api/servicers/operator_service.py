@@ -177,7 +177,9 @@ class OperatorService:
         definition = await self._definitions.of(stored)
         wanted = definition.response_type(letter.step, Direction.ACTION)
         if type_name(response) != wanted:
-            checks.fault("response", f"{found.method} returns {wanted}, not {quote(type_name(response))}")
+            checks.fault(
+                "response", f"{found.method or letter.step} returns {wanted}, not {quote(type_name(response))}"
+            )
         elif not definition.parser(letter.step, Direction.ACTION)(response.value):
             checks.fault("response", f"is not a valid {wanted}")
         checks.raise_if_any()

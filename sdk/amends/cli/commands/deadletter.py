@@ -12,7 +12,7 @@ from amends._formats import LONGEST_NAME, cut, enum_word, instant
 from amends.cli.connection import ADVICE, DEFAULT_COORDINATOR, Coordinator, call
 from amends.cli.errors import CommandError
 from amends.cli.options import DEFAULT_LIMIT, Reason, command_group, login_name, read_enum
-from amends.cli.payloads import pack_payload, read_payload
+from amends.cli.payloads import pack_payload, read_payload, step_definitions
 from amends.cli.render.show import BAD, QUIET, columns, print_lines, saga_state
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DeadLetter, Direction, Resolution, Saga
@@ -96,8 +96,11 @@ def _response(coordinator: str, letter_id: str, argument: str) -> Any:
         raise CommandError("--response applies only to the dead letter of an action. Leave it out.")
     if not letter.method and not saga.client_driven:
         raise CommandError("This step makes no call.", "Leave --response out, or use `amends saga signal` for a wait.")
-    request = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
+    name, version = step_definitions(saga).get(letter.step, (saga.definition_name, saga.definition_version))
+    request = GetSagaDefinitionRequest(name=name, version=version)
     definition = call(coordinator, lambda api: api.sagas.GetSagaDefinition, request).definition
+    if saga.client_driven and not letter.method:  # an effect's response is the request of its compensation
+        return pack_payload(definition, value, request_of=definition.steps[0].compensation.method)
     return pack_payload(definition, value, response_of=letter.method)
 
 
@@ -108,8 +111,14 @@ def _report(letter_id: str, result: str, saga: Saga) -> None:
 
 def _group_line(group: pb.DeadLetterGroup) -> Text:
     """Render a count such as "412 of PaymentsService/Void, UNAVAILABLE"."""
+    is_effect = group.reason in (
+        DeadLetter.REASON_OUTCOME_UNKNOWN,
+        DeadLetter.REASON_LATE_REPORT,
+        DeadLetter.REASON_TERMINATED,
+    )
+    other = "client effects" if is_effect else "whole sagas"
     line = Text(f"{group.dead_letter_count:>5} ", BAD)
-    line.append(f"of {cut(group.method.rpartition('.')[2], 2 * LONGEST_NAME) or 'whole sagas'}")
+    line.append(f"of {cut(group.method.rpartition('.')[2], 2 * LONGEST_NAME) or other}")
     if group.last_status_code:
         line.append(f", {cut(group.last_status_code, LONGEST_NAME)}")
     line.append(f"  {enum_word(DeadLetter.Reason.DESCRIPTOR, group.reason)}", QUIET)
