@@ -44,6 +44,11 @@ func main() {
 }
 
 func run(ctx context.Context, coordinator, database, listen, advertise string, remember time.Duration) error {
+	credentials := amends.CredentialsFromEnv()
+	transport, err := credentials.ServerOption()
+	if err != nil {
+		return err
+	}
 	pool, err := open(ctx, database)
 	if err != nil {
 		return err
@@ -58,7 +63,7 @@ func run(ctx context.Context, coordinator, database, listen, advertise string, r
 	}
 	barrier := amends.NewBarrier(pool, participant)
 	go purgeHourly(ctx, barrier, remember)
-	server, healthy := grpc.NewServer(), health.NewServer()
+	server, healthy := grpc.NewServer(transport), health.NewServer()
 	pointsv1.RegisterPointsServiceServer(server, &points.Service{Barrier: barrier})
 	grpc_health_v1.RegisterHealthServer(server, healthy)
 	fmt.Printf("listening on %s\n", listener.Addr())
@@ -68,6 +73,7 @@ func run(ctx context.Context, coordinator, database, listen, advertise string, r
 	go func() {
 		announced <- amends.Announce(ctx, coordinator, amends.Announcement{
 			Participant: participant,
+			Credentials: credentials,
 			InstanceID:  rand.Text(),
 			Address:     advertise,
 			Files:       []protoreflect.FileDescriptor{pointsv1.File_points_v1_points_proto},

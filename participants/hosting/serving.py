@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import os
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from amends import ParticipantServer
+from amends import Credentials, ParticipantServer, RequireCaller
 from hosting.database import open_database
 from hosting.holds import HeldReplies, ReplyHold
 from hosting.journal import Journal
@@ -70,8 +71,16 @@ async def hosted(name: str, service: Service, place: Place) -> AsyncGenerator[Pa
     database = open_database(database_path(place.data, name), service.tables)
     try:
         service.prepare(database.engine)
-        around = (Journal(database.engine), HeldReplies(place.holds))
-        server = ParticipantServer(name, coordinator=place.coordinator, port=place.port, interceptors=around)
+        credentials, caller = Credentials.from_env(), os.environ.get("AMENDS_COORDINATOR_NAME")
+        around = (*([RequireCaller(caller)] if caller else []), Journal(database.engine), HeldReplies(place.holds))
+        server = ParticipantServer(
+            name,
+            coordinator=place.coordinator,
+            port=place.port,
+            interceptors=around,
+            credentials=credentials,
+            server_credentials=credentials.for_server() if os.environ.get("AMENDS_CERT_FILE") else None,
+        )
         server.add(service.servicer(database))
         yield server
     finally:

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/reflect/protodesc"
@@ -44,6 +43,8 @@ type Announcement struct {
 	Capacity int32
 	// Files describe the services that it serves, one file each or several.
 	Files []protoreflect.FileDescriptor
+	// Credentials authenticate the registration.
+	Credentials Credentials
 }
 
 // Announce keeps the process registered until ctx ends, then deregisters it. It renews after a third of the lease,
@@ -53,7 +54,8 @@ func Announce(ctx context.Context, coordinator string, what Announcement) error 
 	reconnecting := backoff.Config{BaseDelay: firstPause, Multiplier: 2, Jitter: 0.2, MaxDelay: longestPause}
 	connection, err := grpc.NewClient(
 		coordinator,
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithTransportCredentials(what.Credentials.transport(what.Credentials.RequireTransportSecurity())),
+		grpc.WithPerRPCCredentials(what.Credentials),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnecting, MinConnectTimeout: connectTimeout}),
 		grpc.WithKeepaliveParams(alive),
 		grpc.WithDisableServiceConfig(), // only the loop below retries

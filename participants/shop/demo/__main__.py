@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import signal
 import sys
@@ -27,15 +28,20 @@ if TYPE_CHECKING:
 INTERRUPTED = 130
 
 
-async def run(console: Console) -> int:
+async def run(console: Console, *, secure: bool = False) -> int:
     """Run the demo and return the exit code."""
     _end_on_signals()
     async with fresh_stage() as stage:
+        if secure:
+            from shop.demo.security import issue_credentials  # slow to import
+
+            stage.credentials, stage.environments = issue_credentials(stage.data / "credentials")
+            console.print("The coordinator, its client and the five services use mutual TLS and tokens")
         with console.status("starting the coordinator and five services"):
             await stage.start(HOLDS)
         console.print(f"The coordinator listens on {stage.address}; data in {stage.data.relative_to(CHECKOUT)}")
         console.print(f"The ledger is {stage.ledger.place}")
-        async with SagaClient(stage.address) as client:
+        async with SagaClient(stage.address, credentials=stage.credentials) as client:
             claims = [claim_of(await play(stage, client, story, console)) for story in STORIES]
         books = read_books(stage.data)
         findings = audit(claims, books) + unmet_expectations(STORIES, claims, books)
@@ -71,9 +77,12 @@ def _show_ledger(console: Console, stage: Stage, saga_id: str) -> None:
 
 def main() -> int:
     """Runs the demo in the terminal."""
+    parser = argparse.ArgumentParser(prog="python -m shop.demo", description=__doc__)
+    parser.add_argument("--secure", action="store_true", help="use mutual TLS, tokens and least-privilege grants")
+    options = parser.parse_args()
     console = show.console()
     try:
-        return asyncio.run(run(console))
+        return asyncio.run(run(console, secure=options.secure))
     except (asyncio.CancelledError, KeyboardInterrupt):
         console.print("demo: stopped before its end; every process was ended")
         return INTERRUPTED

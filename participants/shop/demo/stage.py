@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import grpc
 
+from amends import Credentials
+from amends._channel import open_channel
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from shop.demo.books import PARTICIPANTS
@@ -42,6 +44,8 @@ class Stage:
     def __init__(self, data: Path, ledger: DemoLedger) -> None:
         self.data = data
         self.ledger = ledger
+        self.credentials = Credentials()
+        self.environments: dict[str, dict[str, str]] = {}  # extra variables by process name
         self._port = 0
         self._coordinator: Child | None = None
         self._services: list[Child] = []
@@ -64,7 +68,7 @@ class Stage:
         cards = await self._start_cards()
         for name in PARTICIPANTS:
             self._start_service(name, holds.get(name, ()), cards)
-        async with grpc.aio.insecure_channel(self.address) as channel:
+        async with open_channel(self.address, self.credentials) as channel:
             registry = RegistryServiceStub(channel)
             await self.wait_until(
                 lambda: _all_announced(registry), what="all services to announce themselves", timeout_s=START_TIMEOUT_S
@@ -73,7 +77,6 @@ class Stage:
     async def start_coordinator(self) -> int:
         """Start the coordinator, reusing its previous port, and return its PID."""
         self._coordinator_starts += 1
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("AMENDS_")}
         settings = {
             "AMENDS_LEDGER_URL": self.ledger.url,
             "AMENDS_PORT": str(self._port),
@@ -86,7 +89,7 @@ class Stage:
             "coordinator",
             ["amends_coordinator"],
             log=self.data / f"coordinator-{self._coordinator_starts}.log",
-            environment=inherited | settings,
+            environment=self._environment("coordinator") | settings,
         )
         self._coordinator = coordinator
         self._port = await self.wait_until(
@@ -150,7 +153,11 @@ class Stage:
             options += ["--cards", cards]
         command = ["shop.process", name, "--coordinator", self.address, "--data", str(self.data), *options]
         log = self.data / f"{name}.log"
-        self._services.append(start_child(name, command, log=log, environment=os.environ))
+        self._services.append(start_child(name, command, log=log, environment=self._environment(name)))
+
+    def _environment(self, process: str) -> dict[str, str]:
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("AMENDS_")}
+        return inherited | self.environments.get(process, {})
 
     def _log_tails(self) -> str:
         tails = [f"{child.name} log tail:\n{child.log_tail()}" for child in self._running()]

@@ -49,9 +49,9 @@ def is_gone(process_id: int) -> bool:
 
 
 @contextmanager
-def demo(log: Path, **settings: str) -> Generator[subprocess.Popen[bytes]]:
+def demo(log: Path, *arguments: str, **settings: str) -> Generator[subprocess.Popen[bytes]]:
     """Run the demo. Cleanup uses SIGTERM so that the demo stops its own children."""
-    command, environment = [sys.executable, "-m", "shop.demo"], {**os.environ, **settings}
+    command, environment = [sys.executable, "-m", "shop.demo", *arguments], {**os.environ, **settings}
     with log.open("wb") as file, spawn(command, stop=signal.SIGTERM, stdout=file, stderr=file, env=environment) as run:
         yield run
 
@@ -99,3 +99,13 @@ def test_a_demo_that_is_stopped_early_leaves_nothing_behind(tmp_path: Path, numb
     assert all(map(is_gone, started))
     assert not folder.exists()
     assert log.read_text().splitlines()[-1] == "demo: stopped before its end; every process was ended"
+
+
+@pytest.mark.slow
+@pytest.mark.security
+def test_the_secure_demo_ends_consistent(tmp_path: Path) -> None:
+    log = tmp_path / "demo.log"
+    with demo(log, "--secure") as run:
+        assert run.wait(DEMO_TIMEOUT_S) == 0, log.read_text()
+    assert "mutual TLS" in log.read_text()
+    assert log.read_text().splitlines()[-1] == LAST_LINE

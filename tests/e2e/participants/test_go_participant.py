@@ -16,9 +16,11 @@ import pytest_asyncio
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends import Committed, Compensated, Retry, Saga, SagaClient, method
+from amends._channel import open_channel
 from amends.v1 import annotations_pb2
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from amends_coordinator.auth.principals import create_token
 from amends_coordinator.definitions.protobuf.descriptors import comparable_file
 from points.v1 import points_pb2
 from points.v1.points_pb2 import SpendRequest, SpendResponse
@@ -27,6 +29,7 @@ from shop.demo.books import query
 from tests.e2e.participants.go_points import built, points_process
 from tests.e2e.participants.points_calls import BEGUN_WITH, CALL_BOUND_S, Books, Metadata, Refused, Step
 from tests.support.scenarios.processes import Process, coordinator
+from tests.support.security import Site, as_environment
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
@@ -225,3 +228,23 @@ async def test_kill_before_commit_has_no_effect(place: Process, program: Process
     await announced(place, count=2)  # the lease of the killed one has not ended
     assert await program.stop() == 0
     await announced(place, count=1)
+
+
+@pytest.mark.security
+async def test_mutual_tls_token_and_rotation(binary: Path, database: str, books: Books, tmp_path: Path) -> None:
+    site, spend = Site(tmp_path), SpendRequest(customer_id=books.open_account("secure"), point_count=1)
+    token = create_token(site.auth_file, name="points", roles=["participant"], participants=["points"], serves=["*"])
+    async with site.coordinator(), site.client("operator") as client:
+        program = points_process(binary, database=database, coordinator=site.address, log=tmp_path / "points.log")
+        program.set(**as_environment(site.files("vault") | {"token": token, "coordinator_name": "coordinator.test"}))
+        await program.start()
+        try:
+            assert isinstance(await client.run(buy, spend, timeout=timedelta(seconds=60)), Committed)
+            site.replace_certificates()
+            async with open_channel(program.address, site.credentials(certificate="coordinator")) as channel:
+                assert await channel.unary_unary("/grpc.health.v1.Health/Check")(b"")
+            async with open_channel(program.address, site.credentials()) as channel:
+                with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
+                    await channel.unary_unary("/grpc.health.v1.Health/Check")(b"")
+        finally:
+            await program.kill()
