@@ -235,6 +235,8 @@ def _full_name(cls: type) -> str:
 def _add_field(message: DescriptorProto, full_name: str, field: FieldCodec) -> None:
     name = field.declared.name
     added = _add_value(message, name, field.number, field.item)
+    if not field.declared.repr:
+        added.options.debug_redact = True
     if field.key:
         entry = message.nested_type.add(name=f"{camel_case(name)}Entry")
         entry.options.map_entry = True

@@ -61,7 +61,8 @@ def _file_lines(file: FileDescriptorProto) -> Iterator[str]:
     for message in file.message_type:
         yield f"\nmessage {message.name} {{"
         for field in message.field:
-            yield f"  {_type_text(field, message)} {field.name} = {field.number};"
+            options = " [debug_redact = true]" if field.options.debug_redact else ""
+            yield f"  {_type_text(field, message)} {field.name} = {field.number}{options};"
         yield "}"
 
 

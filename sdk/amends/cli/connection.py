@@ -13,7 +13,7 @@ import grpc
 import typer
 
 from amends._channel import check_target
-from amends._client.transport import Request, Response, Timeouts, Transport
+from amends._client.transport import Outage, Request, Response, Timeouts, Transport
 from amends._credentials import Credentials
 from amends._formats import cut
 from amends.cli.errors import CommandError
@@ -117,14 +117,15 @@ def call(
 
     async def send() -> Response:
         async with connect(address) as api:
-            for _ in range(api.spare_count):
+            outage = Outage(api.notices, api.spare_count)
+            while True:
                 try:
                     return await api.call_once(rpc(api), request, timeout_s=timeout_s)
-                except CoordinatorError as error:
+                except CoordinatorUnavailableError as error:
+                    limit_s = CALL_TIMEOUT_S if error.reason == "OVERLOADED" else 0.0
                     # Not NO_ANSWER: the operator should see that the command may have taken effect.
-                    if error.reason not in ("NO_COORDINATOR", "STOPPING", "LEDGER_UNAVAILABLE"):
+                    if error.reason == "NO_ANSWER" or not await outage.back_off(error, limit_s=limit_s):
                         raise
-            return await api.call_once(rpc(api), request, timeout_s=timeout_s)
 
     return asyncio.run(send())
 

@@ -1,12 +1,16 @@
 """The allow-list, rate limit, redaction, auth file, settings and SDK credentials, without any connection."""
 
 import stat
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 import pytest
 import trustme
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends import Credentials, CredentialsError
+from amends._definition.payloads import from_message, to_message
+from amends._definition.proto_files import proto_sources
 from amends_coordinator.auth.addresses import AllowList
 from amends_coordinator.auth.authenticator import Authenticator
 from amends_coordinator.auth.errors import OverloadedError, UnauthenticatedError
@@ -67,6 +71,20 @@ def test_redaction_reaches_lists_maps_and_any():
 
     secret = StoreRequest(owner="kept", card="secret", pin=1234, codes=["secret"])
     assert mask(around(secret)) == around(StoreRequest(owner="kept", card=MASK))
+
+
+@dataclass
+class Card:
+    holder: str
+    number: str = field(repr=False)
+
+
+def test_dataclass_field_without_repr_is_redacted():
+    message, files = to_message(Card, Card("kept", "secret")), FileDescriptorSet()
+    message.DESCRIPTOR.file.CopyToProto(files.file.add())
+    message.ParseFromString(redacted(message.DESCRIPTOR.full_name, message.SerializeToString(), Schema(files)))
+    assert from_message(Card, message) == Card("kept", MASK)
+    assert "".join(proto_sources(files.file).values()).count("[debug_redact = true];") == 1
 
 
 def test_redaction_drops_what_it_cannot_inspect():
