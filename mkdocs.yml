@@ -63,6 +63,8 @@ nav:
       - guides/outbox.md
       - guides/testing.md
       - guides/deployment.md
+      - guides/security.md
+      - guides/production.md
       - guides/high-availability.md
       - guides/inspecting.md
       - guides/dead-letters.md

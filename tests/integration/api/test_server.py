@@ -69,7 +69,7 @@ def call(channel: Any, method: MethodDescriptor, data: bytes) -> Any:
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 async def test_every_method_responds_or_is_unimplemented(served: Served, method: MethodDescriptor) -> None:
     request = GetMessageClass(method.input_type)().SerializeToString()
-    if method.name.startswith("List") and method.name in IMPLEMENTED:
+    if method.name == "GetCaller" or (method.name.startswith("List") and method.name in IMPLEMENTED):
         await call(served.channel, method, request)
         return
     refusal = await refused(call(served.channel, method, request))

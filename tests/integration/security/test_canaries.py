@@ -100,7 +100,12 @@ async def test_no_secret_reaches_a_log_span_metric_or_error(site, tmp_path, capl
     site.address = f"127.0.0.1:{port}"
     bad_tokens = ["amends_canary-token", site.issuer.sign(aud="canary-audience"), site.tokens["expired"]]
     async with receiver() as sink:
-        changes = {"port": port, "log_level": "debug", "otlp_endpoint": sink.endpoint, "metrics_interval_s": 0.2}
+        changes = {
+            "port": port,
+            "log_level": "debug",
+            "otlp_endpoint": f"http://{sink.address}",
+            "metrics_interval_s": 0.2,
+        }
         environment = os.environ | as_environment(site.settings | changes | {"ledger_url": "sqlite:///ledger.db"})
         with log.open("wb") as file:
             options = {"env": environment, "cwd": tmp_path, "stdout": file, "stderr": file, "stop": signal.SIGTERM}
