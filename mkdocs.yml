@@ -55,6 +55,8 @@ nav:
       - guides/defining-sagas.md
       - guides/running-sagas.md
       - guides/function-steps.md
+      - guides/client-driven.md
+      - guides/web-frameworks.md
       - guides/agents.md
       - guides/participants.md
       - guides/remote-participants.md

@@ -15,6 +15,7 @@ from amends import (
     Rejected,
     Saga,
     SagaClient,
+    SyncSagaClient,
     SyncStepInterceptor,
     method,
 )
@@ -33,6 +34,7 @@ from tests.static.typing.good import (
     trip,
     wanted,
 )
+from typed.v1 import typed_pb2 as pb
 from typed.v1.typed_pb2 import (
     BookResponse,
     CancelBookingRequest,
@@ -89,3 +91,28 @@ async def start_and_wait(client: SagaClient) -> None:
         case end:
             await client.get(end.output)  # M21 only a committed saga has an output
     await client.get((await handle.result()).ticket)  # M22 no such field of the result
+
+
+async def drive_wrongly(client: SagaClient, request: pb.BookRequest) -> None:
+    async with client.open() as saga:
+        await saga.call("a", Quote, request)  # M37 another method's request
+        await client.get((await saga.call("b", Book, request)).ticket_id)  # M38 no such field of the response
+        await saga.call("c", Book, request, timeout=5)  # M39 seconds for a timedelta
+        await saga.call("d", Book, request, readonly=True)  # M40 a misspelt option
+        await saga.call("e", Book, request, lookup=Quote)  # M41 a lookup with another response
+        await saga.call("f", Book, request, undo=lambda booked: Mail(email=booked.email))  # M42 no such field
+        async with saga.effect("g", undo=CancelBooking) as effect:
+            effect.done(request)  # M43 not the undo's request
+        saga.defer("h", Issue, request)  # M44 another method's request
+        await saga.on_compensated("i", Mail, request)  # M45 another method's request
+        await saga.commit(pivot=Issue())  # M46 a call without a step name
+        await client.get((await saga.commit(pivot=saga.defer("j", Issue()))).price)  # M47 not the pivot's response
+
+
+def block_wrongly(client: SyncSagaClient, request: pb.BookRequest) -> None:
+    client.start(trip, request)  # M48 another input
+    client.get(client.start("trip", request, output=pb.TripPlanned).result().ticket)  # M49 no such field
+    client.open(idle_timeout=60)  # M50 seconds for a timedelta
+    client.list(state="running")  # M51 a misspelt filter
+    with client.open() as saga:
+        saga.call("a", Quote, request)  # M52 another method's request

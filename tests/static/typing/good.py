@@ -31,12 +31,14 @@ from amends import (
     Step,
     StepInterceptor,
     SyncAnnouncer,
+    SyncSagaClient,
     SyncStepInterceptor,
     TryLater,
     method,
 )
 from amends.testing import End, FaultMatrix, Trait
 from amends.v1 import saga_pb2
+from typed.v1 import typed_pb2 as pb
 from typed.v1.typed_pb2 import (
     CABIN_FIRST,
     BookRequest,
@@ -213,3 +215,30 @@ class TripWorld:
 def survive() -> FaultMatrix[PlanTrip, TripPlanned]:
     """A matrix has its saga's types."""
     return FaultMatrix(trip, input=PlanTrip(), world=TripWorld, forbid=[Trait.PARKED])
+
+
+async def drive(client: SagaClient) -> None:
+    async with client.open(saga_id="run-1", idle_timeout=timedelta(minutes=2)) as saga:
+        assert_type(await saga.call("quote", Quote, pb.QuoteRequest(), read_only=True), pb.QuoteResponse)
+        assert_type(await saga.call("a", Book, pb.BookRequest(), undo=CancelBooking), pb.BookResponse)
+        await saga.call("b", Book, pb.BookRequest(), undo=CancelBooking(reason=saga.failure.message))
+        await saga.call("c", Book, pb.BookRequest(), undo=lambda booked: CancelBooking(booking_id=booked.booking_id))
+        async with saga.effect("hotel", undo=CancelBooking, by_key=True) as effect:
+            assert_type(effect.recorded, pb.CancelBookingRequest | None)
+            effect.done(pb.CancelBookingRequest(booking_id=effect.key_uuid))
+        await saga.on_compensated("sorry", Mail(template=saga.failure.reason))
+        ticket = saga.defer("issue", Issue, pb.IssueRequest())
+        notice = saga.defer("mail", Mail(template=ticket.response.ticket_id))
+        assert_type(await saga.commit(pivot=ticket, then=[notice]), pb.IssueResponse)
+    assert_type(await client.start("trip", PlanTrip(), output=TripPlanned), SagaHandle[TripPlanned])
+    untyped = await client.start("trip", PlanTrip())
+    await untyped.wait()
+
+
+def drive_blocking(client: SyncSagaClient) -> pb.IssueResponse:
+    assert_type(client.start(trip, PlanTrip()).result(), TripPlanned)
+    assert_type([each.saga_id for each in client.list(definition="trip")], list[str])
+    assert_type(client.handle(trip, "run-1").abort("no").saga_id, str)
+    with client.open("run-1", resume=True) as saga:
+        assert_type(saga.call("book", Book, pb.BookRequest()), pb.BookResponse)
+        return saga.commit(pivot=saga.defer("issue", Issue, pb.IssueRequest()))

@@ -1,0 +1,90 @@
+"""The fault matrix of a client-driven saga."""
+
+import asyncio
+from uuid import uuid4
+
+import pytest
+
+from amends import DefinitionError, StepRejected
+from amends.testing import FaultMatrix
+from tests.support.client.orders import STEPS, Item, drop, place_order, store_world, take
+
+ORDER = FaultMatrix.client_driven(place_order, world=store_world, name="order")
+
+
+@pytest.mark.slow
+@pytest.mark.fault_matrix(ORDER, every=9)
+def test_order_survives(fault_case):
+    fault_case.run()
+
+
+@pytest.mark.slow
+def test_client_crashes_need_no_operator():
+    """S4, L1: a killed client's saga ends consistent, and a restarted client commits it."""
+    cases = [case for case in ORDER.cases() if case.call == "client"]
+    assert len(cases) == 2 * 17
+    for result in map(ORDER.run, cases):
+        assert (result.findings, result.met, "operator" in result.end) == ((), True, False), result.told()
+
+
+def test_parallel_calls_and_a_fallback():
+    async def program(client, store):
+        async with client.open() as saga:
+            await asyncio.gather(*(saga.call(name, take, Item(name)) for name in STEPS[1:]))
+            try:
+                await saga.call("reserve", take, Item("reserve"))
+            except StepRejected:
+                await saga.call("elsewhere", take, Item("reserve"))
+
+    matrix = FaultMatrix.client_driven(program, world=store_world)
+    names = ("reserve/action/rejected", "hotel/action/rejected", "charge/client/killed-during-action")
+    results = [matrix.run(f"saga/{name}") for name in names]
+    assert [result.findings for result in results] == [(), (), ()]
+    assert [result.end.partition(":")[0] for result in results] == ["COMMITTED", "COMPENSATED", "COMPENSATED"]
+
+
+async def unannounced_effect(saga, store):
+    store.apply("order/own", "reserve")
+
+
+async def effect_without_by_key(saga, store):
+    async with saga.effect("reserve", undo=drop) as effect:
+        effect.done(store.apply(effect.key, "reserve"))
+
+
+async def random_key(saga, store):
+    async with saga.effect("reserve", undo=drop) as effect:
+        effect.done(store.apply(f"order/{uuid4()}", "reserve"))
+
+
+@pytest.mark.parametrize(
+    ("bug", "case", "finding"),
+    [
+        (unannounced_effect, "client/killed-before-commit", "World.check"),
+        (effect_without_by_key, "reserve/client/killed-before-report", "OUTCOME_UNKNOWN"),
+        (random_key, "reserve/client/restarted-before-report", "World.check"),
+    ],
+)
+def test_planted_bug_is_found(bug, case, finding):
+    async def program(client, store):
+        async with client.open("order", resume=True) as saga:
+            await bug(saga, store)
+            for name in STEPS[1:]:
+                await saga.call(name, take, Item(name))
+
+    assert finding in FaultMatrix.client_driven(program, world=store_world).run(f"saga/{case}").findings[0]
+
+
+def test_broken_program_fails_its_only_case():
+    async def program(client, store):
+        async with client.open():
+            raise KeyError("sku")
+
+    matrix = FaultMatrix.client_driven(program, world=store_world)
+    (case,) = matrix.cases()
+    assert "the program raised KeyError('sku')" in matrix.run(case).findings
+
+
+def test_program_must_open_a_saga():
+    with pytest.raises(DefinitionError, match="must open a saga"):
+        FaultMatrix.client_driven(lambda *_: asyncio.sleep(0), world=store_world).cases()
