@@ -102,6 +102,7 @@ WITHOUT = (
     Without("may_double", _only_if_declared_none, Scenario(shape="C", guarantee=NONE, undeclared=True), "S3"),
     Without("may_have_been_sent", _never, Scenario(shape="C"), "S12"),
     Without("needs_compensation", _what_succeeded, Scenario(shape="C", lookup=False), "S4"),
+    Without("has_free_slot", _always, replace(CALM, shape="O2"), "L2"),
     Without("letter_is_open", _always, Scenario(shape="R", operator=True), "S8"),
     Without("may_retry_compensation", _always, replace(CALM, operator=True), "S5"),
     Without("may_waive_compensation", _always, replace(CALM, shape="C", operator=True), "S4"),

@@ -51,6 +51,7 @@ class IntentKey(NamedTuple):
     response: bytes | None
     key_forced: bool
     resolution: Resolution | None
+    request: bytes
 
 
 class SagaKey(NamedTuple):
@@ -169,6 +170,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         intent.response if is_action else None,
         intent.key_forced and bool(window_us),
         intent.resolution,
+        intent.request,
     )
 
 
@@ -186,7 +188,7 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
     return Intent(
         step=key.step,
         direction=key.direction,
-        method="",
+        method=step.call(key.direction).method,
         participant=step.call(key.direction).method.partition("/")[0],
         state=key.state,
         attempt=key.attempt,
@@ -199,6 +201,7 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
         response=key.response,
         key_forced=key.key_forced,
         resolution=key.resolution,
+        request=key.request,
         created_time=Instant(key.created),
         updated_time=Instant(-1),
     )

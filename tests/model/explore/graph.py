@@ -5,24 +5,28 @@ The core is pure, so each decision is made and checked once, then reused for eve
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from amends_coordinator.core.command_rules import accept_abort, decide_command
-from amends_coordinator.core.commands import Command, CommandRefusedError, Refusal
+from amends_coordinator.core.commands import Command, CommandRefusedError, Refusal, Signal
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.effects import IgnoreLateAnswer
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, Started, Woken
-from amends_coordinator.core.model.ids import Instant, SagaId
+from amends_coordinator.core.model.ids import Instant, SagaId, declared_name
 from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, SagaState
 from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.model.answers import OK
 from tests.model.explore import inputs
 from tests.model.explore.canonical import SagaKey, key_of, saga_from
+from tests.model.explore.flow import flow_violations
 from tests.model.explore.inputs import LONG_US, NOW, answer_times, describe, moment
 from tests.model.explore.rules import Move, violations
-from tests.model.explore.shapes import FAR_US, WINDOW_US, Scenario, plan_of, without_declarations
+from tests.model.explore.shapes import FAR_US, WINDOW_US, Scenario, plan_of, with_items, without_declarations
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -49,7 +53,7 @@ class Facts:
     """What the explorer needs to know about a saga.
 
     Attributes:
-        excused: For each step, whether an operator resolved it.
+        excused: For each step, whether it was resolved or bypassed, or is a fan-out as a whole.
         forgettable: Steps whose idempotency keys may have expired.
         landed: Steps whose action can no longer arrive late.
         settled_late: Steps whose lookup was trusted without a seal.
@@ -70,10 +74,11 @@ class Graph:
 
     def __init__(self, scenario: Scenario, plan: Plan | None = None) -> None:
         self.scenario = scenario
-        self.plan = plan_of(scenario) if plan is None else plan
+        self._declared = plan_of(scenario) if plan is None else plan
+        self.plan = with_items(self._declared)
         self.steps = (*self.plan.steps, *self.plan.on_compensated)
         if scenario.undeclared:  # participants follow `steps`, the core follows `plan`
-            self.plan = without_declarations(self.plan)
+            self.plan = self._declared = without_declarations(self.plan)
         self.sagas: list[Saga] = []
         self.facts: list[Facts] = []
         self.broken: list[tuple[str, str]] = []
@@ -85,7 +90,13 @@ class Graph:
 
     def starts(self) -> Iterator[Edge]:
         """Yield the initial transitions."""
-        yield from self._decided(new_saga(self.plan), Started(NOW), "Started")
+        saga = new_saga(self._declared)
+        yield from self._decided(saga, Started(NOW), "Started")
+        if self.plan.has_flow:  # a queued saga can be aborted, terminated or signalled before its first decision
+            for label, written in inputs.written_by_others(saga, self.scenario):
+                yield from self._decided(written, Adopted(NOW), label)
+            for command in inputs.commands(saga, dataclasses.replace(self.scenario, operator=False)):
+                yield from self._commanded(saga, command)
 
     def answered(self, number: int, place: CallKey, answer: Answer) -> tuple[Edge, ...]:
         """Return the transitions for one answer to an in-flight call."""
@@ -152,11 +163,17 @@ class Graph:
         except Exception as error:  # noqa: BLE001 - whatever the core raises here is the finding
             self.broken.append((f"core: it raised {type(error).__name__}: {error}", label))
             return
+        if isinstance(command, Signal) and not decision.changed:
+            return
         self._check(Move(saga, command, decision), label, is_command=True)
         self._repeat_command(decision.saga, command, label)
         yield self._edge(saga, decision, command, label)
 
     def _check(self, move: Move, label: str, *, is_command: bool) -> None:
+        if self.plan.fan_outs:
+            decision = replace(move.decision, saga=replace(move.saga, plan=self.plan))
+            move = Move(replace(move.before, plan=self.plan), move.cause, decision)
+        self.broken.extend((violation, label) for violation in flow_violations(move))
         self.broken.extend((violation, label) for violation in violations(move, is_command=is_command))
 
     def _decide_again(self, saga: Saga, event: Event, label: str) -> None:
@@ -170,6 +187,8 @@ class Graph:
 
     def _repeat_command(self, saga: Saga, command: Command, label: str) -> None:
         """A second command on a closed dead letter is refused."""
+        if isinstance(command, Signal) and decide_command(saga, command).changed:
+            self.broken.append(("S11: a repeated signal changed the saga", label))
         closed = {letter.id for letter in saga.dead_letters if letter.closed_time is not None}
         if getattr(command, "letter", None) not in closed:
             return
@@ -267,7 +286,7 @@ class Graph:
         number = self._numbers.get(key)
         if number is None:
             number = self._numbers[key] = len(self.sagas)
-            self.sagas.append(saga_from(key, self.plan))
+            self.sagas.append(saga_from(key, self._declared))
             self.facts.append(self._facts(self.sagas[number]))
         return number
 
@@ -316,7 +335,8 @@ def new_saga(plan: Plan) -> Saga:
 
 def _is_excused(saga: Saga, name: StepName) -> bool:
     action, compensation = saga.intent(name, Direction.ACTION), saga.intent(name, Direction.COMPENSATION)
-    if action is not None and action.state is IntentState.RESOLVED:
+    action = action or saga.intent(declared_name(name), Direction.ACTION)
+    if name in saga.plan.fan_outs or (action is not None and (action.bypassed or action.state is IntentState.RESOLVED)):
         return True
     return (
         compensation is not None

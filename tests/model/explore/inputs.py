@@ -13,6 +13,7 @@ from amends_coordinator.core.commands import (
     ResolveDeadLetter,
     RetryDeadLetter,
     RunNow,
+    Signal,
     Terminate,
 )
 from amends_coordinator.core.decide import decide
@@ -104,6 +105,8 @@ def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
                 )
         if scenario.resolves:
             yield RunNow(at=NOW)
+    for step in (each for each in saga.plan.steps if each.signal):
+        yield from (Signal(at=NOW, step=step.name, payload=payload) for payload in (b"yes", b"no"))
     if scenario.terminate:
         yield Terminate(at=NOW, reason="")
 
@@ -139,7 +142,7 @@ def describe(what: Event | Command | str) -> str:
         case RequestLookup():
             return f"the lookup of {what.letter} runs before the resolution"
         case _:
-            return type(what).__name__
+            return f"{what.step} gets the signal {what.payload}" if isinstance(what, Signal) else type(what).__name__
 
 
 def _describe_answer(event: AttemptEnded) -> str:

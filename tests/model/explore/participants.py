@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from tests.model.explore.shapes import Scenario
 
 ALREADY_DONE = Answer(outcome=Outcome.REJECTED, status_code="ALREADY_EXISTS", message="it is there already")
+UNFINISHED = Answer(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"running")
 TOO_OLD = Answer(outcome=Outcome.UNKNOWN, status_code="ABORTED", message="too old to know")
 MAX_COUNT = 2
 """Counters saturate here, because twice is as wrong as three times."""
@@ -74,7 +75,7 @@ class Participant:
         self._responses: dict[tuple[int, Direction], tuple[tuple[Answer, int], ...]] = {}
         self._arrivals: dict[int, tuple[tuple[str, int], ...]] = {}
         self._changes: dict[tuple[int, str], int] = {}
-        self.start = self._number(Truth())
+        self.start = self._number(_performed(Truth()) if step.undo_only else Truth())
 
     def responses(self, number: int, direction: Direction) -> tuple[tuple[Answer, int], ...]:
         """Return each possible answer to a call, with the next state."""
@@ -158,6 +159,8 @@ class Participant:
         if self.step.kind is StepKind.READ_ONLY:
             yield from self._done(truth)
             yield REFUSED, truth
+            if self.step.poll:
+                yield UNFINISHED, truth
             return
         if direction is Direction.LOOKUP and self.scenario.elsewhere:
             yield NOT_FOUND_SEALED, truth

@@ -21,6 +21,7 @@ from amends_coordinator.core.model.effects import (
     WakeAt,
 )
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed
+from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 ROLLING_BACK = (SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED, SagaState.COMPENSATED)
 FORWARD_KINDS = (StepKind.PIVOT, StepKind.RETRIABLE)
 INFORMATIONAL = (DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT, DeadLetterReason.DRIVER_FAILED)
+DATA_FAILURES = ("BINDING_FAILED", "TOO_MANY_ITEMS", "SIGNAL_REJECTED", "SIGNAL_TIMED_OUT")
 UNDONE = (IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO, IntentState.RESOLVED)
 
 
@@ -111,7 +113,7 @@ def one_key(move: Move) -> Iterator[str]:
         later = move.saga.intent(*intent.key)
         if later is None or later.attempt < intent.attempt:
             yield f"{intent.key} lost its row, or its attempt number decreased"
-        elif later.request != intent.request:
+        elif later.request != intent.request and intent.state is not IntentState.QUEUED:
             yield f"{intent.key} changed its request"
     for call in move.calls:
         before = move.before.intent(call.step, DIRECTION_OF[type(call)])
@@ -166,9 +168,9 @@ def _starts_a_branch_while_halted(move: Move, name: StepName) -> bool:
 def settled(saga: Saga, step: StepPlan) -> bool:
     """Whether the rows say that a step needs no more compensation."""
     action = saga.intent(step.name, Direction.ACTION)
-    if action is None or step.kind is StepKind.READ_ONLY:
+    if action is None or step.kind is StepKind.READ_ONLY or step.for_each:
         return True
-    if action.state in (IntentState.REJECTED, IntentState.DROPPED):
+    if action.state in (IntentState.REJECTED, IntentState.DROPPED, IntentState.SKIPPED):
         return True
     if action.state is IntentState.RESOLVED and (
         action.resolution is not Resolution.HAPPENED or step.compensation is None
@@ -212,6 +214,9 @@ def nothing_is_held_back(move: Move) -> Iterator[str]:
             action.state is IntentState.SUCCEEDED or action.resolution is Resolution.HAPPENED
         )
         if not happened or step.compensation is None or saga.intent(step.name, Direction.COMPENSATION) is not None:
+            continue
+        siblings = [each for each in saga.pending if declared_name(each.step) == declared_name(step.name)]
+        if step.fan_out and len(siblings) >= step.fan_out.concurrency:
             continue
         if all(unblocks_predecessors(saga, later) for later in _dependents(saga, step.name)):
             yield f"nothing holds back the compensation of {step.name}, and it does not begin"
@@ -258,7 +263,7 @@ def runs_alone(move: Move) -> Iterator[str]:
             yield f"{call} is made beside another call"
         for name in step.after:
             row = move.saga.intent(name, Direction.ACTION)
-            if row is None or row.state not in (IntentState.SUCCEEDED, IntentState.RESOLVED):
+            if row is None or not (row.bypassed or row.state in (IntentState.SUCCEEDED, IntentState.RESOLVED)):
                 yield f"{call} is made before {name} is done"
 
 
@@ -301,13 +306,13 @@ def compensation_has_response(move: Move) -> Iterator[str]:
 
 
 def own_faults_roll_nothing_back(move: Move) -> Iterator[str]:
-    """A crash causes a rollback only through a timeout, an abort, an unrepeatable step or a failed binding."""
+    """A crash causes a rollback only through a timeout, an abort, an unrepeatable step or the saga's data."""
     before, saga = move.before, move.saga
     if not isinstance(move.cause, Adopted) or before.state is not SagaState.RUNNING or saga.state is SagaState.RUNNING:
         return
     once = any(intent.state is IntentState.PENDING and _runs_once(move, intent) for intent in before.intents)
     is_late = move.cause.at.now >= before.deadline_time
-    unbuilt = saga.failure is not None and saga.failure.reason == "BINDING_FAILED"
+    unbuilt = saga.failure is not None and saga.failure.reason in DATA_FAILURES
     if saga.state is not SagaState.COMMITTED and not (once or is_late or unbuilt or before.abort_requested):
         yield "a crash alone has rolled a healthy saga back"
 

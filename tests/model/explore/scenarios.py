@@ -140,11 +140,34 @@ def _environment() -> list[Scenario]:
     ]
 
 
-EVERYTHING = (*_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
+def _flow() -> list[Scenario]:
+    """Conditions, fan-out, best-effort and undo-only steps, signals and polling."""
+    base = replace(PLAIN, lookup=False)
+    calm = replace(base, crashes=False, timeouts=False, aborts=False)
+    operator = replace(calm, operator=True, terminate=True)
+    small = ("U-O", "U!-C!-P!-O", "C?-W", "O-W!", "(W~|O~)", "P-W", "C0-L", "P-L~", "U-C+", "R2~")
+    return [
+        *(replace(base, shape=shape, soft_aborts=True) for shape in small),
+        *(replace(operator, shape=shape) for shape in (*small, "P-R?-R!", "P-R2", "R+", "R+~", "P-L", "C2")),
+        *(replace(calm, shape=shape, bindings=True) for shape in ("(O~W|C)", "R3~", "C2")),
+        replace(base, shape="R~", guarantee=Guarantee.KEY, lookup=True, already_done=True, outages=True, wiring=True),
+        replace(base, shape="L", rounds=2, outages=True),
+        *(replace(calm, shape="U-C2-P", policy=policy, aborts=True) for policy in FailurePolicy),
+        *(replace(calm, shape="C2", guarantee=each, lookup=True, crashes=True, aborts=True) for each in REMEMBERING),
+        replace(calm, shape="C2-O", outages=True),
+        replace(calm, shape="C3-O", crashes=True, aborts=True),
+        replace(base, shape="U-(C?|W)-P-R~"),
+    ]
+
+
+FLOW = tuple(_flow())
+EVERYTHING = (*FLOW, *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
 
 
 def _is_in_the_slice(scenario: Scenario) -> bool:
     """Select every option with one guarantee, every guarantee on chains, and every command on parallel steps."""
+    if scenario in FLOW:
+        return scenario.shape.count("-") < 2 and not re.search("C[23]|P-R2", scenario.shape)
     if scenario.arbitrary or scenario.undeclared or scenario.clock_faults:
         return True
     if scenario.shape in KINDS_ALONE:

@@ -5,10 +5,20 @@ An attempt takes one tick and its backoff one more. A retry budget lasts for `ro
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, fields, replace
 
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
-from amends_coordinator.core.model.plan import CallPlan, Plan, RetryPlan, StepPlan
+from amends_coordinator.core.model.plan import (
+    MAX_ITEMS,
+    NO_CALL,
+    CallPlan,
+    Plan,
+    PollPlan,
+    RetryPlan,
+    SignalPlan,
+    StepPlan,
+)
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 
 TICK_US = 1_000_000
@@ -27,6 +37,9 @@ KINDS = {
     "O": StepKind.READ_ONLY,
     "P": StepKind.PIVOT,
     "R": StepKind.RETRIABLE,
+    "U": StepKind.COMPENSATABLE,  # undo-only
+    "W": StepKind.READ_ONLY,  # waits for a signal
+    "L": StepKind.READ_ONLY,  # polls
 }
 
 
@@ -36,6 +49,8 @@ class Scenario:
 
     Attributes:
         shape: Segments joined by "-". Each is a chain of `KINDS` letters or parallel branches: "C-(CC|C)-P".
+            A letter may be followed by "?" (true condition), "!" (false condition), "~" (best effort), a digit
+            (fan-out over that many items, with room for all but one at a time) or "+" (too many items).
         refusals, rounds: How many rejections, and how many unknown outcomes, exhaust a retry budget.
         needs_response: The compensation's request is built from the action's response.
         settle, window, already_done, at_most_once, park: Step options, applied to every step.
@@ -102,14 +117,34 @@ def plan_of(scenario: Scenario) -> Plan:
         ends: list[StepName] = []
         for branch in segment.strip("()").split("|"):
             after = frontier
-            for letter in branch:
+            for letter, marks in re.findall("([A-Z])([^A-Z]*)", branch):
                 name = StepName("abcdefgh"[len(steps)])
-                steps.append(step_of(name, KINDS[letter], after, scenario))
+                steps.append(_with_flow(step_of(name, KINDS[letter], after, scenario), letter, marks))
                 after = (name,)
             ends.extend(after)
         frontier = tuple(ends)
     follow_up = (step_of(StepName("z"), StepKind.RETRIABLE, (), scenario),) if scenario.follow_up else ()
     return Plan("small", DefinitionVersion("0" * 16), tuple(steps), FAR_US, scenario.policy, follow_up)
+
+
+def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
+    step = replace(step, best_effort="~" in marks)
+    if letter == "U":
+        step = replace(step, action=NO_CALL, lookup=None, lookup_seals=False, undo_only=True)
+    elif letter == "W":
+        step = replace(step, action=NO_CALL, signal=SignalPlan(timeout_us=2 * TICK_US, rejects=b"no".__eq__))
+    elif letter == "L":
+        step = replace(step, poll=PollPlan(interval_us=TICK_US, is_done=b"done".__eq__))
+    if size := marks.strip("?!~"):
+        count = MAX_ITEMS + 1 if size == "+" else int(size)
+        step = step.fanned_out(max(1, count - 1), lambda _: count)
+    return replace(step, when=lambda _: "?" in marks) if {"?", "!"} & set(marks) else step
+
+
+def with_items(plan: Plan) -> Plan:
+    """Return the plan with every item that its fan-outs can run."""
+    counts = [plan.by_name[name].for_each.count(None) for name in plan.fan_outs]
+    return plan.expanded(tuple(count if count <= MAX_ITEMS else 0 for count in counts)) if counts else plan
 
 
 def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenario: Scenario) -> StepPlan:

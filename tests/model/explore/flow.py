@@ -1,0 +1,69 @@
+"""Invariants of conditions, fan-out, best-effort and undo-only steps, signals and polling."""
+
+from collections.abc import Iterator
+
+from amends_coordinator.core.model.ids import declared_name
+from amends_coordinator.core.model.plan import StepPlan
+from amends_coordinator.core.model.saga import STEP_DONE, Intent
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
+from tests.model.explore.rules import Move
+
+
+def flow_violations(move: Move) -> Iterator[str]:
+    """Yield every violation in a move whose plan lists all items."""
+    saga = move.saga
+    for step in saga.plan.steps:
+        action = saga.intent(step.name, ACTION)
+        if action is not None and (step.has_flow or step.best_effort or step.poll or action.bypassed):
+            yield from _outcome(move, step, action)
+            yield from _wait(move, step, action)
+            if step.for_each:
+                yield from _items(move, step, action)
+        elif step.undo_only and saga.state is not SagaState.RUNNING:
+            yield f"S4: the undo-only step {step.name} was never recorded"
+
+
+def _outcome(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
+    runs = step.when is None or step.when(move.saga.payloads)
+    if runs and action.state is IntentState.SKIPPED:
+        yield f"S3: {step.name} was skipped although its condition holds"
+    if not runs and any(declared_name(call.step) == step.name for call in move.calls):
+        yield f"S4: {step.name} is called although its condition is false"
+    if action.state is IntentState.FAILED and not step.best_effort:
+        yield f"S3: the saga continues without {step.name}"
+    blocking = {letter.reason for letter in move.saga.dead_letters if letter.step == step.name}
+    blocking -= {DeadLetterReason.TERMINATED, DeadLetterReason.ABORT_TOO_LATE}
+    if step.best_effort and (blocking or action.state is IntentState.REJECTED):
+        yield f"L1: the best-effort step {step.name} stopped the saga"
+    if step.poll and action.state is IntentState.SUCCEEDED and action.response != b"done":
+        yield f"S3: {step.name} succeeded before its operation finished"
+
+
+def _wait(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
+    if action.state in (IntentState.WAITING, IntentState.QUEUED) and move.saga.state is not SagaState.RUNNING:
+        yield f"L1: {step.name} is {action.state} in a saga that is {move.saga.state}"
+    if not step.signal or action.state is IntentState.RESOLVED:
+        return
+    before = move.before.intent(step.name, ACTION)
+    if before is not None and before.response not in (None, action.response):
+        yield f"S11: the signal of {step.name} was replaced"
+    if action.state is IntentState.SUCCEEDED:
+        if action.response != b"yes" or not move.saga.steps_done.issuperset(step.after):
+            yield f"S3: {step.name} succeeded without an approving signal, or before its dependencies"
+    elif action.response == b"yes" and action.state in (IntentState.REJECTED, IntentState.FAILED):
+        yield f"S11: {step.name} timed out although its signal was accepted"
+    if action.next_attempt_time is not None and move.saga.due_time > max(action.next_attempt_time, move.cause.at.now):
+        yield f"L1: the saga sleeps past the timeout of {step.name}"
+
+
+def _items(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
+    calls = [intent for intent in move.saga.intents if intent.step.startswith(f"{step.name}.")]
+    done = sum(call.direction is ACTION and call.state in STEP_DONE for call in calls)
+    if action.state is IntentState.SUCCEEDED and done != step.for_each.count(move.saga.payloads):
+        yield f"S3: {step.name} succeeded before all its items"
+    # An operator's retries and calls that cannot be sent may exceed the limit. A new call may not.
+    is_new = any(
+        call.in_flight and move.before.intent(*call.key) is None for call in calls if call.direction != "LOOKUP"
+    )
+    if is_new and sum(call.in_flight and not call.unsent_us for call in calls) > step.for_each.concurrency:
+        yield f"L2: {step.name} exceeds its concurrency"
