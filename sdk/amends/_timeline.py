@@ -176,16 +176,19 @@ def _collapsed_lane(
 def _wait_lane(intent: Intent, before: Attempt | None, end: int) -> Lane:
     """Build the lane of a scheduled attempt, or of an intent without attempts."""
     since = _waiting_since(intent, before)
-    waits = intent.state == Intent.STATE_PENDING and since is not None
+    waits = intent.state in (Intent.STATE_PENDING, Intent.STATE_WAITING) and since is not None
     if intent.HasField("next_attempt_time"):
         today = instant(Timestamp(seconds=end // 1_000_000)).partition(" ")[0]
-        note = f"next {instant(intent.next_attempt_time).removeprefix(f'{today} ')}"
+        what = "signal by" if intent.state == Intent.STATE_WAITING else "next"
+        note = f"{what} {instant(intent.next_attempt_time).removeprefix(f'{today} ')}"
     else:
         note = enum_word(Intent.State.DESCRIPTOR, intent.state).lower().replace("_", " ")
     return Lane(
         step=intent.step,
         kind=_kind(intent),
-        number=f"#{intent.attempt_count + 1 if before is None else before.number + 1}",
+        number=f"#{intent.attempt_count + 1 if before is None else before.number + 1}"
+        if intent.method and intent.state != Intent.STATE_SKIPPED
+        else "",
         spans=(Span(Kind.WAIT, since, max(since, end), Mark.RUNNING),) if waits and since is not None else (),
         duration_us=max(0, end - since) if waits and since is not None else None,
         note=note,

@@ -120,6 +120,14 @@ class PastPointOfNoReturnError(CoordinatorError):
     """The saga can no longer be aborted. Wait for it to commit, then reverse it with another saga if needed."""
 
 
+class SignalConflictError(CoordinatorError):
+    """The step already has a different signal, which stands. Read the saga to see it."""
+
+
+class SignalNotExpectedError(CoordinatorError):
+    """The step timed out or was skipped, or the saga no longer runs. The signal was not stored; do not retry."""
+
+
 class SagaNotRunningError(CoordinatorError):
     """A client-driven saga accepts no more steps. Let this error leave the saga's block, which reports the outcome."""
 

@@ -44,7 +44,7 @@ class OpenDeadLetter:
 
 @dataclass(frozen=True, slots=True)
 class Committed(Generic[Out_co]):
-    """Every step succeeded or was resolved by an operator."""
+    """Every step succeeded, was skipped, was resolved by an operator, or is listed in `failed_steps`."""
 
     saga_id: str
     """The saga's id."""
@@ -52,6 +52,8 @@ class Committed(Generic[Out_co]):
     """The saga's output; None if its definition has none."""
     purged: bool = False
     """Whether retention has removed the details. A saga with an output raises `OutputPurgedError` instead."""
+    failed_steps: tuple[str, ...] = ()
+    """The best-effort steps that failed. `SagaHandle.get` returns their errors."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from amends_coordinator.core.commands import (
     ResolveDeadLetter,
     RetryDeadLetter,
     RunNow,
+    Signal,
     Terminate,
 )
 from amends_coordinator.core.model.saga import Failure
@@ -117,6 +118,12 @@ class CommandRunner:
                 return answered
         return _require_saga(request, await self._execute(request, command))
 
+    async def signal(self, saga_id: SagaId, actor: Actor, *, step: StepName, payload: bytes) -> StoredSaga | None:
+        request = CommandRequest(method="SignalSaga", saga_id=saga_id, actor=actor, details={"step": step})
+        return await self._execute(
+            request, lambda: Signal(at=self._context.event_context(), step=step, payload=payload)
+        )
+
     async def run_now(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
         request = CommandRequest(method="RunSagaNow", saga_id=saga_id, actor=actor)
         return await self._execute(request, lambda: RunNow(at=self._context.event_context()))
@@ -145,6 +152,8 @@ class CommandRunner:
                 return None
             command = make_command()
             decision = decide_command(stored.saga, command)
+            if isinstance(command, Signal) and not decision.changed:
+                return stored
             audit = self._audit(request, command.at.now, audit_id)
             try:
                 version = await self._shielded.run(self._append(stored, decision, audit))

@@ -123,6 +123,8 @@ def _done_count(saga: Saga, steps_done: frozenset[StepName] | None) -> int:
     if saga.state is SagaState.COMMITTED:
         return len(saga.plan.steps) if saga.client is None else saga.client.step_count - saga.client.rejected_count
     names = saga.steps_done if steps_done is None else steps_done
+    if saga.plan.fan_outs:
+        names = names.intersection(saga.plan.by_name)  # a fan-out counts once
     return len(names) - sum(step.name in names for step in saga.plan.on_compensated) if names else 0
 
 
@@ -142,6 +144,8 @@ def saga_with_dead_letters(stored: StoredSaga, definition: CompiledDefinition) -
 
 def write_with_dead_letters(message: saga_pb2.Saga, stored: StoredSaga, definition: CompiledDefinition) -> None:
     write_summary(message, stored, definition)
+    if stored.saga.client is None:
+        message.failed_steps.extend(each.step for each in stored.saga.intents if each.state is IntentState.FAILED)
     for letter in stored.saga.dead_letters:
         message.dead_letters.append(_dead_letter(stored, letter))
         if letter.report is not None and letter.step is not None:

@@ -257,6 +257,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         payload_limit_bytes=payload_limit_bytes,
     )
     sagas = SagaService(
+        payload_limit_bytes=payload_limit_bytes,
         runner=runner,
         commands=commands,
         ledger=ledger,

@@ -161,6 +161,10 @@ class SagaCommands(Protocol):
         """
         ...
 
+    async def signal(self, saga_id: SagaId, actor: Actor, *, step: StepName, payload: bytes) -> StoredSaga | None:
+        """Store the validated signal of a step that takes one. A repeated signal writes nothing."""
+        ...
+
     async def run_now(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
         """Skip the backoff of every waiting call."""
         ...

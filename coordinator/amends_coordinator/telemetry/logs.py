@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TextIO, cast
 
 import structlog
 
-from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.telemetry import names
 
 if TYPE_CHECKING:
@@ -59,6 +59,9 @@ class LogTelemetry:
             self._log.debug(names.SAGA_MOVED, **_saga_fields(saga))
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
+        if intent.state is IntentState.FAILED:
+            step = {names.STEP: intent.step, names.STATUS_CODE: intent.last_code}
+            self._log.warning(names.STEP_FAILED, **_saga_fields(saga), **step)
         if self._debug:
             self._log.debug(
                 names.INTENT_MOVED,

@@ -20,7 +20,7 @@ from opentelemetry.sdk.trace import Event, ReadableSpan, SpanLimits
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState
 
-from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 from amends_coordinator.core.tracing import attempt_span_id, saga_span_id, trace_of
 from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
@@ -208,9 +208,25 @@ def _events(saga: Saga) -> Iterator[_Event]:
             yield _Event(names.EVENT_DEAD_LETTER_CLOSED, letter.closed_time, about)
 
 
+def _step_span(saga: Saga, action: Intent) -> _SpanData:
+    """Show what attempts cannot: a skip, a best-effort failure, a wait, a whole fan-out or an undo-only step."""
+    attributes: _Attributes = {
+        names.TRACE_SAGA_ID: saga.id,
+        names.TRACE_STEP: action.step,
+        names.TRACE_STEP_STATE: action.state.value.lower(),
+    }
+    error = action.last_error[:TEXT_LIMIT] if action.state in (IntentState.FAILED, IntentState.REJECTED) else None
+    span_id = attempt_span_id(saga, action.step, action.direction, 0)
+    name = f"step {declared_name(action.step)}"
+    return _SpanData(name, span_id, action.created_time, action.updated_time, attributes, [], error)
+
+
 def _attempt_spans(saga: Saga, intent: Intent) -> Iterator[_SpanData]:
     if intent.state is IntentState.PENDING and _runs_after_end(saga, intent.step):
         return
+    step = saga.plan.by_name[intent.step]
+    if intent.direction is Direction.ACTION and (intent.bypassed or step.signal or step.for_each or step.undo_only):
+        yield _step_span(saga, intent)
     # An intent keeps only its latest participant and error. A dead letter keeps its error unchanged.
     errors = {
         each.opened_time: each.last_error for each in saga.dead_letters if (each.step, each.direction) == intent.key

@@ -22,8 +22,10 @@ from amends._client.handle import (
     OUTCOMES,
     SagaHandle,
     SagaName,
+    Signal,
     abort_saga,
     deadline_after,
+    signal_saga,
     wait_for_outcome,
     watch_saga,
 )
@@ -35,6 +37,7 @@ from amends._credentials import Credentials
 from amends._definition.options import check_duration, check_identifier, check_instant, check_type
 from amends._definition.payloads import message_class, to_message
 from amends._definition.saga import CompensationFailurePolicy, Saga
+from amends._definition.steps import Step
 from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError
 from amends.keys import new_saga_id
 from amends.results import Committed, Compensated, CompensationFailed
@@ -299,6 +302,26 @@ class SagaClient:
             CoordinatorUnavailableError: The abort may or may not have been accepted. Retry it.
         """
         return await abort_saga(self._connection(), saga_id_text(saga_id), reason)
+
+    async def signal(
+        self, saga_id: str | UUID, step: Step[None, Signal] | str, message: Signal, reason: str = ""
+    ) -> saga_pb2.Saga:
+        """Deliver the signal of a `wait_for` step and return the saga. It may be early and is safe to repeat.
+
+        Args:
+            saga_id: A saga that has been started.
+            step: The step, which lets type checkers check the message, or its name.
+            message: The signal, at most 1 MiB.
+            reason: A note for the audit log. At most 512 bytes.
+
+        Raises:
+            SignalConflictError: The step already has a different signal.
+            SignalNotExpectedError: The step or the saga no longer waits.
+            InvalidRequestError: The saga has no such step, or the step takes another type.
+            SagaNotFoundError: No saga has this id.
+            CoordinatorUnavailableError: The signal may or may not have been stored. Retry it.
+        """
+        return await signal_saga(self._connection(), saga_id_text(saga_id), step, message, reason)
 
     async def list(  # noqa: PLR0913 - keyword-only filters
         self,

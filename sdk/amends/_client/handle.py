@@ -10,23 +10,25 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 from google.protobuf import any_pb2
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError, EncodeError, Message
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends import errors
-from amends._client.arguments import build_request
+from amends._client.arguments import build_request, invalid_argument
 from amends._client.transport import PROBE_WAIT_S, Outage, Transport
 from amends._definition.options import check_duration
-from amends._definition.payloads import from_message, message_class
+from amends._definition.payloads import from_message, message_class, to_message
+from amends._definition.steps import Step
 from amends._formats import enum_word
 from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
 from amends.v1 import saga_pb2
-from amends.v1.saga_service_pb2 import AbortSagaRequest, WaitSagaRequest, WatchSagaRequest
+from amends.v1.saga_service_pb2 import AbortSagaRequest, SignalSagaRequest, WaitSagaRequest, WatchSagaRequest
 
 if TYPE_CHECKING:
     from amends._definition.saga import Saga
 
 Out = TypeVar("Out")
+Signal = TypeVar("Signal")
 
 LONG_POLL_S = 50.0
 """Below 60 s, which is the coordinator's maximum and the default idle timeout of nginx."""
@@ -101,13 +103,17 @@ class SagaHandle(Generic[Out]):
         """Request a rollback. See `SagaClient.abort`."""
         return await abort_saga(self._connection(), self.saga_id, reason)
 
+    async def signal(self, step: Step[None, Signal] | str, message: Signal, reason: str = "") -> saga_pb2.Saga:
+        """Deliver the signal of a `wait_for` step. See `SagaClient.signal`."""
+        return await signal_saga(self._connection(), self.saga_id, step, message, reason)
+
     def end(self, saga: saga_pb2.Saga) -> Committed[Out] | Compensated | CompensationFailed:
         """Convert a finished saga from `get` or `watch` to the typed outcome that `wait` returns.
 
         With authentication on, those two mask `debug_redact` fields. Use `wait` to get the whole output.
         """
         if saga.state == saga_pb2.Saga.STATE_COMMITTED:
-            return Committed(saga.saga_id, cast("Out", self._output(saga)), purged=saga.purged)
+            return Committed(saga.saga_id, cast("Out", self._output(saga)), saga.purged, tuple(saga.failed_steps))
         return rollback_of(saga)
 
     def _output(self, saga: saga_pb2.Saga) -> object:
@@ -174,6 +180,26 @@ def _dead_letter(letter: saga_pb2.DeadLetter) -> OpenDeadLetter:
 async def abort_saga(transport: Transport, saga_id: str, reason: str) -> saga_pb2.Saga:
     request = build_request(AbortSagaRequest, saga_id=saga_id, reason=reason)
     return (await transport.call(transport.sagas.AbortSaga, request, doing=f"aborting saga {saga_id!r}")).saga
+
+
+async def signal_saga(
+    transport: Transport, saga_id: str, step: Step[None, Any] | str, message: object, reason: str
+) -> saga_pb2.Saga:
+    name, declared = (step.name, step.options.signal_class) if isinstance(step, Step) else (step, None)
+    request = build_request(SignalSagaRequest, saga_id=saga_id, step=name, reason=reason)
+    try:
+        request.payload.Pack(to_message(declared or type(message), message, f"the signal of step {name!r}"))
+    except EncodeError as error:  # a required proto2 field is unset
+        raise invalid_argument("message", f"is incomplete: {error}") from error
+    now, doing = asyncio.get_running_loop().time, f"signalling saga {saga_id!r}"
+    deadline_s = now() + transport.timeouts.unavailable_s
+    while True:
+        try:
+            return (await transport.call(transport.sagas.SignalSaga, request, doing=doing)).saga
+        except errors.CoordinatorError as error:  # a running fan-out can win every race for the saga's row
+            if error.reason != "SAGA_BUSY" or error.retry_delay is None or now() >= deadline_s:
+                raise
+            await asyncio.sleep(error.retry_delay.total_seconds())
 
 
 def deadline_after(timeout: timedelta | None) -> float:

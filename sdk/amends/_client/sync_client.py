@@ -170,6 +170,7 @@ class SyncSagaClient:
     open = _opening(SagaClient.open)
     get = _blocking(SagaClient.get)
     abort = _blocking(SagaClient.abort)
+    signal = _blocking(SagaClient.signal)
     watch = _iterating(SagaClient.watch)
     list = _iterating(SagaClient.list)
 
@@ -197,6 +198,7 @@ class SyncSagaHandle(Generic[Out]):
 
     get = _blocking(SagaHandle[Any].get)
     abort = _blocking(SagaHandle[Any].abort)
+    signal = _blocking(SagaHandle[Any].signal)
     watch = _iterating(SagaHandle[Any].watch)
 
 

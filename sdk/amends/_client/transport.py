@@ -264,6 +264,8 @@ _ERROR_TYPES: dict[str, type[CoordinatorError]] = {
     "SAGA_NOT_RUNNING": errors.SagaNotRunningError,
     "DRIVER_REPLACED": errors.DriverReplacedError,
     "STEP_NAME_IN_USE": errors.StepNameInUseError,
+    "SIGNAL_CONFLICT": errors.SignalConflictError,
+    "SIGNAL_NOT_EXPECTED": errors.SignalNotExpectedError,
     "STEPS_OPEN": errors.StepsOpenError,
     "TOO_MANY_STEPS": errors.TooManyStepsError,
     "LEDGER_UNAVAILABLE": CoordinatorUnavailableError,

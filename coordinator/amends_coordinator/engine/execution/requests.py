@@ -54,17 +54,18 @@ def _is_static(intent: Intent, directory: Directory) -> bool:
 def _bind(
     decision: Decision, at: EventContext, definition: CompiledDefinition, directory: Directory, payload_limit_bytes: int
 ) -> Decision:
-    saga, announced = decision.saga, decision.records.announced
-    definition = definition.for_saga(saga)
+    definition = definition.for_saga(decision.saga)
     bound: list[Intent] = []
-    for intent in announced:
+    while len(bound) < len(announced := decision.records.announced):
+        saga, intent = decision.saga, announced[len(bound)]
         try:
             request = intent.request if intent.attempt > 1 else _build(saga, intent, definition, payload_limit_bytes)
         except BindingError as error:
             siblings = tuple(other.key for other in announced if other is not intent)
             failed = BindingFailed(at, intent.step, intent.direction, clean_text(str(error)), siblings)
             # The failure may withdraw calls and announce others, so binding starts over.
-            return _bind(decision.followed_by(decide(saga, failed)), at, definition, directory, payload_limit_bytes)
+            decision, bound = decision.followed_by(decide(saga, failed)), []
+            continue
         participant = choose_participant(saga, intent, definition, directory)
         bound.append(replace(intent, request=request, participant=participant))
     return decision.with_announced(bound) if bound else decision

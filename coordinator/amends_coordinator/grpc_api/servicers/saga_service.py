@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.policy import require_plan
-from amends_coordinator.core.model.ids import DefinitionVersion
+from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
@@ -26,6 +26,7 @@ from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import (
     NAME,
     Checks,
+    type_name,
 )
 from amends_coordinator.ports.engine import UnknownSagaError
 
@@ -61,6 +62,7 @@ class SagaService:
         client_driven: ClientDrivenService,
         clock: Clock,
         ledger_name: str,
+        payload_limit_bytes: int,
     ) -> None:
         self._runner = runner
         self._commands = commands
@@ -71,6 +73,7 @@ class SagaService:
         self._participant_filter = ParticipantFilter(ledger=ledger, registry=registry)
         self._clock = clock
         self._ledger_name = ledger_name
+        self._payload_limit_bytes = payload_limit_bytes
         self._resolving = asyncio.Lock()
         self.OpenSaga = client_driven.OpenSaga
         self.ExecuteStep = client_driven.ExecuteStep
@@ -171,6 +174,22 @@ class SagaService:
             raise SagaNotFoundError(saga_id)
         definition = await self._definitions.of(stored)
         return pb.AbortSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
+
+    async def SignalSaga(self, request: pb.SignalSagaRequest, context: Context) -> pb.SignalSagaResponse:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        actor = command_actor(checks, request, context, reason_required=False)
+        checks.size("payload", len(request.payload.value), limit_bytes=self._payload_limit_bytes)
+        checks.raise_if_any()
+        stored = await self._ledger.load(saga_id)
+        if stored is None:
+            raise SagaNotFoundError(saga_id)
+        definition = await self._definitions.of(stored)
+        payload = definition.canonical_signal(request.step, type_name(request.payload), request.payload.value)
+        stored = await self._commands.signal(saga_id, actor, step=StepName(request.step), payload=payload)
+        if stored is None:
+            raise SagaNotFoundError(saga_id)
+        return pb.SignalSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
 
     def _resolved(
         self, definition: saga_definition_pb2.SagaDefinition, announced: tuple[FileDescriptorSet, ...]

@@ -18,7 +18,15 @@ from sqlalchemy import Boolean, Integer, LargeBinary, String, and_, func, litera
 from sqlalchemy.exc import DataError, DBAPIError, SQLAlchemyError
 
 from amends_coordinator.core.model.client import AddedStep, ClientSession, StepRole
-from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
+from amends_coordinator.core.model.ids import (
+    DeadLetterId,
+    DefinitionVersion,
+    Instant,
+    NodeId,
+    SagaId,
+    StepName,
+    declared_name,
+)
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import (
@@ -63,7 +71,7 @@ def stored_saga(
     dead_letters: Sequence[RowMapping],
 ) -> StoredSaga:
     """Decode a saga. Raises `ValueError`, `KeyError` or `TypeError` for invalid rows."""
-    if unknown := {intent["step"] for intent in intents} - plan.by_name.keys():
+    if unknown := {declared_name(intent["step"]) for intent in intents} - plan.by_name.keys():
         raise ValueError(f"the definition has no step {', '.join(map(repr, unknown))}")
     session, decoded = row["client_session"], tuple(map(_intent, intents))
     saga = Saga(

@@ -21,7 +21,7 @@ RESOLUTIONS = {
     "LOOKUP": "happened or did-not-happen",
 }
 """The usual resolutions of a parked call. The coordinator rejects one that does not apply."""
-NOTABLE_STATES = frozenset({"NOTHING_TO_UNDO", "PARKED", "RESOLVED", "DROPPED"})
+NOTABLE_STATES = frozenset({"NOTHING_TO_UNDO", "PARKED", "RESOLVED", "DROPPED", "FAILED"})
 """These states are more informative than the outcome of the last attempt."""
 FINAL_STATES = frozenset({"COMMITTED", "COMPENSATED"})
 
@@ -137,7 +137,8 @@ def _call_line(call: feed.CallEnded, error: str) -> Text:
     if call.in_doubt and call.outcome == "REJECTED":
         line.append("  not conclusive: an earlier attempt may have succeeded", QUIET)
     if call.retry_in_us is not None:
-        line.append(f"  retry in {duration(max(0, call.retry_in_us))}", BUSY)
+        what = "timeout" if call.state == "WAITING" else "next poll" if call.outcome == "SUCCEEDED" else "retry"
+        line.append(f"  {what} in {duration(max(0, call.retry_in_us))}", BUSY)
     return line
 
 

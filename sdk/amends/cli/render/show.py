@@ -35,6 +35,10 @@ STATE_STYLES = {
     "PARKED": BAD,
     "RESOLVED": GOOD,
     "DROPPED": QUIET,
+    "SKIPPED": QUIET,
+    "FAILED": BAD,
+    "WAITING": BUSY,
+    "QUEUED": BUSY,
 }
 OUTCOME_STYLES = {
     "succeeded": GOOD,
@@ -77,6 +81,8 @@ def saga_tree(saga: Saga) -> Tree:
     tree = Tree(_headline(saga), guide_style=QUIET)
     for line in _notes(saga):
         tree.add(line)
+    if saga.failed_steps:
+        tree.add(Text(f"failed best-effort steps: {cut(', '.join(saga.failed_steps))}", BACKWARD))
     columns = _IntentColumns(saga)
     for intent in saga.intents:
         branch = tree.add(columns.line(intent))
@@ -185,7 +191,13 @@ def _intent_lines(saga: Saga, intent: Intent) -> Iterator[Text]:
     if intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
         yield Text(f"error: {cut(intent.last_error)}")
     if intent.HasField("next_attempt_time"):
-        yield Text(f"next attempt at {instant(intent.next_attempt_time)}", BUSY)
+        yield Text(due_text(intent), BUSY)
+
+
+def due_text(intent: Intent) -> str:
+    """Describe an intent's `next_attempt_time`."""
+    what = "waits for a signal until" if intent.state == Intent.STATE_WAITING else "next attempt at"
+    return f"{what} {instant(intent.next_attempt_time)}"
 
 
 def _attempt_cells(saga: Saga, attempt: Attempt) -> list[str]:

@@ -24,6 +24,7 @@ from amends.cli.render.show import (
     QUIET,
     age,
     console,
+    due_text,
     print_lines,
     saga_state,
     saga_tree,
@@ -172,11 +173,12 @@ def _call(intent: Intent) -> Text:
     direction = enum_word(Direction.DESCRIPTOR, intent.direction).lower()
     line = Text.assemble((cut(intent.step, LONGEST_NAME), "bold"), f"  {direction}  ")
     line.append_text(state_text(enum_word(Intent.State.DESCRIPTOR, intent.state)))
-    line.append(f"  #{intent.attempt_count}")
+    if intent.attempt_count:
+        line.append(f"  #{intent.attempt_count}")
     if intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
         line.append(f"  {cut(intent.last_error)}")
     if intent.HasField("next_attempt_time"):
-        line.append(f"  next attempt at {instant(intent.next_attempt_time)}", BUSY)
+        line.append(f"  {due_text(intent)}", BUSY)
     return _line(intent.update_time, line)
 
 

@@ -13,14 +13,17 @@ The runner uses only the public API and `Environment`, so a case can run on virt
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
 import grpc
 
+from amends.errors import AmendsError, SignalNotExpectedError
 from amends.participant._wire import error_reason
 from amends.results import Compensated
+from amends.testing._matrix.faults import ACTION, Delivery, SignalFault
 from amends.testing._matrix.invariants import History, ObservedCall, violations
 from amends.testing._matrix.report import Result, check_text, letter_text, state_text
 from amends.testing._matrix.world import Trait
@@ -133,8 +136,7 @@ class CaseRunner:
 
     async def kill(self) -> NoReturn:
         """See `faults.Controls`."""
-        self.script.incarnation += 1
-        self._environment.kill()
+        self._kill()
         while True:  # a killed process never resumes; `run` cancels this wait at the latest
             self._killed.append(asyncio.get_running_loop().create_future())
             await self._killed[-1]
@@ -165,6 +167,8 @@ class CaseRunner:
         self._active_environment, self._begin_s = environment, asyncio.get_running_loop().time()
         try:
             handle = await self._start(world)
+            for step in self._matrix.signals:
+                self._spawn(self._deliver_signal(step))
             saga = await self._until_ended()
             for fault in environment.coordinator_faults():
                 self.add_finding(f"the coordinator itself failed: {fault}")
@@ -276,7 +280,15 @@ class CaseRunner:
             self._end += ", unproven"
         if self._operator_rounds:
             self._end += ", after an operator's retry"
-        if state not in self._case.ends:
+        actions = {
+            intent.step: saga_pb2.Intent.State.Name(intent.state).removeprefix("STATE_")
+            for intent in saga.intents
+            if intent.direction == saga_pb2.DIRECTION_ACTION
+        }
+        # The input may skip the fault's step, or lack its item.
+        missed = (each.at[0] for each in self.script.injectors if not each.fire_count)
+        applies = not any(actions.get(step) == "SKIPPED" or ("." in step and step not in actions) for step in missed)
+        if applies and state not in self._case.ends:
             self.add_finding(f"this fault must lead to {' or '.join(sorted(self._case.ends))}, and the saga is {state}")
         if saga.unproven and Trait.UNPROVEN in self._matrix.forbid:
             self.add_finding("the end is unproven, which this matrix forbids")
@@ -287,6 +299,7 @@ class CaseRunner:
                 saga=self._matrix.saga,
                 calls=self.script.calls,
                 state=state,
+                actions=actions,
                 abort_accepted=self._abort_accepted,
                 settled_by_hand=self._unchecked_steps(),
             )
@@ -306,6 +319,44 @@ class CaseRunner:
         if self._active_environment is None:
             raise RuntimeError("the case has not started")
         return self._active_environment
+
+    def _kill(self) -> None:
+        self.script.incarnation += 1
+        self._environment.kill()
+
+    async def _deliver_signal(self, step: str) -> None:
+        """Send a signal when its step begins to wait, or as the case's fault says."""
+        found = (each for each in self.script.injectors if isinstance(each, SignalFault) and each.at[0] == step)
+        fault = next(found, None)
+        delivery = None if fault is None else fault.delivery
+        if delivery is not Delivery.EARLY:
+            await self.script.waiting[step].wait()
+        if fault is not None:
+            fault.fires(step, ACTION)
+        if delivery is Delivery.AFTER_KILL:
+            self._kill()
+        elif delivery is Delivery.AFTER_ABORT:
+            await self.abort()
+        elif delivery is Delivery.LATE:
+            await self.script.lifted.wait()
+            await asyncio.sleep(0.001)  # the operator's retry goes first
+        accepted = await self._signal(step)
+        if delivery is Delivery.BEFORE_KILL:
+            self._kill()
+        elif delivery is Delivery.REPEATED:
+            again = await self._signal(step)
+            await self.script.lifted.wait()
+            if {again, await self._signal(step)} != {accepted}:
+                self.add_finding(f"S11: the repeated signal of {step} got another answer")
+
+    async def _signal(self, step: str) -> bool:
+        try:
+            await self._environment.client.signal(self._saga_id, step, self._matrix.signals[step])
+        except AmendsError as error:
+            if not isinstance(error, SignalNotExpectedError):
+                self.add_finding(f"the signal of {step} failed: {error}")
+            return False
+        return True
 
     async def _abort(self) -> None:
         request = saga_service_pb2.AbortSagaRequest(saga_id=self._saga_id, reason="the fault matrix aborts")
@@ -350,6 +401,8 @@ class Script:
         self.calls: list[ObservedCall] = []
         self.incarnation = 1
         self._order = 0
+        self.waiting = defaultdict[str, asyncio.Event](asyncio.Event)
+        self.lifted = asyncio.Event()
 
     @property
     def triggered(self) -> bool:
@@ -358,6 +411,7 @@ class Script:
 
     def lift(self) -> None:
         """Disable all injectors."""
+        self.lifted.set()
         for injector in self.injectors:
             injector.lifted = True
 
@@ -387,6 +441,9 @@ class Script:
         for injector in self.injectors:
             await injector.before_write(self._controls, site)
         result = await commit()
+        for change in site.changes:
+            if change.state == "WAITING":
+                self.waiting[change.step].set()
         for injector in self.injectors:
             await injector.after_write(self._controls, site)
         return result

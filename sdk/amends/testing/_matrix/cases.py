@@ -36,7 +36,7 @@ class FaultCase:
     Attributes:
         saga: The saga's name.
         step: The affected step, or "" in the case without a fault.
-        call: "action", "compensation", "null-compensation", "lookup" or "lookup-of-nothing".
+        call: "action", "compensation", "null-compensation", "lookup", "lookup-of-nothing" or "signal".
         fault: The fault's name.
         story: A one-sentence description of the fault.
         ends: The states in which the saga may end.
@@ -80,6 +80,9 @@ class Cases:
             troubles=tuple,
         )
         for step in self._saga.steps:
+            if not step.has_action:
+                yield from self._signals(step) if step.options.signal_class else self._compensations(step)
+                continue
             yield from self._actions(step)
             if step.kind is StepKind.COMPENSATABLE:
                 yield from self._late_actions(step)
@@ -99,12 +102,28 @@ class Cases:
         for fault in catalogue.REFUSED:
             # A step with custom status codes may not treat this status as a rejection.
             refused = BACK if step.action.options.codes is None else EITHER
-            yield self._case(step, ACTION, fault, refused if self._can_roll_back(step) else FORWARD)
+            yield self._case(step, ACTION, fault, refused if self._can_reject(step) else FORWARD)
+        if step.options.item is not None:
+            ends = EITHER if self._can_reject(step) else FORWARD
+            for fault in (*catalogue.REFUSED, *catalogue.UNSETTLED):
+                yield self._case(step, ACTION, fault, ends, item=1)
         for fault in catalogue.ROLLBACK:
             is_pivot = step.kind is StepKind.PIVOT
-            yield self._case(step, ACTION, fault, BACK if self._can_roll_back(step) and not is_pivot else FORWARD)
+            back = EITHER if step.options.best_effort else BACK
+            yield self._case(step, ACTION, fault, back if self._can_roll_back(step) and not is_pivot else FORWARD)
         if step.kind is StepKind.RETRIABLE:
             yield self._case(step, ACTION, catalogue.REFUSED_UNTIL_PARKED, FORWARD)
+
+    def _signals(self, step: AnyStep) -> Iterator[FaultCase]:
+        timeout_s = step.options.form.signal.timeout.ToTimedelta().total_seconds()
+        survived = EITHER if self._short_timeout or 0 < timeout_s < SHORT_TIMEOUT_S else FORWARD
+        for fault in (*catalogue.SIGNAL_DELIVERED, catalogue.KILLED_WAITING):
+            yield self._case(step, ACTION, fault, survived, call="signal")
+        back = BACK if self._can_roll_back(step) else FORWARD
+        yield self._case(
+            step, ACTION, catalogue.SIGNAL_LATE, EITHER if step.options.best_effort else back, call="signal"
+        )
+        yield self._case(step, ACTION, catalogue.ABORTED_WAITING, back, call="signal")
 
     def _late_actions(self, step: AnyStep) -> Iterator[FaultCase]:
         """Yield cases in which an action arrives during or after its compensation."""
@@ -118,8 +137,8 @@ class Cases:
         others = (catalogue.LATE_UNDO, *catalogue.UNTIL_PARKED, catalogue.ABORTED_DURING)
         for fault in (*catalogue.TRANSIENT, *others):
             yield self._case(step, COMPENSATION, fault, BACK, before=rolled_back)
-        if self._has_lookup(step):
-            return  # the lookup proves that there is nothing to compensate
+        if not step.has_action or self._has_lookup(step):
+            return  # the step's outcome is known by the time it is compensated
         of_nothing = (*catalogue.LOST, *catalogue.DUPLICATED, *catalogue.KILLED, catalogue.REFUSED_UNTIL_PARKED)
         for fault in of_nothing:
             yield self._case(step, COMPENSATION, fault, EITHER, before=never_arrives, call="null-compensation")
@@ -132,7 +151,7 @@ class Cases:
             yield self._case(step, LOOKUP, fault, EITHER, before=never_arrives, call="lookup-of-nothing")
 
     def _once_compensated(self, step: AnyStep) -> Iterator[FaultCase]:
-        refusing = next((each for each in self._saga.steps if self._can_roll_back(each)), None)
+        refusing = next((each for each in self._saga.steps if self._can_reject(each)), None)
         if refusing is not None:
             for fault in (*catalogue.TRANSIENT, *catalogue.UNTIL_PARKED):
                 yield self._case(step, ACTION, fault, BACK, before=_refuses(refusing))
@@ -140,8 +159,13 @@ class Cases:
     def _rolled_back(self, step: AnyStep) -> InjectorFactory:
         """Force a rollback after `step`: the last dependent step that can reject does, or `step` soft-aborts."""
         later = [each for each in self._saga.steps if step.name in ancestors_of(each.after)]
-        refusing = [each for each in later if self._can_roll_back(each)]
-        return _refuses(refusing[-1]) if refusing else lambda: (faults.SoftAbort(step.name, persistent=True),)
+        refusing = [each for each in later if self._can_reject(each)]
+        refusing = [each for each in refusing if not each.is_optional] or refusing
+        return _refuses(refusing[-1]) if refusing else lambda: (faults.SoftAbort(_target(step), persistent=True),)
+
+    def _can_reject(self, step: AnyStep) -> bool:
+        """Whether a failure of this step rolls the saga back."""
+        return self._can_roll_back(step) and not (step.options.best_effort or step.options.form.undo_only)
 
     def _can_roll_back(self, step: AnyStep) -> bool:
         """Whether the saga can still roll back when this step is called."""
@@ -160,7 +184,7 @@ class Cases:
 
     def _outlasts_faults(self, step: AnyStep) -> bool:
         """Whether this step is sure to retry until a transient fault ends."""
-        if not self._can_roll_back(step):
+        if not (step.has_action and self._can_roll_back(step)):
             return True
         return not (self._short_timeout or step.options.at_most_once or step.action.options.retry is not None)
 
@@ -179,26 +203,33 @@ class Cases:
         *,
         before: InjectorFactory = tuple,
         call: str = "",
+        item: int = 0,
     ) -> FaultCase:
         """Build a case. `before` injects the faults that lead to the call; `call` overrides its name."""
         return FaultCase(
             saga=self._saga.name,
-            step=step.name,
+            step=_target(step, item),
             call=call or direction,
             fault=fault.name,
             story=fault.story,
             ends=ends,
-            troubles=lambda: (*fault.injectors(step.name, direction), *before()),
+            troubles=lambda: (*fault.injectors(_target(step, item), direction), *before()),
         )
 
 
+def _target(step: AnyStep, item: int = 0) -> str:
+    return step.name if step.options.item is None else f"{step.name}.{item}"
+
+
 def _refuses(step: AnyStep) -> InjectorFactory:
-    return lambda: (faults.Refused(step.name, sealed=True, persistent=True),)
+    if not step.has_action:
+        return lambda: (faults.SignalFault(step.name, faults.Delivery.LATE),)
+    return lambda: (faults.Refused(_target(step), sealed=True, persistent=True),)
 
 
 def _never_arrives(step: AnyStep) -> InjectorFactory:
-    return lambda: (faults.RequestLate(step.name, persistent=True),)
+    return lambda: (faults.RequestLate(_target(step), persistent=True),)
 
 
 def _never_answers(step: AnyStep) -> InjectorFactory:
-    return lambda: (faults.ReplyLost(step.name, persistent=True),)
+    return lambda: (faults.ReplyLost(_target(step), persistent=True),)

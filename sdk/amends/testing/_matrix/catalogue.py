@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from amends.testing._matrix import faults
-from amends.testing._matrix.faults import Injector, WritePoint
+from amends.testing._matrix.faults import Delivery, Injector, WritePoint
 
 InjectorFactory: TypeAlias = Callable[[str, str], tuple[Injector, ...]]
 """Creates a fault's injectors from a step name and a call direction."""
@@ -181,4 +181,26 @@ LATE_UNDO = FaultKind(
     "late-arrival",
     "the first request is held back and arrives after the saga's end",
     _once(faults.RequestLate),
+)
+
+
+def _signal(delivery: Delivery) -> InjectorFactory:
+    return lambda step, _: (faults.SignalFault(step, delivery),)
+
+
+SIGNAL_DELIVERED = (
+    FaultKind("signal-early", "the signal is sent as soon as the saga has started", _signal(Delivery.EARLY)),
+    FaultKind(
+        "signal-repeated", "the signal is sent twice, and again after the saga's end", _signal(Delivery.REPEATED)
+    ),
+    FaultKind(
+        "killed-after-signal", "the coordinator is killed once the signal is stored", _signal(Delivery.BEFORE_KILL)
+    ),
+)
+KILLED_WAITING = FaultKind(
+    "killed-while-waiting", "the coordinator is killed before the signal", _signal(Delivery.AFTER_KILL)
+)
+SIGNAL_LATE = FaultKind("signal-late", "the signal is sent after the step's timeout", _signal(Delivery.LATE))
+ABORTED_WAITING = FaultKind(
+    "abort-while-waiting", "the saga is aborted before the signal", _signal(Delivery.AFTER_ABORT)
 )

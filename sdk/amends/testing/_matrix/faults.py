@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from dataclasses import replace
-from enum import Enum
+from enum import Enum, auto
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from amends.testing._runtime.in_process import ProcessDied
@@ -323,6 +323,25 @@ class AbortAfter(_WriteInjector):
 
     async def inject(self, controls: Controls) -> None:
         controls.abort_soon()
+
+
+class Delivery(Enum):
+    """What happens to a signal."""
+
+    EARLY = auto()
+    REPEATED = auto()
+    LATE = auto()
+    AFTER_KILL = auto()
+    BEFORE_KILL = auto()
+    AFTER_ABORT = auto()
+
+
+class SignalFault(Injector):
+    """Tells the case's runner how to send a step's signal."""
+
+    def __init__(self, step: str, delivery: Delivery) -> None:
+        super().__init__(step)
+        self.delivery = delivery
 
 
 class DiesBeforeCommit(Injector):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import combinations
 from typing import TYPE_CHECKING
 
@@ -11,9 +11,9 @@ from amends.testing._matrix.cases import COMMITTED, COMPENSATED
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from amends.testing._matrix.cases import AnySaga
+    from amends.testing._matrix.cases import AnySaga, AnyStep
 
 SUCCEEDED, REJECTED, SEALED, UNKNOWN, NOT_SENT = "SUCCEEDED", "REJECTED", "REJECTED_SEALED", "UNKNOWN", "NOT_SENT"
 _SETTLES_AN_UNDO = frozenset({SUCCEEDED, REJECTED, SEALED})
@@ -50,6 +50,7 @@ class History:
         state: The name of its final state.
         abort_accepted: Whether an abort was accepted, or None if none was requested.
         settled_by_hand: Steps whose dead letter an operator resolved.
+        actions: The final state of each action's intent, by step name.
     """
 
     saga: AnySaga
@@ -57,10 +58,20 @@ class History:
     state: str
     abort_accepted: bool | None = None
     settled_by_hand: frozenset[str] = frozenset()
+    actions: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def of(self, step: str, direction: str) -> list[ObservedCall]:
-        """The attempts of one call of one step."""
-        return [call for call in self.calls if (call.step, call.direction) == (step, direction)]
+        """The attempts of one call of one step, or of all items of a fan-out."""
+        calls = (call for call in self.calls if call.direction == direction)
+        return [call for call in calls if step in (call.step, call.step.partition(".")[0])]
+
+    def executions(self) -> Iterator[tuple[str, AnyStep]]:
+        """Yield each step that was neither skipped nor resolved, with its name. A fan-out appears once per item."""
+        for step in self.saga.steps:
+            items = [name for name in self.actions if name.startswith(f"{step.name}.")]
+            for name in [step.name] if step.options.item is None else items:
+                if self.actions.get(name) != "SKIPPED" and name not in self.settled_by_hand:
+                    yield name, step
 
 
 def violations(seen: History) -> list[str]:
@@ -84,10 +95,12 @@ def _one_key(seen: History) -> Iterator[str]:
 def _committed_means_done(seen: History) -> Iterator[str]:
     if seen.state != COMMITTED:
         return
-    for step in seen.saga.steps:
-        answers = {call.outcome for call in (*seen.of(step.name, ACTION), *seen.of(step.name, LOOKUP))}
-        if SUCCEEDED not in answers and step.name not in seen.settled_by_hand:
-            yield f"the saga is COMMITTED, but {step.name} never answered that it succeeded"
+    for name, step in seen.executions():
+        answers = {call.outcome for call in (*seen.of(name, ACTION), *seen.of(name, LOOKUP))}
+        state = seen.actions.get(name)
+        succeeded = SUCCEEDED in answers if step.has_action else state == SUCCEEDED
+        if not succeeded and not (step.options.best_effort and state == "FAILED"):
+            yield f"the saga is COMMITTED, but {name} never answered that it succeeded"
     for call in seen.calls:
         if call.direction == COMPENSATION:
             yield f"the saga is COMMITTED, but {call} was made"
@@ -97,12 +110,18 @@ def _committed_means_done(seen: History) -> Iterator[str]:
 def _compensated_means_undone(seen: History) -> Iterator[str]:
     if seen.state != COMPENSATED:
         return
-    for step in seen.saga.steps:
-        if step.kind is StepKind.READ_ONLY or step.name in seen.settled_by_hand:
+    for name, step in seen.executions():
+        if step.kind is StepKind.READ_ONLY:
             continue
-        undone = any(call.outcome in _SETTLES_AN_UNDO for call in seen.of(step.name, COMPENSATION))
-        if not undone and _may_have_happened(seen, step.name):
-            yield f"the saga is COMPENSATED, but {step.name} may have happened and was not undone"
+        undone = any(call.outcome in _SETTLES_AN_UNDO for call in seen.of(name, COMPENSATION))
+        if not undone and (not step.has_action or _may_have_happened(seen, name)):
+            yield f"the saga is COMPENSATED, but {name} may have happened and was not undone"
+
+
+def _skipped_means_no_call(seen: History) -> Iterator[str]:
+    for call in seen.calls:
+        if seen.actions.get(call.step.partition(".")[0]) == "SKIPPED":
+            yield f"{call} was made, although its step was skipped"
 
 
 def _may_have_happened(seen: History, step: str) -> bool:
@@ -156,6 +175,7 @@ _CHECKS: Iterable[tuple[str, Callable[[History], Iterator[str]]]] = (
     ("S2", _one_key),
     ("S3", _committed_means_done),
     ("S4", _compensated_means_undone),
+    ("S4", _skipped_means_no_call),
     ("S5", _no_concurrent_compensation),
     ("S5", _newest_first),
     ("S10", _abort_is_kept),

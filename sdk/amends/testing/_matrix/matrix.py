@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeGuard, TypeVar
 
 from amends._definition.saga import Saga
+from amends.errors import DefinitionError
 from amends.testing._matrix.case_runner import CaseRunner
 from amends.testing._matrix.cases import FaultCase, cases_of
 from amends.testing._matrix.client_driven import Program, ProgramCases, ProgramRunner, Recording
@@ -16,7 +17,7 @@ from amends.testing._runtime.rehearsal import Rehearsal, StandsStillError
 from amends.testing._runtime.virtual_time import StuckError, run
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
     import grpc.aio
@@ -47,6 +48,7 @@ class FaultMatrix(Generic[In, Out]):
         input: An input with which the saga commits when no fault is injected.
         world: Called once per case. Returns an async context manager that yields the `World`.
         forbid: Traits that fail a case even though the saga ended correctly.
+        signals: For each `wait_for` step, by name, a signal with which the saga commits.
     """
 
     def __init__(
@@ -56,8 +58,12 @@ class FaultMatrix(Generic[In, Out]):
         input: In,  # noqa: A002 - the word that definitions use
         world: WorldMaker,
         forbid: Collection[Trait] = (),
+        signals: Mapping[str, object] | None = None,
     ) -> None:
         self.saga, self.input, self.world, self.forbid = saga, input, world, frozenset(forbid)
+        self.signals = dict(signals or {})
+        if self.signals.keys() != (waits := {step.name for step in saga.steps if step.options.signal_class}):
+            raise DefinitionError(f"signals= must have exactly the wait_for steps of {saga.name!r}: {sorted(waits)}")
 
     @staticmethod
     def client_driven(
@@ -108,7 +114,7 @@ class FaultMatrix(Generic[In, Out]):
         return run_case(self._runner(self.case(case) if isinstance(case, str) else case, seed), self.world, seed=seed)
 
     def _runner(self, case: FaultCase, seed: int) -> CaseRunner:
-        return CaseRunner(MatrixSpec(self.saga, self.input, self.world, self.forbid), case, seed=seed)
+        return CaseRunner(MatrixSpec(self.saga, self.input, self.world, self.forbid, self.signals), case, seed=seed)
 
 
 class _ProgramMatrix(FaultMatrix[Any, None]):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -56,3 +56,4 @@ class MatrixSpec:
     input: object
     world: WorldMaker
     forbid: frozenset[Trait]
+    signals: Mapping[str, object] = field(default_factory=dict[str, object])

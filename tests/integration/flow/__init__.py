@@ -1,0 +1,1 @@
+"""Conditions, fan-out, best-effort and undo-only steps, signals and polling."""
