@@ -1,86 +1,65 @@
-"""The two ways to run an order's three calls, as closed loops that keep a number of them in flight."""
+"""The benchmarks' order: three calls, made directly, as a declared saga or as a client-driven saga."""
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from collections.abc import Mapping
 from datetime import timedelta
-from typing import TypeAlias
 
 import grpc
 
-from amends import Committed, Saga, SagaClient, method
+from amends import Committed, Retry, Saga, SagaClient, method
+from benchmarks.measuring import OneOrder
+from benchmarks.participant import NAMES, Behaviour
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput, ScenarioOutput, UndoRequest, UndoResponse
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer, StepServiceStub
 
 Do = method(StepServiceServicer.Do, DoRequest, DoResponse)
 Undo = method(StepServiceServicer.Undo, UndoRequest, UndoResponse)
-OneOrder: TypeAlias = Callable[[], Awaitable[None]]
+
+CALL_TIMEOUT = timedelta(minutes=1)
+RETRY = Retry(maximum_delay=timedelta(hours=1), total_timeout=timedelta(hours=6))
 
 
-def order_saga(participants: Sequence[str]) -> Saga[ScenarioInput, ScenarioOutput]:
-    """Three steps, each at a participant of its own."""
-    saga = Saga("bench-order", input=ScenarioInput, output=ScenarioOutput, timeout=timedelta(minutes=5))
-    last = None
-    for name in participants:
-        last = saga.step(name, Do(name=name, amount=saga.input.amount), participant=name)
-        last.compensated_by(Undo(effect_id=last.response.effect_id, name=name))
-    if last is None:
-        raise AssertionError("a saga has steps")
-    saga.output(ScenarioOutput)(effect_id=last.response.effect_id)
+def order_saga(steps: int = 3) -> Saga[ScenarioInput, ScenarioOutput]:
+    """Return a chain of steps that take turns at the participants. Each request and response carries `input.note`."""
+    saga = Saga(f"bench-order-{steps}", input=ScenarioInput, output=ScenarioOutput, timeout=timedelta(hours=12))
+    for number in range(steps):
+        call = Do(name=saga.input.note, amount=saga.input.amount)
+        step = saga.step(f"step{number}", call, participant=NAMES[number % 3], timeout=CALL_TIMEOUT, retry=RETRY)
+        step.compensated_by(Undo(effect_id=step.response.effect_id, name="order"))
+    saga.output(ScenarioOutput)(effect_id=step.response.effect_id)
     return saga
 
 
-def through_sagas(client: SagaClient, saga: Saga[ScenarioInput, ScenarioOutput]) -> OneOrder:
-    """Return a function that runs one order through the SDK, with an SDK-generated ID."""
+def declared(client: SagaClient, *, steps: int = 3, payload_bytes: int = 5, rejected: bool = False) -> OneOrder:
+    """Run orders as declared sagas. If `rejected`, the third step fails and two are compensated."""
+    saga, note = order_saga(steps), "x" * payload_bytes
+    amount = Behaviour.REJECT_AT_THIRD if rejected else Behaviour.SUCCEED
 
     async def one() -> None:
-        outcome = await client.run(saga, ScenarioInput(amount=1))
-        assert isinstance(outcome, Committed), f"a saga of the benchmark did not commit: {outcome}"
+        outcome = await client.run(saga, ScenarioInput(amount=amount, note=note))
+        assert isinstance(outcome, Committed) != rejected, f"unexpected outcome: {outcome}"
 
     return one
 
 
-async def called_directly(stack: AsyncExitStack, addresses: Sequence[str], names: Sequence[str]) -> OneOrder:
-    """The same three calls made directly, one after the other: no saga, no ledger."""
-    stubs = [
-        StepServiceStub(await stack.enter_async_context(grpc.aio.insecure_channel(address))) for address in addresses
-    ]
+def client_driven(client: SagaClient) -> OneOrder:
+    """Run orders as client-driven sagas."""
 
     async def one() -> None:
-        for stub, name in zip(stubs, names, strict=True):
-            await stub.Do(DoRequest(name=name, amount=1), timeout=5)
+        async with client.open() as saga:
+            for name in NAMES:
+                await saga.call(name, Do, DoRequest(name="order", amount=Behaviour.SUCCEED), participant=name)
 
     return one
 
 
-@dataclass(frozen=True, slots=True)
-class Measured:
-    """A round's order count, duration and latencies."""
+def direct(channels: Mapping[str, grpc.aio.Channel]) -> OneOrder:
+    """Make an order's calls one after the other, with no saga and no ledger."""
+    stubs = [StepServiceStub(channel) for channel in channels.values()]
 
-    count: int
-    seconds: float
-    latencies_s: list[float]
+    async def one() -> None:
+        for stub in stubs:
+            await stub.Do(DoRequest(name="order", amount=Behaviour.SUCCEED), timeout=CALL_TIMEOUT.total_seconds())
 
-    @property
-    def per_second(self) -> float:
-        """Orders per second."""
-        return self.count / self.seconds
-
-
-async def closed_loop(one: OneOrder, *, in_flight: int, seconds: float) -> Measured:
-    """Run orders, always `in_flight` of them at once, for about `seconds`; those begun are finished and counted."""
-    latencies: list[float] = []
-    begin = time.perf_counter()
-    end = begin + seconds
-
-    async def worker() -> None:
-        while (started := time.perf_counter()) < end:
-            await one()
-            latencies.append(time.perf_counter() - started)
-
-    await asyncio.gather(*(worker() for _ in range(in_flight)))
-    return Measured(len(latencies), time.perf_counter() - begin, latencies)
+    return one

@@ -1,18 +1,34 @@
-"""A no-op participant: `python -m benchmarks.participant NAME --coordinator ADDRESS`."""
+"""A no-op participant: `python -m benchmarks.participant NAME COORDINATOR INSTANCE_ID_FILE`."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
+import sys
+from datetime import timedelta
+from enum import IntEnum
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import grpc
 
-from amends import ParticipantServer
+from amends import ParticipantServer, Rejected, TryLater
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, UndoRequest, UndoResponse
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+
+NAMES = ("first", "second", "third")
+
+
+class Behaviour(IntEnum):
+    """What `Do` does, sent as `DoRequest.amount`."""
+
+    SUCCEED = 1
+    REJECT_AT_THIRD = 2
+    TRY_LATER = 3
+    WAIT_AT_GATE = 4
+    CLOSE_GATE = 5
+    OPEN_GATE = 6
 
 
 class NoOpService(StepServiceServicer):
@@ -35,23 +51,39 @@ class NoOpService(StepServiceServicer):
         raise AssertionError("the benchmark looks nothing up")
 
 
-async def serve(name: str, coordinator: str) -> None:
+class ScriptedService(NoOpService):
+    """Follows the request's `Behaviour`."""
+
+    def __init__(self, name: str) -> None:
+        self._name, self._gate = name, asyncio.Event()
+        self._gate.set()
+
+    async def Do(self, request: DoRequest, context: Context) -> DoResponse:
+        match request.amount:
+            case Behaviour.SUCCEED:
+                pass
+            case Behaviour.REJECT_AT_THIRD if self._name == NAMES[2]:
+                raise Rejected("out of stock")
+            case Behaviour.TRY_LATER:
+                raise TryLater("closed", timedelta(hours=1))
+            case Behaviour.WAIT_AT_GATE:
+                await self._gate.wait()
+            case Behaviour.CLOSE_GATE:
+                self._gate.clear()
+            case Behaviour.OPEN_GATE:
+                self._gate.set()
+        return DoResponse(effect_id="effect", name=request.name)
+
+
+async def serve(name: str, coordinator: str, instance_id_file: str) -> None:
     """Serve until SIGTERM."""
     server = ParticipantServer(name, coordinator=coordinator)
-    server.add(NoOpService())
+    server.add(ScriptedService(name))
     await server.start()
+    await asyncio.to_thread(Path(instance_id_file).write_text, server.instance_id)
     print(f"listening on 127.0.0.1:{server.port}", flush=True)
     await server.serve()
 
 
-def main() -> None:
-    """Read the arguments and serve."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("name")
-    parser.add_argument("--coordinator", required=True)
-    arguments = parser.parse_args()
-    asyncio.run(serve(arguments.name, arguments.coordinator))
-
-
 if __name__ == "__main__":
-    main()
+    asyncio.run(serve(*sys.argv[1:]))

@@ -21,6 +21,7 @@ LOCKS = {
     # A subset of the same versions, so that `make demo` need not install the test tools and google-adk.
     "locks/demo.txt": ("pyproject.toml", *DEMO_EXTRAS, "--group", "editable", "--constraint", "locks/dev.txt"),
     "locks/docs.txt": ("pyproject.toml", "--extra", "cli", "--group", "docs", "--constraint", "locks/constraints.txt"),
+    "locks/bench.txt": ("pyproject.toml", "locks/bench.in", "--constraint", "locks/constraints.txt"),
     "locks/proto.txt": ("locks/proto.in",),
     "locks/lock.txt": ("locks/lock.in",),
 }

@@ -25,8 +25,7 @@ from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 from amends_coordinator.ledger.sql.write.tasks import put_definition
 from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
-from benchmarks import list_rows
-from benchmarks.list_fill import fill
+from benchmarks.fill import DAY_US, NAMES, VERSIONS, fill
 from tests.support.ledger.rigs import empty_ledger
 from tests.support.ledger.sagas import plan_of
 
@@ -43,7 +42,7 @@ def questions(now: Instant) -> dict[str, SagaFilter]:
     """Every filter, and combinations of which a wrong way would lead past most of the ledger."""
 
     def ago(days: float) -> Instant:
-        return Instant(now - int(days * list_rows.DAY_US))
+        return Instant(now - int(days * DAY_US))
 
     production, tenant = MappingProxyType({"env": "production"}), MappingProxyType({"tenant": "t7"})
     return {
@@ -74,14 +73,14 @@ def questions(now: Instant) -> dict[str, SagaFilter]:
 
 def version(name: str, number: int) -> str:
     """A version as the definitions of this test have it."""
-    return f"{list_rows.NAMES.index(name):08x}{number:08x}"
+    return f"{NAMES.index(name):08x}{number:08x}"
 
 
 def ready(engine: Engine, dialect: SqlDialect) -> None:
     """Store the definitions."""
     with engine.begin() as connection:
-        for number in range(list_rows.VERSIONS):
-            for name in list_rows.NAMES:
+        for number in range(VERSIONS):
+            for name in NAMES:
                 stored = StoredDefinition(
                     name=name,
                     version=DefinitionVersion(version(name, number)),
@@ -118,7 +117,7 @@ def steps_on(path: Path, size: int) -> dict[str, int]:
     writer = dialect.writer_engine()
     ready(writer, dialect)
     writer.dispose()
-    fill(f"sqlite:///{path}", size, lambda _: None)
+    fill(f"sqlite:///{path}", size)
     engine, plans, found = dialect.reader_engine(1), PlanCache(plan_of), dict[str, int]()
     with engine.connect() as connection:
         for name, wanted in questions(now_of(connection)).items():
@@ -148,7 +147,7 @@ def visits_on(url: str, size: int) -> dict[str, int]:
     dialect = dialect_of(url)
     engine = dialect.writer_engine()
     ready(engine, dialect)
-    fill(url, size, lambda _: None)
+    fill(url, size)
     plans, found = PlanCache(plan_of), dict[str, int]()
     with engine.connect() as connection:
         connection.exec_driver_sql("SET enable_seqscan = off")  # a small table may be read whole; a big one never

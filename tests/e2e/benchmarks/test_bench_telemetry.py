@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.bench_telemetry import GOOD, WITHOUT, measure, report
+from benchmarks.bench_telemetry import GOOD, WITHOUT, measure
 
 MOST = 0.8
 """Telemetry that took four fifths of the throughput would be a fault; real figures come from `make bench-telemetry`."""
@@ -10,8 +10,7 @@ MOST = 0.8
 
 async def test_bench_measures_telemetry() -> None:
     """Speed: with a good backend, and with one that isn't there, sagas go on at the same order of magnitude."""
-    measured = await measure(kinds=(WITHOUT, GOOD, "absent"), in_flight=16, seconds=0.5, rounds=1, starts=1)
-    lines = dict(line.split("=") for line in report(measured))
+    lines = await measure(kinds=(WITHOUT, GOOD, "absent"), in_flight=16, seconds=0.5, rounds=1, starts=1)
     assert float(lines["telemetry_cost"]) < MOST
     assert float(lines["telemetry_bad_backend_worst"]) > 1 - MOST
     assert [*lines][-2:] == ["telemetry_cost", "telemetry_bad_backend_worst"]

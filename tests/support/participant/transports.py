@@ -12,6 +12,7 @@ from amends_coordinator.calls.unary import UnaryParticipants
 from amends_coordinator.system import SystemClock
 from tests.support.participant.attempts import Directory, compensation
 from tests.support.participant.calls import RESERVE
+from tests.support.waiting import pause
 
 TRANSPORTS = ("unary", "stream")
 
@@ -29,8 +30,8 @@ def force_transport(monkeypatch, name):
     async def stream(self, instance_id, path, *call):
         offer = ("amends-call-stream", instance_id)
         self._negotiate(path, offer, [offer])
-        while self._next is not None and not self._next.is_open:  # noqa: ASYNC110 - production never waits for this
-            await asyncio.sleep(0.001)
+        while self._next is not None and not self._next.is_open:
+            await pause()
         return await negotiated(self, instance_id, path, *call)
 
     monkeypatch.setattr(CallStreams, "call", stream if name == "stream" else unary)

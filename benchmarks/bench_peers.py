@@ -1,0 +1,137 @@
+"""`make bench-peers`: runs the same saga against the same participants on amends, DBOS and Restate, in paired rounds.
+
+Restate checks for updates when it starts, so the benchmark moves itself into a network namespace that has only
+loopback. Without one, Restate is reported as missing, as is any peer that is not installed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+
+from benchmarks.measuring import Figures, Load, Measured, Rounds, progress, publish
+from benchmarks.testbed import Testbed, has_postgres, running
+from tests.support.processes import CHECKOUT, free_port, spawn_async
+
+ENVIRONMENT = CHECKOUT / ".venv-bench"
+PYTHON = ENVIRONMENT / "bin" / "python"
+RESTATE_GLOB = ".tools/restate/node_modules/@restatedev/restate-server-*/bin/restate-server"
+REPLY_TIMEOUT_S = 120
+
+# The user is not root inside the namespace, because PostgreSQL refuses to run as root.
+ISOLATE = (
+    *("unshare", "--net", "--map-user=1000", "--map-group=1000", "--keep-caps"),
+    *("sh", "-c", 'PATH="$PATH:/usr/sbin:/sbin" ip link set lo up && exec "$@"', "sh"),
+)
+
+
+class MissingPeerError(Exception):
+    """A peer cannot run on this machine."""
+
+
+def is_isolated() -> bool:
+    """Return whether this process is in a namespace of its own that has only loopback."""
+    return "BENCH_ISOLATED" in os.environ and [name for _, name in socket.if_nameindex()] == ["lo"]
+
+
+async def _spawn(testbed: Testbed, *command: object, **options: object) -> asyncio.subprocess.Process:
+    environment = os.environ | {
+        "PYTHONPATH": os.pathsep.join(str(CHECKOUT / folder) for folder in (".", "sdk", "tests/protos")),
+        "BENCH_PARTICIPANTS": ",".join(each.address for each in testbed.participants.values()),
+        "RESTATE_DISABLE_TELEMETRY": "true",
+        "RESTATE_CORE_LOG": "error",
+        "no_proxy": "*",
+    }
+    options = {"env": environment, "cwd": testbed.folder, "stdout": sys.stderr} | options
+    return await testbed.stack.enter_async_context(spawn_async(*map(str, command), **options))
+
+
+async def _generator(testbed: Testbed, module: str, argument: str) -> tuple[Load, str]:
+    """Start a peer's load generator. Return its load and the peer's version."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    process = await _spawn(testbed, PYTHON, "-m", f"benchmarks.peers.{module}", argument, **pipes)
+
+    async def reply() -> dict:
+        while line := await asyncio.wait_for(process.stdout.readline(), REPLY_TIMEOUT_S):
+            if line.startswith(b"{"):
+                return json.loads(line)
+        raise RuntimeError(f"{module} exited; see its output above")
+
+    async def load(in_flight: int, seconds: float) -> Measured:
+        process.stdin.write(f"[{in_flight}, {seconds}]\n".encode())
+        return Measured(**await reply())
+
+    return load, (await reply())["version"]
+
+
+async def dbos(testbed: Testbed) -> tuple[Load, str]:
+    if not (ENVIRONMENT / ".ready").exists() or not has_postgres():
+        raise MissingPeerError("it needs locks/bench.txt and PostgreSQL")
+    return await _generator(testbed, "dbos_order", testbed.database(migrated=False))
+
+
+async def restate(testbed: Testbed) -> tuple[Load, str]:
+    if not is_isolated():
+        raise MissingPeerError("it needs a network namespace, made with `unshare` and `ip`")
+    server = next(CHECKOUT.glob(RESTATE_GLOB), None)
+    if server is None or not (ENVIRONMENT / ".ready").exists():
+        raise MissingPeerError("it needs locks/bench.txt and npm")
+    listen = ("--listen-mode=tcp", "--bind-ip=127.0.0.1", "--advertised-host=127.0.0.1")
+    await _spawn(testbed, server, *listen, "--no-logo", "--log-filter=error", "--default-num-partitions=1")
+    port = free_port()
+    granian = ("--interface=asginl", "--http=2", f"--port={port}", "--log-level=error", "--workers-kill-timeout=1")
+    await _spawn(testbed, PYTHON, "-m", "granian", *granian, "benchmarks.peers.restate_order:app", stop=signal.SIGTERM)
+    return await _generator(testbed, "restate_order", f"http://127.0.0.1:{port}")
+
+
+async def measure(*, in_flight: int, seconds: float, rounds: int) -> Figures:
+    figures: Figures = {"method": f"{rounds} rounds of {seconds:g} s"}
+    async with running() as testbed:
+        loads = {"bare": testbed.bare()}
+        for database in ("sqlite", "postgres") if has_postgres() else ("sqlite",):
+            for transport in ("unary", "stream"):
+                ledger = {"LEDGER_URL": testbed.database()} if database == "postgres" else {}
+                node = await testbed.node(CALL_STREAMS=str(transport == "stream"), **ledger)
+                loads[f"{database}_{transport}"] = node.load()
+        for name, start in (("restate", restate), ("dbos", dbos)):
+            try:
+                loads[name], figures[f"{name}_version"] = await start(testbed)
+            except MissingPeerError as error:
+                progress(f"{name} is missing: {error}")
+        busy = await Rounds().run(loads, in_flight, seconds, rounds)
+        alone = await Rounds().run(loads, 1, seconds / 3, rounds)
+    return figures | report(busy, alone, in_flight)
+
+
+def report(busy: Rounds, alone: Rounds, in_flight: int) -> Figures:
+    """`ratio_vs_PEER` compares amends on PostgreSQL with streams, and `ratio_unary_vs_PEER` without."""
+    figures: Figures = {}
+    for name in busy:
+        figures |= {f"{name}_per_s_{in_flight}": busy.median(name), f"{name}_p50_ms_1": alone.median(name, "p50_ms")}
+    for peer in ("dbos", "restate"):
+        for key, ours in ((f"ratio_unary_vs_{peer}", "postgres_unary"), (f"ratio_vs_{peer}", "postgres_stream")):
+            figures[key] = busy.ratio(ours, peer) if peer in busy and ours in busy else "missing"
+    return figures
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--in-flight", type=int, default=64)
+    parser.add_argument("--seconds", type=float, default=2.0, help="length of each turn")
+    parser.add_argument("--rounds", type=int, default=5)
+    options = parser.parse_args()
+    may_isolate = "BENCH_ISOLATED" not in os.environ and shutil.which("unshare")
+    if may_isolate and subprocess.run([*ISOLATE, "true"], check=False).returncode == 0:
+        sys.exit(subprocess.call([*ISOLATE, *sys.orig_argv], env=os.environ | {"BENCH_ISOLATED": "1"}))
+    publish("bench-peers", asyncio.run(measure(**vars(options))))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,116 @@
+"""Closed-loop load, paired rounds and the `key=value` output that all benchmarks share."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import platform
+import statistics
+import sys
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeAlias
+
+from benchmarks.scratch import scratch
+
+TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+
+
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """One turn of load. `cpu_us` is the CPU time per order by group of processes."""
+
+    count: int
+    per_s: float
+    p50_ms: float
+    cpu_us: dict[str, float] = field(default_factory=dict)
+
+
+OneOrder: TypeAlias = Callable[[], Awaitable[None]]
+Load: TypeAlias = Callable[[int, float], Awaitable[Measured]]
+"""Runs a turn, given the number of orders in flight and the seconds."""
+Figures: TypeAlias = dict[str, float | str]
+
+
+def closed_loop(*orders: OneOrder, **pids: Sequence[int]) -> Load:
+    """Return a load that starts an order whenever one ends. Workers are spread over `orders`."""
+
+    def used_s() -> dict[str, float]:
+        return {"client": time.process_time()} | {name: sum(map(cpu_s, group)) for name, group in pids.items()}
+
+    async def turn(in_flight: int, seconds: float) -> Measured:
+        latencies_s: list[float] = []
+        before_s, begin_s = used_s(), time.perf_counter()
+
+        async def worker(order: OneOrder) -> None:
+            while (started_s := time.perf_counter()) < begin_s + seconds or not latencies_s:
+                await order()
+                latencies_s.append(time.perf_counter() - started_s)
+
+        await asyncio.gather(*(worker(orders[number % len(orders)]) for number in range(in_flight)))
+        count, took_s = len(latencies_s), time.perf_counter() - begin_s
+        cpu_us = {name: (after_s - before_s[name]) / count * 1e6 for name, after_s in used_s().items()}
+        return Measured(count, count / took_s, statistics.median(latencies_s) * 1e3, cpu_us)
+
+    return turn
+
+
+class Rounds(dict[str, list[Measured]]):
+    """Turns by the name of their load. Turns at the same index belong to one round."""
+
+    def median(self, name: str, figure: str = "per_s") -> float:
+        return statistics.median(getattr(turn, figure) for turn in self[name])
+
+    def ratio(self, name: str, base: str, figure: str = "per_s") -> float:
+        """Return the median of the rounds' own ratios, which cancels slow changes in the machine's speed."""
+        pairs = zip(self[name], self[base], strict=True)
+        return statistics.median(getattr(turn, figure) / getattr(other, figure) for turn, other in pairs)
+
+    def cpu_us(self, name: str, *groups: str) -> float:
+        """Return the median CPU time per order of some groups of processes, or of all."""
+        return statistics.median(sum(turn.cpu_us[group] for group in groups or turn.cpu_us) for turn in self[name])
+
+    async def run(self, loads: Mapping[str, Load], in_flight: int, seconds: float, rounds: int) -> Rounds:
+        """Warm the loads up, then add rounds in which each takes a turn. The order reverses after each round."""
+        for load in loads.values():
+            await load(in_flight, min(0.5, seconds))
+        for number in range(rounds):
+            for name in list(loads)[:: -1 if number % 2 else 1]:
+                self.setdefault(name, []).append(await loads[name](in_flight, seconds))
+            progress(f"{in_flight} in flight: " + ", ".join(f"{name} {self[name][-1].per_s:.0f}/s" for name in loads))
+        return self
+
+
+def cpu_s(pid: int) -> float:
+    """Return the user and system time of a process and its descendants (Linux)."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except (FileNotFoundError, ProcessLookupError):
+        return 0.0  # it has just exited, so its parent's total includes it
+    return sum(map(int, fields[11:15])) / TICKS_PER_S + sum(cpu_s(int(child)) for child in children)
+
+
+def rss_mib(pid: int) -> float:
+    """Return the resident memory of a process (Linux)."""
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+
+def progress(message: str) -> None:
+    print(message, file=sys.stderr, flush=True)
+
+
+def publish(benchmark: str, figures: Figures) -> None:
+    """Print the figures, and save them for `make bench-report`."""
+    machine = f"{len(os.sched_getaffinity(0))} {platform.machine()} cores, Python {platform.python_version()}"
+    text = "".join(f"{key}={_format(value)}\n" for key, value in {"machine": machine, **figures}.items())
+    print(text, end="")
+    (scratch() / f"{benchmark}.txt").write_text(text)
+
+
+def _format(value: float | str) -> str:
+    if isinstance(value, str | int):
+        return str(value)
+    return f"{value:.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"

@@ -1,0 +1,113 @@
+"""Runs three participants, and any number of coordinators that share them, as processes. This process is the client."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import tempfile
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import grpc
+
+from amends import SagaClient
+from amends._channel import open_channel
+from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from amends_coordinator.ledger.factory import upgrade
+from benchmarks.load import declared, direct
+from benchmarks.measuring import Load, OneOrder, closed_loop
+from benchmarks.participant import NAMES
+from benchmarks.scratch import scratch
+from tests.support.postgres import PostgresServer, find_package
+from tests.support.scenarios.coordinator import announcement
+from tests.support.scenarios.processes import Process, coordinator
+
+SETTINGS = {"LOG_LEVEL": "warning", "SWEEP_INTERVAL_S": "1", "PARTICIPANT_LEASE_S": "86400", "RETENTION_S": "0"}
+DURABLE_POSTGRES = "listen_addresses = '127.0.0.1'\nunix_socket_directories = ''\n"
+"""Replaces the tests' configuration, so that fsync, full page writes and autovacuum are on, as by default."""
+
+
+@dataclass(slots=True)
+class Node:
+    """A coordinator, with one client per worker."""
+
+    process: Process
+    clients: list[SagaClient]
+    other_pids: dict[str, list[int]]
+
+    def load(self, order: Callable[..., OneOrder] = declared, **options: object) -> Load:
+        orders = (order(client, **options) for client in self.clients)
+        return closed_loop(*orders, coordinator=[self.process.pid], **self.other_pids)
+
+
+class Testbed:
+    """The processes of one measurement. `stack` stops them."""
+
+    def __init__(self, stack: AsyncExitStack, folder: Path) -> None:
+        self.stack, self.folder = stack, folder
+        self.participants: dict[str, Process] = {}
+        self.channels: dict[str, grpc.aio.Channel] = {}
+        self._postgres: PostgresServer | None = None
+
+    def bare(self) -> Load:
+        return closed_loop(direct(self.channels), participants=[each.pid for each in self.participants.values()])
+
+    def database(self, *, migrated: bool = True) -> str:
+        """Return the URL of a new PostgreSQL database. Check `has_postgres` first."""
+        if self._postgres is None:
+            server = self._postgres = PostgresServer(find_package())
+            self.stack.callback(server.stop)
+            server.kill()
+            (server.folder / "data" / "postgresql.auto.conf").write_text(DURABLE_POSTGRES)
+            server.start()
+            with closing(server.connect("postgres")) as connection:
+                assert connection.execute("SHOW fsync").fetchone() == ("on",)
+        url = self._postgres.url(self._postgres.create_database())
+        if migrated:
+            upgrade(url)
+        return url
+
+    async def node(self, **settings: str) -> Node:
+        """Start a coordinator, by default on a new SQLite ledger. Settings are named without `AMENDS_`."""
+        environment = {f"AMENDS_{name}": value for name, value in (SETTINGS | settings).items()}
+        process = coordinator(Path(tempfile.mkdtemp(dir=self.folder)), **environment)
+        await self._start(process)
+        async with open_channel(process.address) as channel:
+            for name, participant in self.participants.items():
+                request = announcement(name, participant.address, instance_id=(self.folder / name).read_text())
+                await RegistryServiceStub(channel).RegisterParticipant(request)
+        pids = {"participants": [each.pid for each in self.participants.values()]}
+        if settings.get("LEDGER_URL", "").startswith("postgresql"):
+            pids["database"] = [int((self._postgres.folder / "data" / "postmaster.pid").read_text().split()[0])]
+        return Node(process, [await self.stack.enter_async_context(SagaClient(process.address))], pids)
+
+    async def start_participants(self) -> None:
+        # `node` registers the participants. Their own registration goes to a reserved port that never listens.
+        reserved = self.stack.enter_context(socket.socket())
+        reserved.bind(("127.0.0.1", 0))
+        for name in NAMES:
+            arguments = [name, f"127.0.0.1:{reserved.getsockname()[1]}", str(self.folder / name)]
+            self.participants[name] = Process(["benchmarks.participant", *arguments], {}, self.folder / f"{name}.log")
+        await asyncio.gather(*map(self._start, self.participants.values()))
+        for name, process in self.participants.items():
+            self.channels[name] = await self.stack.enter_async_context(open_channel(process.address))
+
+    async def _start(self, process: Process) -> None:
+        self.stack.push_async_callback(process.stop)
+        await process.start()
+
+
+def has_postgres() -> bool:
+    return find_package() is not None
+
+
+@asynccontextmanager
+async def running() -> AsyncGenerator[Testbed]:
+    """Yield a testbed with its participants."""
+    with tempfile.TemporaryDirectory(prefix="bench-", dir=scratch()) as folder:
+        async with AsyncExitStack() as stack:
+            testbed = Testbed(stack, Path(folder))
+            await testbed.start_participants()
+            yield testbed
