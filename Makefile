@@ -13,6 +13,7 @@ VENV := .venv
 PROTO_VENV := .venv-proto
 LOCK_VENV := .venv-lock
 DOCS_VENV := .venv-docs
+BENCH_VENV := .venv-bench
 RUN := $(VENV)/bin
 # The number of parallel test processes. ARGS is passed to the target's command.
 WORKERS ?= 3
@@ -124,11 +125,24 @@ fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the shop and
 		--workers $(WORKERS) $(ARGS)
 
 .PHONY: bench
-bench: $(VENV)/.ready ## Measure throughput and latency
-	@$(RUN)/python -m benchmarks.bench $(ARGS)
+bench: $(VENV)/.ready ## Measure throughput and latency; QUICK=1 takes about three minutes instead of nine
+	@$(RUN)/python -m benchmarks.bench $(if $(filter 1,$(QUICK)),--starts 1) $(ARGS)
+
+.PHONY: bench-peers
+bench-peers: $(VENV)/.ready ## Compare with DBOS and Restate (Restate needs npm, unshare and ip)
+	-@$(MAKE) -sk $(BENCH_VENV)/.ready .tools/restate/package-lock.json
+	@$(RUN)/python -m benchmarks.bench_peers $(ARGS)
+
+.PHONY: bench-growth
+bench-growth: $(VENV)/.ready ## Measure growth with concurrency, steps, payloads, history and backlog (6 GB of disk)
+	@$(RUN)/python -m benchmarks.bench_growth $(ARGS)
+
+.PHONY: bench-report
+bench-report: $(BENCH_VENV)/.ready ## Redraw the performance page from the last bench, bench-peers and bench-growth
+	@$(BENCH_VENV)/bin/python -m benchmarks.report
 
 .PHONY: bench-list
-bench-list: $(VENV)/.ready ## Measure lists of a million sagas on both databases (many minutes the first time, 4 GB of disk)
+bench-list: $(VENV)/.ready ## Measure lists of a million sagas on both databases (several minutes, 6 GB of disk)
 	@$(RUN)/python -m benchmarks.bench_list $(ARGS)
 
 .PHONY: bench-barrier
@@ -150,16 +164,20 @@ lock: $(LOCK_VENV)/.ready ## Update the lock files for all supported Python vers
 
 .PHONY: clean
 clean: ## Remove all build output, caches and virtual environments
-	@rm -rf $(VENV) $(PROTO_VENV) $(LOCK_VENV) $(DOCS_VENV) .pytest_tmp .pytest_cache .mypy_cache .ruff_cache .hypothesis .bench .go .tools build dist var
+	@rm -rf $(VENV) $(PROTO_VENV) $(LOCK_VENV) $(DOCS_VENV) $(BENCH_VENV) .pytest_tmp .pytest_cache .mypy_cache .ruff_cache .hypothesis .bench .go .tools build dist var
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 GRPCURL_VERSION := v1.9.3
+RESTATE_VERSION := 1.8.1
 NATS_VERSION := v2.15.2
 
 # Go's caches stay inside this checkout unless GOCACHE and GOMODCACHE are set.
 GO_INSTALL = @command -v go >/dev/null || { echo "Building $(@F) needs Go. Install Go or $(@F)." >&2; exit 1; }; \
 	GOBIN=$(CURDIR)/.tools/bin CGO_ENABLED=0 GOFLAGS="-modcacherw" GOCACHE=$${GOCACHE:-$(CURDIR)/.go/cache} \
 	GOMODCACHE=$${GOMODCACHE:-$(CURDIR)/.go/modules} go install
+
+.tools/restate/package-lock.json:
+	@npm install --silent --ignore-scripts --no-audit --no-fund --prefix $(@D) @restatedev/restate-server@$(RESTATE_VERSION)
 
 .tools/bin/nats-server:
 	$(GO_INSTALL) -ldflags="-s -w" github.com/nats-io/nats-server/v2@$(NATS_VERSION)
@@ -188,6 +206,10 @@ $(PROTO_VENV)/.ready: locks/proto.txt tools/environment.py
 $(LOCK_VENV)/.ready: locks/lock.txt tools/environment.py
 	$(check-python)
 	@$(PYTHON) tools/environment.py $(LOCK_VENV) --lock locks/lock.txt
+
+$(BENCH_VENV)/.ready: locks/bench.txt tools/environment.py
+	$(check-python)
+	@$(PYTHON) tools/environment.py $(BENCH_VENV) --lock locks/bench.txt
 
 $(DOCS_VENV)/.ready: locks/docs.txt tools/environment.py
 	$(check-python)

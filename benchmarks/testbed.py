@@ -16,10 +16,11 @@ from amends import SagaClient
 from amends._channel import open_channel
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends_coordinator.ledger.factory import upgrade
-from benchmarks.load import declared, direct
+from benchmarks.load import declared, direct, order_saga
 from benchmarks.measuring import Load, OneOrder, closed_loop
-from benchmarks.participant import NAMES
+from benchmarks.participant import NAMES, Behaviour
 from benchmarks.scratch import scratch
+from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.postgres import PostgresServer, find_package
 from tests.support.scenarios.coordinator import announcement
 from tests.support.scenarios.processes import Process, coordinator
@@ -81,7 +82,21 @@ class Testbed:
         pids = {"participants": [each.pid for each in self.participants.values()]}
         if settings.get("LEDGER_URL", "").startswith("postgresql"):
             pids["database"] = [int((self._postgres.folder / "data" / "postmaster.pid").read_text().split()[0])]
-        return Node(process, [await self.stack.enter_async_context(SagaClient(process.address))], pids)
+        return Node(process, await self._clients(process.address, int(settings.get("WORKERS", 1))), pids)
+
+    async def _clients(self, address: str, workers: int) -> list[SagaClient]:
+        """Connect one client to each worker. The kernel assigns connections at random, so this takes several tries."""
+        by_node: dict[str, SagaClient] = {}
+        async with asyncio.timeout(60):
+            while len(by_node) < workers:
+                client = SagaClient(address, options=[("grpc.use_local_subchannel_pool", 1)])
+                await self.stack.enter_async_context(client)
+                node = ""
+                if workers > 1:
+                    handle = await client.start(order_saga(), ScenarioInput(amount=Behaviour.TRY_LATER))
+                    node = (await client.get(handle.saga_id)).node
+                by_node[node] = client
+        return list(by_node.values())
 
     async def start_participants(self) -> None:
         # `node` registers the participants. Their own registration goes to a reserved port that never listens.

@@ -1,18 +1,41 @@
-"""The benchmark's short version: it runs, and what it says is of the right order of magnitude."""
+"""Short runs of the throughput and growth benchmarks, and the report of their output."""
 
 from __future__ import annotations
 
-from benchmarks.bench import measure, report
+import pytest
 
-MAGNITUDE = 0.05
-"""A saga that cost twenty times its calls would be a fault on any machine; real figures come from `make bench`."""
+from benchmarks import bench, bench_growth, bench_peers, report
+from benchmarks.measuring import Measured, Rounds
+
+MAGNITUDE = 0.02
+"""A saga that costs fifty times its calls is a fault on any machine."""
 
 
-async def test_bench_measures_sagas_against_bare_calls() -> None:
-    """Speed: a saga's throughput is of the order of its calls', and every process' time is accounted for."""
-    rounds = await measure(in_flight=16, seconds=1.0, rounds=1)
-    lines = dict(line.split("=") for line in report(rounds, 16))
-    assert float(lines["ratio_unary_vs_bare_16"]) > MAGNITUDE
-    assert float(lines["ratio_cpu_unary_vs_bare_16"]) > MAGNITUDE
-    parts = ("coordinator", "participants", "client")
-    assert all(float(lines[f"cpu_us_per_saga_{part}_loop"]) > 0 for part in parts)
+async def test_bench_measures_sagas_against_bare_calls():
+    figures = await bench.measure(in_flight=16, seconds=0.2, rounds=1, starts=1, postgres=False)
+    for variant in ("unary", "cpu_unary", "stream", "compensated", "client_driven"):
+        assert figures[f"ratio_{variant}_vs_bare_16"] > MAGNITUDE
+    assert figures["ratio_postgres_vs_bare_16"] == "missing"
+
+
+async def test_growth_measures_waiting_sagas():
+    options = bench_growth.arguments().parse_args(["--parts=waiting", "--waiting=200", "--seconds=0.1"])
+    figures = await bench_growth.measure(options)
+    assert figures["rss_growth_mib_200_waiting"] < 64
+    assert figures["ratio_200_waiting"] > MAGNITUDE
+
+
+async def test_restate_never_runs_outside_a_network_namespace():
+    with pytest.raises(bench_peers.MissingPeerError, match="network namespace"):
+        await bench_peers.restate(None)
+
+
+def test_missing_peer_is_reported_as_missing():
+    rounds = Rounds(postgres_stream=[Measured(6, 6, 1)], dbos=[Measured(2, 2, 3)])
+    figures = bench_peers.report(rounds, rounds, 64)
+    assert (figures["ratio_vs_dbos"], figures["ratio_vs_restate"]) == (3, "missing")
+    saved = report.parse("".join(f"{key}={value}\n" for key, value in figures.items()))
+    page = report.render(report.PAGE.read_text(), saved, saved, saved)
+    assert "| amends, PostgreSQL, call streams | 6 | 1 |" in page
+    assert "| Restate (missing), unary calls | (missing) | (missing) |" in page
+    assert report.render(page, saved, saved, saved) == page

@@ -1,0 +1,94 @@
+"""`make bench-report`: redraws the performance page's table and plot from the saved output of the benchmarks."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+from benchmarks.scratch import scratch
+
+PAGE = Path(__file__).resolve().parents[1] / "docs" / "internals" / "performance.md"
+BENCHMARKS = ("bench", "bench-peers", "bench-growth")
+SYSTEMS = {
+    "bare": "Direct unary calls, no durability",
+    "sqlite_stream": "amends, SQLite, call streams",
+    "sqlite_unary": "amends, SQLite, unary calls",
+    "postgres_stream": "amends, PostgreSQL, call streams",
+    "postgres_unary": "amends, PostgreSQL, unary calls",
+    "restate": "Restate {restate_version}, unary calls",
+    "dbos": "DBOS {dbos_version}, PostgreSQL, unary calls",
+}
+PEERS = """`make bench-peers` ({method}; {machine}):
+
+| System | Orders/s, 64 in flight | Median ms, 1 in flight |
+|-|-:|-:|
+"""
+BENCH = """`make bench` ({method}; {machine}) gives throughput as a ratio to direct calls, with 64 in flight:
+
+* SQLite: {ratio_stream_vs_bare_64} with streams and {ratio_unary_vs_bare_64} with unary calls.
+* PostgreSQL: {ratio_postgres_1_worker_vs_bare_64} with one worker and {ratio_postgres_2_workers_vs_bare_64} with two. \
+A lone saga takes {latency_postgres_vs_bare_1} times as long as its direct calls.
+* Sagas that fail at the third step and compensate two: {ratio_compensated_vs_bare_64}. \
+Client-driven sagas: {ratio_client_driven_vs_bare_64}.
+* OTLP metrics with 1% of traces cost {telemetry_cost} of the throughput.
+"""
+GROWTH = """`make bench-growth` ({method}; {machine}):
+
+![Orders per second by orders in flight, for sagas and direct calls](performance.svg)
+
+* Sagas of 30 steps run {ratio_step_rate_30_vs_3} times as many steps per second as sagas of 3.
+* With 1 kB, 10 kB, 100 kB and 1 MB in the input and in every request and response, 16 in flight reach \
+{sagas_per_s_payload_1kb}, {sagas_per_s_payload_10kb}, {sagas_per_s_payload_100kb} and {sagas_per_s_payload_1mb} \
+sagas/s.
+* A ledger of {ended_sagas} sagas has {ratio_full_ledger} of an empty ledger's throughput.
+* 100,000 sagas that wait for a retry add {rss_growth_mib_100k_waiting} MiB of memory, \
+and leave {ratio_100k_waiting} of the throughput.
+* After SIGKILL, a new process starts and finishes 1,000 sagas in {recovery_s_1k} s, or 10,000 in {recovery_s_10k} s.
+"""
+
+
+def parse(output: str) -> dict[str, str]:
+    return defaultdict(lambda: "(missing)", (line.split("=", 1) for line in output.splitlines()))
+
+
+def render(page: str, bench: dict[str, str], peers: dict[str, str], growth: dict[str, str]) -> str:
+    """Replace the page's results."""
+    table = PEERS + "".join(
+        f"| {label} | {{{key}_per_s_64}} | {{{key}_p50_ms_1}} |\n" for key, label in SYSTEMS.items()
+    )
+    results = "\n".join((table.format_map(peers), BENCH.format_map(bench), GROWTH.format_map(growth)))
+    return re.sub(r"(?s)(?<=## Results\n\n).*?(?=\n## )", lambda _: results, page, count=1)
+
+
+def plot(growth: dict[str, str], file: Path) -> None:
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    counts = [int(key.removeprefix("bare_per_s_")) for key in growth if key.startswith("bare_per_s_")]
+    figure = Figure(figsize=(7, 3.5), layout="constrained")
+    axes = figure.add_subplot(xscale="log", xlabel="Orders in flight", ylabel="Orders per second")
+    for name, label, style in (("sagas", "Sagas, call streams", "o-"), ("bare", SYSTEMS["bare"], "s--")):
+        axes.plot(counts, [float(growth[f"{name}_per_s_{count}"]) for count in counts], style, label=label)
+    axes.set_xticks(counts, [f"{count:,}" for count in counts])
+    axes.minorticks_off()
+    axes.set_ylim(bottom=0)
+    axes.grid(alpha=0.3)
+    axes.legend()
+    with rc_context({"svg.fonttype": "none", "svg.hashsalt": "amends"}):
+        figure.savefig(file, metadata={"Date": None})
+
+
+def main() -> None:
+    files = [scratch() / f"{name}.txt" for name in BENCHMARKS]
+    if missing := [file.stem for file in files if not file.exists()]:
+        sys.exit(f"no saved results: run `make {' '.join(missing)}` first")
+    bench, peers, growth = (parse(file.read_text()) for file in files)
+    plot(growth, PAGE.with_suffix(".svg"))
+    PAGE.write_text(render(PAGE.read_text(), bench, peers, growth))
+    print(f"bench-report: wrote {PAGE.name} and its plot")
+
+
+if __name__ == "__main__":
+    main()
