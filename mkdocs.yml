@@ -68,6 +68,7 @@ nav:
       - guides/security.md
       - guides/production.md
       - guides/high-availability.md
+      - guides/encryption.md
       - guides/inspecting.md
       - guides/dead-letters.md
       - guides/alerts.md

@@ -20,7 +20,7 @@ from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.grpc_api.server import ApiServer, CannotListenError, target
-from amends_coordinator.ledger.factory import MEMORY_URL, open_ledger, place_of, sqlite_file, upgrade
+from amends_coordinator.ledger.factory import MEMORY_URL, open_ledger, place_of, reencrypt_ledger, sqlite_file, upgrade
 from amends_coordinator.ledger.memory.ledger import MemoryStore
 from amends_coordinator.ledger.memory.watched import LedgerWrite
 from amends_coordinator.node import Coordinator, api_settings
@@ -125,6 +125,7 @@ async def _serve_incarnations(
         ledger = open_ledger(
             settings.ledger_url,
             schema=settings.ledger_schema,
+            key_file=settings.encryption_key_file,
             lease_s=settings.lease_ttl_s,
             batch_written=None if metrics is None else metrics.batch_written,
             letters_opened=None if metrics is None else metrics.letters_opened,
@@ -206,6 +207,12 @@ def main(
         _print_error(error)
         return 1
     return run(settings, ready=ready, on_event=on_event)
+
+
+def reencrypt(url: str | None = None) -> int:
+    """Rewrite a ledger's payloads with the active key and return the number of changed rows."""
+    settings = Settings.load(ledger_url=url)
+    return reencrypt_ledger(settings.ledger_url, schema=settings.ledger_schema, key_file=settings.encryption_key_file)
 
 
 def migrate(url: str | None = None) -> str:

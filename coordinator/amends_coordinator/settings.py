@@ -57,6 +57,9 @@ class Settings(BaseSettings):
     ledger_schema: str = ""
     """The PostgreSQL schema that holds the ledger's tables. Default: follow the connection's `search_path`."""
 
+    encryption_key_file: str = ""
+    """A file of keys from `amends key create`. The first one encrypts payloads in the ledger. Unset: no encryption."""
+
     host: str = Field(default="127.0.0.1", min_length=1, max_length=253, pattern=r"^[^\s/]+$")
     """The address to listen on. A non-loopback address requires `tls_cert_file` and `auth_file`, or `insecure`."""
 

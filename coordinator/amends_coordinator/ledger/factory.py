@@ -25,6 +25,7 @@ def open_ledger(
     url: str,
     *,
     schema: str = "",
+    key_file: str = "",
     lease_s: float = DEFAULT_LEASE_S,
     batch_written: Callable[[int, float], None] | None = None,
     letters_opened: LettersOpened | None = None,
@@ -34,15 +35,18 @@ def open_ledger(
     Args:
         url: `memory:`, `sqlite:///relative/path`, `sqlite:////absolute/path`, or `postgresql://…` with libpq options.
         schema: The PostgreSQL schema of the ledger. Empty follows the role's `search_path`.
+        key_file: The file of encryption keys. Empty stores payloads in plaintext.
         lease_s: How long a node keeps its sagas after its last heartbeat.
         batch_written: Called in the writer thread with the size and duration (seconds) of each committed batch.
         letters_opened: Called with the reason and count of dead letters opened outside a decision.
     """
     if url == MEMORY_URL:
         return MemoryLedger(letters_opened=letters_opened)
+    from amends_coordinator.ledger.sql.encryption import load_keyring
     from amends_coordinator.ledger.sql.ledger import SqlLedger
 
     dialect = dialect_of(url, schema=schema, lease_s=lease_s)
+    dialect.keyring = load_keyring(key_file)
     return SqlLedger(dialect, batch_written=batch_written, letters_opened=letters_opened)
 
 
@@ -58,6 +62,17 @@ def upgrade(url: str, *, schema: str = "") -> None:
         from amends_coordinator.ledger.sql.migrate import upgrade_database
 
         upgrade_database(dialect_of(url, schema=schema))
+
+
+def reencrypt_ledger(url: str, *, schema: str, key_file: str) -> int:
+    """Rewrite all payloads with the active key and return the number of changed rows."""
+    from amends_coordinator.ledger.sql import encryption, key_rotation
+
+    if not key_file:
+        raise LedgerError("AMENDS_ENCRYPTION_KEY_FILE is not set")
+    dialect = dialect_of(url, schema=schema)
+    dialect.keyring = encryption.load_keyring(key_file)
+    return key_rotation.reencrypt(dialect)
 
 
 def dialect_of(url: str, *, schema: str = "", lease_s: float = DEFAULT_LEASE_S) -> SqlDialect:

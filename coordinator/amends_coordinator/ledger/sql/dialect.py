@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.ledger.sql.encode import ActualVersion, ExpectedVersion, Row
+    from amends_coordinator.ledger.sql.encryption import Keyring
 
 
 NONE: Mapping[str, str] = MappingProxyType({})
@@ -119,6 +120,8 @@ class SqlDialect(Protocol):
 
     place: str
     """The database's location without credentials, for messages."""
+    keyring: Keyring
+    """The keys of its encrypted columns."""
     noun: str
     """What messages call the location: "file" or "database"."""
     shared: bool

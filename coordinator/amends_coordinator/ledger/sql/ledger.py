@@ -14,6 +14,7 @@ from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.ledger.sql import membership, migrate
+from amends_coordinator.ledger.sql.key_rotation import register_key
 from amends_coordinator.ledger.sql.read import dead_letters, reads
 from amends_coordinator.ledger.sql.read.pool import ReadPool
 from amends_coordinator.ledger.sql.read.reads import PlanCache
@@ -159,10 +160,13 @@ class SqlLedger:
             pool=ReadPool(self._dialect, connections=self._read_connections),
             plans=PlanCache(plans),
         )
+
+        def register(connection: Connection) -> None:
+            register_key(connection, self._dialect, node)
+            membership.register(connection, self._dialect, node, lease_s)
+
         try:
-            await access.writer.run_unfenced(
-                lambda connection: membership.register(connection, self._dialect, node, lease_s), wait_briefly=False
-            )
+            await access.writer.run_unfenced(register, wait_briefly=False)
             # Heartbeats have not begun, so a node with peers leaves further slices to the sweepers.
             await (access.writer.run if self.shared else access.run_in_slices)(membership.release_orphans)
         except BaseException:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0007"
+REVISION = "0008"
 """The newest revision in `migrations`."""
 
 FORMAT = 1
@@ -386,4 +386,13 @@ participant_instance = Table(
     _instant("lease_end_time", "Until when it counts as there, unless it renews (UTC)."),
     _added("services", Text(), "[]", "Its gRPC services as JSON; empty: the participant's."),
     comment="The processes of participants.",
+)
+
+encryption_key = Table(
+    "amends_encryption_key",
+    metadata,
+    Column("writer", String(64), primary_key=True, comment="A node id, or a run of amends key reencrypt."),
+    Column("key_id", String(32), nullable=False, comment="The key that it encrypts with; none: plaintext."),
+    Column("fingerprint", String(64), nullable=False, comment="An HMAC that identifies the key."),
+    comment="The encryption keys that stored payloads may need.",
 )

@@ -29,6 +29,7 @@ from sqlalchemy.pool import NullPool, QueuePool
 from sqlalchemy.schema import CreateSchema
 
 from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
+from amends_coordinator.ledger.sql.encryption import PLAINTEXT
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.postgresql import pipeline
 from amends_coordinator.ledger.sql.postgresql.advisory_lock import lock_for_migration
@@ -96,6 +97,7 @@ SELECT coalesce((
 class PostgresqlDialect:
     """PostgreSQL through psycopg. See `open_ledger` for the arguments."""
 
+    keyring = PLAINTEXT
     noun = "database"
     shared = True
     prefers_partial_updates = (

@@ -12,6 +12,7 @@ from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.ledger.sql import decode, schema
 from amends_coordinator.ledger.sql.decode import check_types, describe_corruption, is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encode import clean
+from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ports.ledger import (
     AuditEntry,
@@ -52,7 +53,7 @@ def find(connection: Connection, letter_id: DeadLetterId) -> FoundLetter | None:
     """Return a dead letter. Raises `UnreadableSagaError` if its row is corrupt."""
     try:
         row = connection.execute(_FOUND.where(_LETTER.c.id == letter_id)).mappings().first()
-        return None if row is None else _found(row)
+        return None if row is None else _found(connection, row)
     except Exception as error:
         problem = describe_corruption(error)
         if problem is None:
@@ -85,7 +86,7 @@ def _page(
     rows = connection.execute(statement).mappings().all()
     shown = rows[:limit]
     further = (shown[-1]["opened_time"], DeadLetterId(shown[-1]["id"])) if len(rows) > limit else None
-    readable = (letter for letter in map(_found_or_logged, shown) if letter is not None)
+    readable = (letter for row in shown if (letter := _found_or_logged(connection, row)) is not None)
     return LetterPage(letters=tuple(readable), next=further)
 
 
@@ -183,20 +184,20 @@ def _wanted(statement: Select[Any], wanted: LetterFilter, time_check: str) -> Se
     return statement
 
 
-def _found(row: RowMapping) -> FoundLetter:
+def _found(connection: Connection, row: RowMapping) -> FoundLetter:
     check_types(_LETTER, (row,))
     return FoundLetter(
         saga_id=SagaId(row["saga_id"]),
         definition_name=clean(row["definition_name"]),
-        letter=decode.dead_letter(row),
+        letter=decode.dead_letter(keyring_of(connection).decrypt_row(_LETTER, row)),
         method=clean(row["method"]),
         last_code=clean(row["last_code"]),
     )
 
 
-def _found_or_logged(row: RowMapping) -> FoundLetter | None:
+def _found_or_logged(connection: Connection, row: RowMapping) -> FoundLetter | None:
     try:
-        return _found(row)
+        return _found(connection, row)
     except (TypeError, ValueError) as error:
         _log.exception("dead letter unreadable", dead_letter_id=row["id"], error=str(error))
         return None

@@ -28,6 +28,7 @@ class ReadPool:
     def __init__(self, dialect: SqlDialect, *, connections: int) -> None:
         self._dialect = dialect
         self._engine = dialect.reader_engine(connections)
+        self._engine.update_execution_options(keyring=dialect.keyring)
         self._bound_s = min(dialect.response_timeout_s, FOREVER_S)
         self._threads = ThreadPoolExecutor(max_workers=connections, thread_name_prefix="ledger-read")
 

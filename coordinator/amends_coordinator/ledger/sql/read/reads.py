@@ -16,6 +16,7 @@ from amends_coordinator.core.model.saga import STEP_DONE
 from amends_coordinator.core.model.states import Direction, SagaState
 from amends_coordinator.ledger.sql import decode, schema
 from amends_coordinator.ledger.sql.decode import check_types, describe_corruption, is_valid_time, skipping_corrupt_times
+from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.read import listing
 from amends_coordinator.ports.ledger import (
@@ -134,15 +135,16 @@ def _saga(
         check_types(schema.saga, (row,))
         for table, rows in zip((schema.saga_label, schema.intent, schema.dead_letter), mine, strict=True):
             check_types(table, rows)
+        decrypt = keyring_of(connection).decrypt_row
         if isinstance(plan, ClientPlan):
             check_types(schema.saga_step, steps)
-            plan = plan.extended(map(decode.added_step, steps, templates))
+            plan = plan.extended(map(decode.added_step, (decrypt(schema.saga_step, step) for step in steps), templates))
         return decode.stored_saga(
-            row,
+            decrypt(schema.saga, row),
             plan=plan,
             labels={label["key"]: label["value"] for label in mine[0]},
-            intents=mine[1],
-            dead_letters=mine[2],
+            intents=[decrypt(schema.intent, each) for each in mine[1]],
+            dead_letters=[decrypt(schema.dead_letter, each) for each in mine[2]],
         )
     except Exception as error:  # noqa: BLE001 - a manual edit can store anything
         return _damaged(saga_id, repr(error))

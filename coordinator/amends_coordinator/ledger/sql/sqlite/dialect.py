@@ -18,6 +18,7 @@ from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, InterfaceError
 from sqlalchemy.pool import NullPool, QueuePool
 
 from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
+from amends_coordinator.ledger.sql.encryption import PLAINTEXT
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.sqlite import direct
 from amends_coordinator.ledger.sql.sqlite.direct import RowByRow
@@ -64,6 +65,7 @@ class SqliteDialect:
         connect_arguments: Passed to `sqlite3.connect`.
     """
 
+    keyring = PLAINTEXT
     noun = "file"
     shared = False
     response_timeout_s = float("inf")  # There is no network, and lock waits time out.
@@ -89,6 +91,8 @@ class SqliteDialect:
         except FileNotFoundError:
             if must_exist:  # Connecting would create an empty file.
                 raise LedgerSchemaError(f"there is no ledger at {self.place}: run `amends migrate`") from None
+            with contextlib.suppress(OSError):  # Taking the lock reports an unusable directory.
+                self.path.touch(mode=0o600)  # SQLite gives its WAL files the same mode.
             return
         except OSError as error:
             problem = error.strerror

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ledger.sql.encode import EncodeInstant, IntentRows, Row
+    from amends_coordinator.ledger.sql.encryption import Keyring
     from amends_coordinator.ledger.sql.write.last_writes import LastWrites
 
 
@@ -120,6 +121,22 @@ class Batch:
 
     def _first_decisions(self) -> dict[str, Decision]:
         return {decision.saga_id: decision for decision in reversed(self.decisions)}
+
+
+def encrypt_decision(rows: DecisionRows, keyring: Keyring, *, new: bool) -> DecisionRows:
+    if not keyring.encrypts:
+        return rows
+    changes = encode.SAGA_PROGRESS if rows.progress_only else encode.SAGA_CHANGES
+    return rows._replace(
+        saga=keyring.encrypt(schema.saga, encode.SAGA_COLUMNS if new else (*changes, "id"), [rows.saga])[0],
+        intents=encode.IntentRows(
+            keyring.encrypt(schema.intent, encode.INTENT_COLUMNS, rows.intents.whole),
+            keyring.encrypt(schema.intent, encode.ANNOUNCED_COLUMNS, rows.intents.announced),
+            keyring.encrypt(schema.intent, (*encode.SETTLED_CHANGES, *encode.INTENT_KEY), rows.intents.settled),
+        ),
+        dead_letters=keyring.encrypt(schema.dead_letter, encode.DEAD_LETTER_COLUMNS, rows.dead_letters),
+        steps=keyring.encrypt(schema.saga_step, encode.STEP_COLUMNS, rows.steps),
+    )
 
 
 def encode_decision(

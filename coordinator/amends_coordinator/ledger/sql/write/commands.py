@@ -45,14 +45,17 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
         return version
     if version != write.seen_version:
         return None
-    *changes, _ = encode.saga_update(write, "", _identity)
+    encrypt = dialect.keyring.encrypt
+    *changes, _ = encrypt(schema.saga, (*encode.SAGA_CHANGES, "id"), [encode.saga_update(write, "", _identity)])[0]
     columns = zip(encode.SAGA_CHANGES, changes, strict=True)
     _change_saga(connection, write.saga.id, {name: value for name, value in columns if name not in _OWNER_COLUMNS})
-    intents = encode.intents(write.saga, write.intents, _identity).whole
+    intents = encrypt(schema.intent, encode.INTENT_COLUMNS, encode.intents(write.saga, write.intents, _identity).whole)
     if intents:
         put = dialect.insert_or_update(schema.intent, key=encode.INTENT_KEY, changed=encode.INTENT_CHANGES)
         connection.execute(put, _named(encode.INTENT_COLUMNS, intents))
-    letters = encode.dead_letters(write.saga, write.dead_letters, _identity)
+    letters = encrypt(
+        schema.dead_letter, encode.DEAD_LETTER_COLUMNS, encode.dead_letters(write.saga, write.dead_letters, _identity)
+    )
     if letters:
         put = dialect.insert_or_update(schema.dead_letter, key=("id",), changed=encode.DEAD_LETTER_CHANGES)
         connection.execute(put, _named(encode.DEAD_LETTER_COLUMNS, letters))

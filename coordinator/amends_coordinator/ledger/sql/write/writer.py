@@ -39,6 +39,7 @@ from amends_coordinator.ledger.sql.write.batch import (
     Transaction,
     Verdict,
     encode_decision,
+    encrypt_decision,
 )
 from amends_coordinator.ledger.sql.write.decision_queue import DecisionQueue
 from amends_coordinator.ledger.sql.write.last_writes import LastWrites
@@ -259,7 +260,8 @@ class Writer:
         before = None
         if isinstance(content, Write) and self._dialect.prefers_partial_updates:
             before = self._last.before(content)
-        return encode_decision(content, batch_name, self._dialect.instant, before=before)
+        rows = encode_decision(content, batch_name, self._dialect.instant, before=before)
+        return encrypt_decision(rows, self._dialect.keyring, new=not isinstance(content, Write))
 
     def _send(self, batch: Batch, *, wait_briefly: bool = False) -> None:
         """Send a batch until it commits, is split, is deferred or times out."""

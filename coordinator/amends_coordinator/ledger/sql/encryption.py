@@ -1,0 +1,147 @@
+"""Encrypts and decrypts the sensitive columns of ledger rows with AES-256-GCM.
+
+An encrypted value is `MAGIC`, the key id, a colon, a 12-byte nonce and the ciphertext. No protobuf message starts with
+a zero byte, so plaintext rows stay readable beside encrypted ones. A text column holds `TEXT_MAGIC` and the same bytes
+in base64; stored error text has its control characters escaped, so it cannot start that way. The associated data names
+the table, column and primary key, so a value that was copied to another row does not decrypt.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import os
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from amends_coordinator.ports.ledger import LedgerError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from sqlalchemy import Connection, RowMapping, Table
+
+    from amends_coordinator.ledger.sql.encode import Row
+
+ENCRYPTED_COLUMNS = {
+    "saga": ("input", "output", "input_hash", "failure_message"),  # a plain hash would reveal a guessable input
+    "saga_step": ("request", "compensation_request", "lookup_request"),
+    "intent": ("request", "response", "last_error"),
+    "dead_letter": ("report", "last_error"),
+}
+
+MAGIC = b"\0amends1"
+TEXT_MAGIC = "\x01amends1"
+NONCE_BYTES = 12
+NO_KEY = "none"
+"""The key id that stands for plaintext."""
+
+_KEY_LINE = re.compile(r"([A-Za-z0-9._-]{1,32})\s+([A-Za-z0-9+/]{43}=)")
+
+
+class DecryptionError(ValueError):
+    """A value's key is missing, or the value was modified. The row is left as it is."""
+
+
+class Keyring:
+    """The keys that can decrypt, and the `active` one that encrypts."""
+
+    def __init__(self, keys: Mapping[str, bytes], active: str) -> None:
+        self.active = active
+        self.encrypts = active != NO_KEY
+        self.fingerprints = {NO_KEY: ""} | {name: hmac.digest(key, MAGIC, "sha256").hex() for name, key in keys.items()}
+        self._ciphers = {name: AESGCM(key) for name, key in keys.items()}
+
+    def encrypt(self, table: Table, columns: Sequence[str], rows: Sequence[Row]) -> Sequence[Row]:
+        """Encrypt rows that hold the values of `columns`, which include the primary key."""
+        if not self.encrypts:
+            return rows
+        return [tuple(self.encrypt_row(table, dict(zip(columns, row, strict=True))).values()) for row in rows]
+
+    def encrypt_row(self, table: Table, row: Mapping[Any, Any]) -> dict[str, Any]:
+        encrypted = dict(row)
+        for column in ENCRYPTED_COLUMNS[table.name] if self.encrypts else ():
+            if value := row.get(column):
+                nonce, data = os.urandom(NONCE_BYTES), value.encode() if isinstance(value, str) else value
+                ciphertext = self._ciphers[self.active].encrypt(nonce, data, _location(table, column, row).encode())
+                body = b"%s:%s%s" % (self.active.encode(), nonce, ciphertext)
+                encrypted[column] = (
+                    TEXT_MAGIC + base64.b64encode(body).decode() if isinstance(value, str) else MAGIC + body
+                )
+        return encrypted
+
+    def decrypt_row(self, table: Table, row: RowMapping) -> RowMapping:
+        """Return the row in plaintext, or raise `DecryptionError`."""
+        changes: dict[str, object] = {}
+        for column in ENCRYPTED_COLUMNS[table.name]:
+            value = row.get(column)
+            key_id, data = split_value(value)
+            if key_id == NO_KEY:
+                continue
+            location = _location(table, column, row)
+            if key_id not in self._ciphers:
+                raise DecryptionError(f"{location} needs key {key_id}: add it to AMENDS_ENCRYPTION_KEY_FILE")
+            try:
+                plain = self._ciphers[key_id].decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], location.encode())
+            except InvalidTag:
+                raise DecryptionError(f"{location} does not decrypt with key {key_id}") from None
+            changes[column] = plain.decode() if isinstance(value, str) else plain
+        return cast("RowMapping", {**row, **changes}) if changes else row
+
+
+PLAINTEXT = Keyring({}, NO_KEY)
+
+
+def keyring_of(connection: Connection) -> Keyring:
+    """Return the keyring that the read pool attached to its connection."""
+    keyring: Keyring = connection.get_execution_options().get("keyring", PLAINTEXT)
+    return keyring
+
+
+def split_value(value: object) -> tuple[str, bytes]:
+    """Return a stored value's key id, and its nonce with the ciphertext."""
+    if isinstance(value, bytes) and value.startswith(MAGIC):
+        body = value[len(MAGIC) :]
+    elif isinstance(value, str) and value.startswith(TEXT_MAGIC):
+        body = base64.b64decode(value[len(TEXT_MAGIC) :])
+    else:
+        return NO_KEY, b""
+    key_id, _, data = body.partition(b":")
+    return key_id.decode(), data
+
+
+def _location(table: Table, column: str, row: Mapping[Any, Any]) -> str:
+    return f"{table.name}.{column} of {'/'.join(row[key.name] for key in table.primary_key)}"
+
+
+def load_keyring(path: str) -> Keyring:
+    """Read a file of `ID BASE64` lines, whose first entry is active. Errors never quote the file's content."""
+    if not path:
+        return PLAINTEXT
+    try:
+        data = Path(path).expanduser().read_bytes()
+    except OSError as error:
+        raise LedgerError(f"cannot read AMENDS_ENCRYPTION_KEY_FILE {path}: {error.strerror}") from error
+    encoding = "utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
+    keys: dict[str, bytes] = {}
+    active = ""
+    for number, line in enumerate(data.decode(encoding, "replace").splitlines(), start=1):
+        entry = line.partition("#")[0].strip()
+        if not entry:
+            continue
+        if entry != NO_KEY:
+            match = _KEY_LINE.fullmatch(entry)
+            if match is None or match[1] in {NO_KEY, *keys}:
+                raise LedgerError(
+                    f"{path}, line {number}: expected a unique key id and 32 bytes in base64, "
+                    "as `amends key create` prints them"
+                )
+            keys[match[1]] = base64.b64decode(match[2])
+        active = active or entry.split()[0]
+    if not active:
+        raise LedgerError(f"{path} contains no key: add the output of `amends key create`")
+    return Keyring(keys, active)

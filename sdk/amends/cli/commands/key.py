@@ -1,0 +1,37 @@
+"""`amends key`: manages the keys that encrypt payloads in the ledger."""
+
+from __future__ import annotations
+
+import base64
+import secrets
+from datetime import UTC, datetime
+
+import typer
+
+from amends.cli.commands.node import LedgerUrl, coordinator_extra
+from amends.cli.errors import CommandError
+from amends.cli.options import command_group
+
+key_commands = command_group("Manage the keys that encrypt payloads in the ledger.")
+
+
+@key_commands.command()
+def create() -> None:
+    """Print a new key as one line for AMENDS_ENCRYPTION_KEY_FILE."""
+    key_id = f"{datetime.now(UTC):%Y%m%d}-{secrets.token_hex(3)}"
+    typer.echo(f"{key_id} {base64.b64encode(secrets.token_bytes(32)).decode()}")
+
+
+@key_commands.command()
+def reencrypt(ledger_url: LedgerUrl = None) -> None:
+    """Rewrite all payloads with the first key in AMENDS_ENCRYPTION_KEY_FILE.
+
+    Coordinators may keep running. The command is safe to interrupt and repeat.
+    """
+    with coordinator_extra():
+        from amends_coordinator import bootstrap
+    try:
+        count = bootstrap.reencrypt(ledger_url)
+    except (bootstrap.SettingsError, bootstrap.LedgerError) as error:
+        raise CommandError(f"Cannot re-encrypt the ledger: {error}") from error
+    typer.echo(f"Rewrote {count} rows. The ledger now needs only the first key. Keep older keys for older backups.")
