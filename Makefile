@@ -124,6 +124,10 @@ fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the shop and
 	@$(RUN)/python -m amends.testing tests.support.faults.shop_world:ORDER tests.support.faults.bank_world:TRANSFER \
 		--workers $(WORKERS) $(ARGS)
 
+.PHONY: fuzz
+fuzz: $(VENV)/.ready ## Send 20,000 seeded, mutated requests to a coordinator on both databases
+	@$(RUN)/python -m tests.fuzz $(ARGS)
+
 .PHONY: bench
 bench: $(VENV)/.ready ## Measure throughput and latency; QUICK=1 takes about three minutes instead of nine
 	@$(RUN)/python -m benchmarks.bench $(if $(filter 1,$(QUICK)),--starts 1) $(ARGS)

@@ -1,0 +1,1 @@
+"""Sends seeded, mutated requests to a real coordinator: `make fuzz`."""

@@ -1,0 +1,101 @@
+"""Starts a coordinator on each database and fuzzes it.
+
+An internal error is an INTERNAL, UNKNOWN or DATA_LOSS status, or a traceback in the coordinator's log. A crash is a
+coordinator that exited or no longer answers. Unmutated requests are mixed in to create state, and are not counted.
+"""
+
+# ruff: noqa: T201 - the report goes to standard output
+
+import argparse
+import asyncio
+import random
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+import grpc
+
+from amends import ParticipantServer, SagaClient
+from amends_coordinator.ledger.factory import upgrade
+from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.fuzz.requests import SAGAS, Requests
+from tests.support.api.client_driven import NamedSteps
+from tests.support.postgres import NOT_TESTED, PostgresServer, find_package
+from tests.support.scenarios.processes import coordinator
+
+CONCURRENCY = 16
+TIMEOUT_S = 2  # waits and watches legitimately run into it
+INTERNAL = {"INTERNAL", "UNKNOWN", "DATA_LOSS"}
+
+
+async def send(channel, method, data):
+    """Send one request and return its status name. On the wire, every RPC can be called as a server stream."""
+    call = channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}")(data, timeout=TIMEOUT_S)
+    try:
+        await call.read()
+    except grpc.aio.AioRpcError as error:
+        return error.code().name
+    call.cancel()
+    return "OK"
+
+
+async def fuzz(url, folder, count, seed):
+    """Send `count` mutated requests and return the totals."""
+    totals, statuses = Counter(), Counter()
+    node = coordinator(folder, AMENDS_LEDGER_URL=url, AMENDS_LOG_LEVEL="warning", AMENDS_LOG_FORMAT="json")
+
+    async def worker(channel, requests):
+        while totals["requests"] < count and node.running:
+            method, data, mutated = requests.next()
+            totals["requests"] += mutated
+            statuses[status := await send(channel, method, data)] += 1
+            if status in INTERNAL:
+                totals["internal_errors"] += 1
+                print(f"{method.name}: {status} for {data[:200]!r}")
+
+    await node.start()
+    try:
+        server = ParticipantServer("steps", coordinator=node.address)
+        server.add(NamedSteps())
+        async with server, SagaClient(node.address) as client, grpc.aio.insecure_channel(node.address) as channel:
+            for saga in SAGAS:
+                await client.run(saga, ScenarioInput())
+            requests = Requests(random.Random(seed), f"127.0.0.1:{server.port}")
+            await asyncio.gather(*(worker(channel, requests) for _ in range(CONCURRENCY)))
+            if node.running:
+                await client.start(SAGAS[0], ScenarioInput())
+            totals["crashes"] += not node.running
+    finally:
+        await node.stop()
+    tracebacks = [line for line in node.log_text().splitlines() if "Traceback" in line or '"exception"' in line]
+    totals["internal_errors"] = max(totals["internal_errors"], len(tracebacks))
+    print(*tracebacks[:20], f"{url.partition(':')[0]}: {dict(statuses.most_common())}", sep="\n")
+    return totals
+
+
+async def fuzz_both(postgres, count, seed):
+    totals = Counter()
+    for url in (None, postgres.url(postgres.create_database())):
+        with tempfile.TemporaryDirectory(prefix="amends-fuzz-") as folder:
+            upgrade(ledger := url or f"sqlite:///{folder}/ledger.db")
+            totals += await fuzz(ledger, Path(folder), -(-count // 2), f"{seed}/{url is None}")
+    return totals
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--requests", type=int, default=20_000, help="mutated requests, split between the databases")
+    parser.add_argument("--seed", type=int, default=0)
+    options = parser.parse_args()
+    postgres = PostgresServer(find_package() or sys.exit(NOT_TESTED))
+    try:
+        totals = asyncio.run(fuzz_both(postgres, options.requests, options.seed))
+    finally:
+        postgres.stop()
+    print("fuzz:", *(f"{name}={totals[name]}" for name in ("requests", "internal_errors", "crashes")))
+    return int(bool(totals["internal_errors"] or totals["crashes"]))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
