@@ -42,6 +42,10 @@ demo: $(VENV)/.demo-ready ## Run four orders through the example shop and audit 
 agent-demo: $(VENV)/.ready ## Run four orders through an ADK agent pipeline and audit the results
 	@$(RUN)/python -m storefront.demo
 
+.PHONY: examples
+examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each to success and to failure
+	@$(RUN)/python -m examples
+
 .PHONY: test
 test: $(VENV)/.ready ## Run all but the slow tests; ARGS="-m timeline", "-k name" or a path selects from all tests
 	@$(PYTEST) --skip-slow $(ARGS)
@@ -120,8 +124,9 @@ explore: $(VENV)/.ready ## Model-check the core on every scenario (slow)
 	@$(RUN)/python -m tests.model.explore $(ARGS)
 
 .PHONY: fault-matrix
-fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the shop and bank sagas
+fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example sagas
 	@$(RUN)/python -m amends.testing tests.support.faults.shop_world:ORDER tests.support.faults.bank_world:TRANSFER \
+		examples.audit:CHECKOUT examples.audit:TRIP examples.audit:PROVISION \
 		--workers $(WORKERS) $(ARGS)
 
 .PHONY: fuzz

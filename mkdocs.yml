@@ -55,6 +55,7 @@ nav:
       - guides/defining-sagas.md
       - guides/running-sagas.md
       - guides/function-steps.md
+      - guides/control-flow.md
       - guides/client-driven.md
       - guides/web-frameworks.md
       - guides/agents.md

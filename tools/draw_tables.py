@@ -34,6 +34,7 @@ from amends_coordinator.system import SystemClock
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.metrics import Gauges, Metrics
 from bank.saga import transfer
+from examples.trip import trip
 from shop.saga import order
 
 CHECKOUT = Path(__file__).resolve().parent.parent
@@ -126,6 +127,7 @@ def faults() -> str:
     for case in cases:
         calls.setdefault((f"`{case.fault}`", case.story), set()).add(case.call)
     every_call = max(calls.values(), key=len)
+    calls |= {(f"`{case.fault}`", case.story): {case.call} for case in cases_of(trip) if case.call == "signal"}
     rows = ((*fault, "all" if found == every_call else ", ".join(sorted(found))) for fault, found in calls.items())
     return table(("Fault", "What happens", "Calls"), rows)
 

@@ -371,6 +371,8 @@ class Saga(Generic[In, Out]):
             raise DefinitionError(f"{where}: concurrency must be from 1 to 64, got {concurrency!r}")
         if kind not in ("compensatable", "read_only", "retriable"):
             raise DefinitionError(f'{where}: kind must be "compensatable", "read_only" or "retriable", got {kind!r}')
+        if best_effort and kind == "compensatable":
+            raise DefinitionError(f'{where}: best_effort needs kind="read_only" or kind="retriable"')
         if not callable(call):
             raise DefinitionError(f"{where}: pass a function of the item, such as `lambda line: Reserve(sku=line.sku)`")
         item = Source(self._scope, "item", name, (), source.shape.item, per_item=True)

@@ -442,7 +442,7 @@ Global___Condition: _TypeAlias = Condition  # noqa: Y015
 class ForEach(_message.Message):
     """Fans a step out over a repeated field of at most 1,000 items. Item N, from 0, runs as step "{name}.{N}" with its own
     keys and compensation, so the name has at most 60 characters. The step's own calls read their item's request and
-    response. Other steps and the output read each field as a list with one value per item.
+    response. Other steps and the output read each field as a list with one value per item that has a response.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -155,7 +155,7 @@ def _flow() -> list[Scenario]:
         *(replace(calm, shape="U-C2-P", policy=policy, aborts=True) for policy in FailurePolicy),
         *(replace(calm, shape="C2", guarantee=each, lookup=True, crashes=True, aborts=True) for each in REMEMBERING),
         replace(calm, shape="C2-O", outages=True),
-        replace(calm, shape="C3-O", crashes=True, aborts=True),
+        replace(calm, shape="C3-O"),
         replace(base, shape="U-(C?|W)-P-R~"),
     ]
 

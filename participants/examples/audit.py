@@ -1,0 +1,58 @@
+"""Checks the services' data after a run, and defines the examples' fault matrices."""
+
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from amends import Committed
+from amends.testing import End, FaultMatrix
+from examples.checkout import Cart, checkout, orders
+from examples.provisioning import Machine, cloud, jobs, provision
+from examples.trip import Decision, Trip, agency, trip
+from storefront.database import balances, open_database
+from storefront.services import Item, Money, inventory, payments
+
+
+@dataclass
+class Audit:
+    """The effects that a saga must leave behind if it commits, and if it rolls back."""
+
+    committed: dict[str, int]
+    compensated: dict[str, int] = field(default_factory=dict[str, int])
+
+    @asynccontextmanager
+    async def world(self) -> AsyncGenerator["Audit"]:
+        """Give the services empty storage."""
+        jobs.clear()
+        with TemporaryDirectory() as folder, open_database(Path(folder) / "examples.db"):
+            yield self
+
+    def participants(self) -> Mapping[str, Sequence[object]]:
+        return {"services": [orders, inventory, payments, agency, cloud]}
+
+    async def check(self, end: End) -> None:
+        allowed = [self.committed if isinstance(end, Committed) else self.compensated]
+        if isinstance(end, Committed) and "email" in end.failed_steps:  # It may have been sent if a reply was lost.
+            allowed.append({name: count for name, count in self.committed.items() if name != "emails"})
+        if (found := effects(end.saga_id)) not in allowed:
+            raise AssertionError(f"expected {allowed[0]}, found {found}")
+
+
+def effects(saga_id: str) -> dict[str, int]:
+    """Return what a saga has left in the services."""
+    found = balances(saga_id) | {"machines": sum(not job.deleted for job in jobs.values())}
+    return {name: count for name, count in found.items() if count}
+
+
+CART = Cart([Item("teapot"), Item("cup", 2)], "buyer@example.com")
+ORDER = Audit({"teapot": 1, "cup": 2, "cents": 3_700, "emails": 1}, {"rejected orders": 1})
+WITH_CAR = Trip(Money(40_000), needs_car=True)
+BOOKINGS = Audit({"flights": 1, "cars": 1, "cents": 40_000})
+APPROVED = {"approval": Decision(approved=True)}
+ONE_MACHINE = Audit({"machines": 1})
+
+CHECKOUT = FaultMatrix(checkout, input=CART, world=ORDER.world)
+TRIP = FaultMatrix(trip, input=WITH_CAR, world=BOOKINGS.world, signals=APPROVED)
+PROVISION = FaultMatrix(provision, input=Machine("north"), world=ONE_MACHINE.world)

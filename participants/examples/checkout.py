@@ -1,0 +1,55 @@
+"""A cart checkout: one reservation per item, a computed total, and an email that may fail."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+
+from amends import Guarantee, Rejected, Saga, Service
+from storefront.database import PRICES_CENTS
+from storefront.services import Item, Money, Receipt, charge, record, reserve
+
+
+@dataclass
+class Cart:
+    items: list[Item]
+    email: str
+
+
+@dataclass
+class Summary:
+    cents: int
+    reservations: list[Receipt]
+
+
+@dataclass
+class Email:
+    to: str
+    summary: Summary
+
+
+orders = Service("examples.Orders", guarantee=Guarantee.BARRIER)
+
+
+@orders.step
+def reject_order(cart: Cart) -> None:
+    record("rejected orders", 1)
+
+
+@orders.step
+def add_up(cart: Cart) -> Money:
+    return Money(sum(PRICES_CENTS[item.sku] * item.quantity for item in cart.items))
+
+
+@orders.step
+def send_email(email: Email) -> None:
+    if email.to.endswith(".invalid"):
+        raise Rejected(f"{email.to} does not exist", reason="BOUNCED")
+    record("emails", 1)
+
+
+checkout = Saga("checkout", input=Cart, timeout=timedelta(minutes=2))
+checkout.undo_only("order", reject_order(checkout.input))  # The shop saves the order before it starts the saga.
+reservations = checkout.for_each("reserve", checkout.input.items, reserve, concurrency=4)
+total = checkout.read_only("total", add_up(checkout.input))
+checkout.pivot("charge", charge(total.response))
+summary = Summary(cents=total.response.cents, reservations=reservations.responses)
+checkout.retriable("email", send_email(Email(to=checkout.input.email, summary=summary)), best_effort=True)

@@ -1,0 +1,32 @@
+"""The example sagas and a sample of their fault matrices. `make fault-matrix` runs every case."""
+
+import pytest
+
+from examples import checkout
+from examples.__main__ import main
+from examples.audit import CHECKOUT, PROVISION, TRIP
+
+pytestmark = pytest.mark.slow
+SAMPLE = [
+    *((TRIP, case.name) for case in TRIP.cases() if case.call == "signal"),
+    (CHECKOUT, "checkout/reserve.1/action/late-arrival"),
+    (CHECKOUT, "checkout/order/compensation/reply-lost"),
+    (CHECKOUT, "checkout/email/action/reply-always-lost"),
+    (PROVISION, "provision/ready/action/killed-before-record"),
+]
+
+
+def test_examples_are_consistent(capsys):
+    assert main() == 0
+    assert capsys.readouterr().out.endswith("\nexamples: sagas=3 inconsistent=0\n")
+
+
+def test_audit_finds_a_missing_undo(monkeypatch):
+    monkeypatch.setattr(checkout, "record", lambda *_: None)
+    assert "expected {'rejected orders': 1}" in CHECKOUT.run("checkout/charge/action/rejected").told()
+
+
+@pytest.mark.parametrize(("matrix", "case"), SAMPLE, ids=[name for _, name in SAMPLE])
+def test_example_survives(matrix, case):
+    result = matrix.run(case)
+    assert (result.consistent, result.met) == (True, True), result.told()
