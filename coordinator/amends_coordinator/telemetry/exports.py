@@ -29,14 +29,13 @@ from opentelemetry.sdk.trace import SynchronousMultiSpanProcessor
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
 
 from amends_coordinator.telemetry import names
+from amends_coordinator.telemetry.aggregation import LocalAggregates
 from amends_coordinator.telemetry.config import is_loopback
 from amends_coordinator.telemetry.exporting import ExportingTelemetry
 from amends_coordinator.telemetry.metrics import Gauges, Metrics
 from amends_coordinator.telemetry.tracing import SagaTraces
 
 if TYPE_CHECKING:
-    from opentelemetry.sdk.metrics.export import MetricReader
-
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.telemetry import Telemetry
     from amends_coordinator.telemetry.config import OtlpTarget, TelemetryConfig
@@ -75,7 +74,8 @@ class Exports:
             raise
         except Exception as error:  # the SDK raises many types for its own variables
             raise ExportError(f"invalid OTEL_* variable: {redact_headers(str(error))}") from error
-        self._prometheus = _PrometheusEndpoint(config) if config.prometheus_port else None
+        local = LocalAggregates()
+        self._prometheus = _PrometheusEndpoint(config, local) if config.prometheus_port else None
         readers = [] if self._prometheus is None else [self._prometheus.reader]
         spans += [ConsoleSpanExporter()] if config.console_traces else []
         metrics += [ConsoleMetricExporter()] if config.console_metrics else []
@@ -84,9 +84,11 @@ class Exports:
             self._processor.add_span_processor(
                 BatchSpanProcessor(exporter, config.span_queue, config.span_delay_ms, config.span_batch)
             )
-        readers += [PeriodicExportingMetricReader(exporter, config.interval_s * 1e3) for exporter in metrics]
+        readers += [
+            local.reader(PeriodicExportingMetricReader, exporter, config.interval_s * 1e3) for exporter in metrics
+        ]
         self._meters = MeterProvider(readers, resource=resource, shutdown_on_exit=False)
-        self.metrics = Metrics(self._meters.get_meter("amends_coordinator"), self.gauges)
+        self.metrics = Metrics(self._meters.get_meter("amends_coordinator"), self.gauges, local)
 
     def telemetry(self, inner: Telemetry) -> Telemetry:
         """Wrap a telemetry adapter so that its events are also exported."""
@@ -146,7 +148,7 @@ def _otlp_exporters(target: OtlpTarget | None, grpc_class: Any, http_class: Any)
 class _PrometheusEndpoint:
     """Serves metrics to Prometheus from a separate thread."""
 
-    def __init__(self, config: TelemetryConfig) -> None:
+    def __init__(self, config: TelemetryConfig, local: LocalAggregates) -> None:
         try:
             from opentelemetry.exporter.prometheus import PrometheusMetricReader
             from prometheus_client import start_http_server
@@ -162,7 +164,7 @@ class _PrometheusEndpoint:
                 f"the Prometheus endpoint can't listen on {config.prometheus_host}:{config.prometheus_port} "
                 f"({error.strerror}): choose another AMENDS_PROMETHEUS_PORT"
             ) from error
-        self.reader: MetricReader = PrometheusMetricReader()
+        self.reader = local.reader(PrometheusMetricReader)
 
     def close(self) -> None:
         """Release the port. This takes up to half a second."""

@@ -16,13 +16,14 @@ from amends_coordinator.telemetry import names
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from opentelemetry.metrics import Histogram, Meter
+    from opentelemetry.metrics import Meter
 
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
     from amends_coordinator.core.model.states import DeadLetterReason
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import Measures
+    from amends_coordinator.telemetry.aggregation import LocalAggregates, Record
 
 LABEL_VALUE_LIMIT = 1_000
 
@@ -62,15 +63,20 @@ class Label:
 class Metrics:
     """All instruments of one coordinator process."""
 
-    def __init__(self, meter: Meter, gauges: Gauges) -> None:
+    def __init__(self, meter: Meter, gauges: Gauges, local: LocalAggregates | None = None) -> None:
         self._definitions, self._methods = Label(), Label()
         counter = meter.create_counter
 
-        def histogram(name: str, unit: str, description: str, bounds: tuple[float, ...]) -> Histogram:
-            return meter.create_histogram(name, unit, description, explicit_bucket_boundaries_advisory=bounds)
+        def histogram(name: str, unit: str, description: str, bounds: tuple[float, ...]) -> Record:
+            record = meter.create_histogram(name, unit, description, explicit_bucket_boundaries_advisory=bounds).record
+            return record if local is None else local.wrap(name, record, bounds)
 
-        self._started = counter(names.METRIC_STARTED, "{saga}", "Sagas started.")
-        self._ended = counter(names.METRIC_ENDED, "{saga}", "Sagas that reached an outcome.")
+        def saga_counter(name: str, description: str) -> Record:
+            add = counter(name, "{saga}", description).add
+            return add if local is None else local.wrap(name, add)
+
+        self._started = saga_counter(names.METRIC_STARTED, "Sagas started.")
+        self._ended = saga_counter(names.METRIC_ENDED, "Sagas that reached an outcome.")
         self._unproven = counter(names.METRIC_UNPROVEN, "{saga}", "Sagas whose outcome rests on an assumption.")
         self._duration = histogram(names.METRIC_DURATION, "s", "Time from a saga's start to its end.", SAGA_BOUNDS_S)
         self._compensation = histogram(
@@ -94,7 +100,7 @@ class Metrics:
         _observe(meter, gauges)
 
     def saga_started(self, saga: Saga) -> None:
-        self._started.add(1, {names.LABEL_DEFINITION: self._definitions.of(saga.plan.name)})
+        self._started(1, {names.LABEL_DEFINITION: self._definitions.of(saga.plan.name)})
 
     def saga_moved(self, saga: Saga) -> None:
         outcome = OUTCOMES.get(saga.state)
@@ -102,17 +108,17 @@ class Metrics:
             return
         definition = self._definitions.of(saga.plan.name)
         labels = {names.LABEL_DEFINITION: definition, names.LABEL_OUTCOME: outcome}
-        self._ended.add(1, labels)
+        self._ended(1, labels)
         if not saga.state.ended:
             return
         ended_time = saga.updated_time if saga.ended_time is None else saga.ended_time
         # Histograms drop negative values, which occur if the clock is set back.
-        self._duration.record(max(0, ended_time - saga.created_time) / MICROS, labels)
+        self._duration(max(0, ended_time - saga.created_time) / MICROS, labels)
         if saga.unproven:
             self._unproven.add(1, {names.LABEL_DEFINITION: definition})
         if saga.state is SagaState.COMPENSATED and saga.failure is not None:
             spent_s = max(0, ended_time - saga.failure.time) / MICROS
-            self._compensation.record(spent_s, {names.LABEL_DEFINITION: definition})
+            self._compensation(spent_s, {names.LABEL_DEFINITION: definition})
 
     def dead_letter_opened(self, letter: DeadLetter) -> None:
         self.letters_opened(letter.reason, 1)
@@ -124,10 +130,10 @@ class Metrics:
         outcome = Outcome.UNKNOWN if attempt.outcome is None else attempt.outcome
         labels = {
             names.LABEL_METHOD: self._methods.of(intent.method),
-            names.LABEL_DIRECTION: intent.direction.value.lower(),
-            names.LABEL_OUTCOME: outcome.value.lower(),
+            names.LABEL_DIRECTION: intent.direction.lower(),
+            names.LABEL_OUTCOME: outcome.lower(),
         }
-        self._call.record(max(0, ended_us - attempt.start_time) / MICROS, labels)
+        self._call(max(0, ended_us - attempt.start_time) / MICROS, labels)
 
     def late_answer(self) -> None:
         self._late.add(1)
@@ -147,8 +153,8 @@ class Metrics:
 
     def batch_written(self, decision_count: int, duration_s: float) -> None:
         """Record a group commit. Called in the ledger's thread."""
-        self._batch_size.record(decision_count)
-        self._batch_duration.record(duration_s)
+        self._batch_size(decision_count, {})
+        self._batch_duration(duration_s, {})
 
 
 def _observe(meter: Meter, gauges: Gauges) -> None:

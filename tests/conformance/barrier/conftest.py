@@ -14,6 +14,6 @@ __all__ = ["barred_postgres", "empty_postgres", "rig", "sqlite_url"]
 
 @pytest_asyncio.fixture
 async def stage(rig: Rig) -> AsyncIterator[Stage]:
-    """A running participant on that database."""
-    async with staged(rig) as stage:
+    """A running participant on that database. Each database and each session kind meets both transports."""
+    async with staged(rig, streamed=rig.plain != rig.on_postgres) as stage:
         yield stage

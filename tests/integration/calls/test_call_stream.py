@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import asynccontextmanager, suppress
 
 import grpc
@@ -16,7 +17,7 @@ from amends_coordinator.core.model.states import Outcome
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from tests.support.nginx import nginx
 from tests.support.participant.attempts import listening
-from tests.support.participant.calls import NO_COORDINATOR, RESERVE, SERVICE, Inventory
+from tests.support.participant.calls import RESERVE, SERVICE, Inventory
 from tests.support.participant.transports import calling, frames, transport, until_streamed
 from tests.support.waiting import eventually
 
@@ -48,10 +49,15 @@ def sku(name, quantity=0):
     return {"key": name[:20], "request": ReserveRequest(sku=name, quantity=quantity).SerializeToString()}
 
 
-def participant(handler, **options):
-    server = ParticipantServer("bank", coordinator=NO_COORDINATOR, **{"stop_grace_s": 0, **options})
-    server.add(Inventory(handler))
-    return server
+@asynccontextmanager
+async def participant(handler, **options):
+    with socket.socket() as absent:
+        absent.bind(("127.0.0.1", 0))
+        coordinator = f"127.0.0.1:{absent.getsockname()[1]}"
+        server = ParticipantServer("bank", coordinator=coordinator, **{"stop_grace_s": 0, **options})
+        server.add(Inventory(handler))
+        async with server:
+            yield server
 
 
 @asynccontextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -10,6 +11,7 @@ from opentelemetry import propagate, trace
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace.sampling import ALWAYS_ON, DEFAULT_ON
 from opentelemetry.trace import SpanKind, StatusCode
 
 from amends import Rejected, current_step
@@ -152,3 +154,20 @@ async def test_baggage_and_tracestate_reach_downstream_calls(traced):
         await reserve(channel, as_step(**sent))
         await reserve(channel, as_step("order-2"))
     assert seen == [(sent, "tenant=acme"), ({}, None)]
+
+
+@pytest.mark.parametrize(("sampler", "span_count"), [(DEFAULT_ON, 0), (ALWAYS_ON, 1)])
+async def test_unsampled_call_starts_a_span_only_if_the_sampler_ignores_the_parent(monkeypatch, sampler, span_count):
+    provider, downstream = TracerProvider(sampler, shutdown_on_exit=False), {}
+    tracer = Mock(wraps=provider.get_tracer("test"))
+    monkeypatch.setattr(tracing, "_tracer", tracer)
+    monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
+
+    async def behaviour(request, context):
+        propagate.inject(downstream)
+        return ReserveResponse()
+
+    await answer_of(behaviour, as_step(traceparent=f"00-{TRACE_ID}-{ATTEMPT_ID}-00"))
+    assert tracer.start_span.call_count == span_count
+    _, trace_id, _, flags = downstream["traceparent"].split("-")
+    assert (trace_id, int(flags) & 1) == (TRACE_ID, span_count)

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 import grpc
@@ -19,7 +20,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
 from amends import ParticipantServer, barrier, current_step
+from amends_coordinator.calls.call_stream import CallStream, unary_call
 from tests.support.engines import closed
+from tests.support.waiting import eventually
 from timeline.v1 import timeline_pb2 as pb
 from timeline.v1.timeline_pb2_grpc import BarrierServiceServicer
 
@@ -303,7 +306,7 @@ class Stage:
 
     def __init__(self, rig: Rig, channel: grpc.aio.Channel, handlers: Handlers) -> None:
         self.rig, self.handlers = rig, handlers
-        self._channel = channel
+        self.send = partial(unary_call, channel)
 
     async def do(self, step: Step, *, name: str = "a", timeout_s: float = 10, direction: str = "action") -> Answer:
         """Call the action."""
@@ -319,14 +322,14 @@ class Stage:
 
     async def _call(self, method: str, request: Message, metadata: Pairs, timeout_s: float) -> Answer:
         """Call with bytes, as the coordinator does."""
-        stub: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(f"/{SERVICE}/{method}")
-        call = stub(request.SerializeToString(), metadata=metadata, timeout=timeout_s)
         try:
-            response = await call
+            response, pairs = await self.send(f"/{SERVICE}/{method}", request.SerializeToString(), metadata, timeout_s)
+        except TimeoutError:
+            return Answer(code=grpc.StatusCode.DEADLINE_EXCEEDED, text="Deadline Exceeded", trailers={})
         except grpc.aio.AioRpcError as error:
             trailers = _by_key(error.trailing_metadata())
             return Answer(code=error.code(), text=error.details() or "", trailers=trailers)
-        trailers = _by_key(await call.trailing_metadata())
+        trailers = _by_key(pairs)
         return Answer(code=grpc.StatusCode.OK, text="", trailers=trailers, response=response)
 
 
@@ -335,13 +338,27 @@ def _by_key(metadata: grpc.aio.Metadata | None) -> dict[str, str | bytes]:
 
 
 @asynccontextmanager
-async def staged(rig: Rig) -> AsyncGenerator[Stage]:
+async def staged(rig: Rig, *, streamed: bool = False) -> AsyncGenerator[Stage]:
     """Serve the participant inside the block."""
     handlers = Handlers()
     server = ParticipantServer("barred", coordinator=NO_COORDINATOR, stop_grace_s=0)
     server.add(rig.servicer(handlers))
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
-        yield Stage(rig, channel, handlers)
+        stage = Stage(rig, channel, handlers)
+        if not streamed:
+            yield stage
+            return
+        stream = CallStream(channel, server.instance_id, 4 << 20, ended=lambda _: None)
+        await eventually(stream.has_room, what="the call stream is open")
+
+        async def send(*call):
+            return await stream.call(*call) or await unary_call(channel, *call)
+
+        stage.send = send
+        try:
+            yield stage
+        finally:
+            await stream.close()
 
 
 def called(rig: Rig, channel: grpc.aio.Channel) -> Stage:

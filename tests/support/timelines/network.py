@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import grpc
 
+from amends.participant._dispatch.call_stream import CallStreamHandler
 from tests.support.timelines.participant import entry
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
     Method = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
 
+INSTANCE_ID = "i-1"
 LATE_CALL_TIMEOUT_S = 30.0
 
 
@@ -179,7 +181,8 @@ async def between(journal: Journal, target: str) -> AsyncGenerator[Network]:
     """A network in front of a participant; it listens at its `address`."""
     network = Network(journal, target)
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
-    server.add_generic_rpc_handlers((_AllMethods(network),))
+    methods = _AllMethods(network)
+    server.add_generic_rpc_handlers((CallStreamHandler(methods.service, (), lambda: INSTANCE_ID), methods))
     network.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
     network.open()

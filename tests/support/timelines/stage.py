@@ -17,7 +17,7 @@ from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.processes import Process, coordinator
-from tests.support.timelines.network import Network, between
+from tests.support.timelines.network import INSTANCE_ID, Network, between
 from tests.support.timelines.participant import BARRIER, KEY, PLAIN, Participant, participating
 from tests.support.waiting import pause
 from timeline.v1 import timeline_pb2
@@ -98,7 +98,7 @@ async def announce(registry: registry_service_pb2_grpc.RegistryServiceStub, addr
             registry_service_pb2.RegisterParticipantRequest(
                 name=service.rpartition(".")[2].removesuffix("Service").lower(),
                 services=[service],
-                instance=registry_service_pb2.ParticipantInstance(instance_id="i-1", address=address),
+                instance=registry_service_pb2.ParticipantInstance(instance_id=INSTANCE_ID, address=address),
                 descriptors=files_of(timeline_pb2.DESCRIPTOR),
             )
         )

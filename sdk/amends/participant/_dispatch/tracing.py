@@ -1,12 +1,15 @@
 """Continues the coordinator's trace context and baggage in a handler, inside a server span.
 
-Only the OpenTelemetry API is used, so spans cost almost nothing without an SDK. A call without `traceparent` gets no
-span. Attribute names follow the RPC semantic conventions 1.40, in which the status code attribute is not yet stable.
+Only the OpenTelemetry API is used. A call without `traceparent` gets no span. Neither does an unsampled call, unless
+the application's sampler may record it. Attribute names follow the RPC semantic conventions 1.40, in which the status
+code attribute is not yet stable.
 """
 
 from __future__ import annotations
 
 import logging
+import re
+from functools import lru_cache
 from typing import TYPE_CHECKING, Self
 
 import grpc
@@ -50,6 +53,7 @@ FAILED = "the span of %s failed; the call continues"
 
 log = logging.getLogger("amends.participant")
 
+_UNSAMPLED = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-00")
 _propagator = TraceContextTextMapPropagator()
 _tracer = trace.get_tracer("amends")
 
@@ -61,11 +65,16 @@ class StepSpan:
 
     def __init__(self, method: str, step: StepContext) -> None:
         self._method, self._context = method, telemetry_context.get_current()
-        if step.traceparent:
+        unsampled = _UNSAMPLED.fullmatch(step.traceparent or "")
+        if unsampled and not step.tracestate:  # the common case needs no propagator
+            parent = trace.SpanContext(int(unsampled[1], 16), int(unsampled[2], 16), is_remote=True)
+            self._context = trace.set_span_in_context(trace.NonRecordingSpan(parent), self._context)
+        elif step.traceparent:
             self._context = _propagator.extract({"traceparent": step.traceparent, "tracestate": step.tracestate or ""})
         if step.baggage:
             self._context = W3CBaggagePropagator().extract({"baggage": step.baggage}, self._context)
-        self._span = _start(method, step, self._context) if step.traceparent else None
+        skipped = _follows_parent(trace.get_tracer_provider()) if unsampled else not step.traceparent
+        self._span = None if skipped else _start(method, step, self._context)
         # Without an SDK the span can be invalid. It would then hide the remote context from downstream calls.
         if self._span is not None and self._span.get_span_context().is_valid:
             self._context = trace.set_span_in_context(self._span, self._context)
@@ -88,6 +97,15 @@ class StepSpan:
         if code in ERROR_CODES:
             self._span.set_attribute(ERROR_TYPE, code.name)
             self._span.set_status(Status(StatusCode.ERROR))
+
+
+@lru_cache(maxsize=4)
+def _follows_parent(provider: object) -> bool:
+    """Return whether a tracer provider certainly drops the spans of an unsampled remote parent."""
+    describe = getattr(getattr(provider, "sampler", None), "get_description", None)
+    if describe is None:
+        return isinstance(provider, trace.ProxyTracerProvider | trace.NoOpTracerProvider)
+    return bool(re.match(r"ParentBased\{.*remoteParentNotSampled:AlwaysOffSampler,[^}]*\}$", str(describe())))
 
 
 # An exception from the application's sampler or span processor must not fail the call.

@@ -1,0 +1,112 @@
+"""Aggregates the metrics that every saga updates, because a measurement through the SDK is expensive.
+
+The Python SDK has no way to report a finished histogram. So only a series' first measurement goes to the SDK, which
+creates the data point with its resource, scope and start time. At collection, the reader fills in the local totals.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from bisect import bisect_left
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from opentelemetry.sdk.metrics.export import HistogramDataPoint, MetricReader
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from opentelemetry.sdk.metrics.export import Metric, MetricsData
+
+Record: TypeAlias = "Callable[[float, Mapping[str, str]], None]"
+
+SERIES_LIMIT = 1_000
+"""Further series of a metric go through the SDK, which merges those beyond its own, higher limit."""
+
+SDK_DEFAULTS = {
+    "OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE": "cumulative",
+    "OTEL_EXPORTER_OTLP_METRICS_DEFAULT_HISTOGRAM_AGGREGATION": "explicit_bucket_histogram",
+}
+"""With other values of these variables, every measurement goes through the SDK."""
+
+
+@dataclass(slots=True)
+class _Series:
+    buckets: list[int]
+    lowest: float
+    highest: float
+    total: float = 0
+
+
+class LocalAggregates:
+    """Cumulative totals by metric and labels. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._enabled = all(os.environ.get(name, "").lower() in ("", value) for name, value in SDK_DEFAULTS.items())
+        self._lock = threading.Lock()
+        self._metrics: dict[str, dict[frozenset[tuple[str, str]], _Series]] = {}
+
+    def wrap(self, name: str, record: Record, bounds: Sequence[float] = ()) -> Record:
+        """Return a faster form of a counter's `add` or a histogram's `record`, for values of at least 0."""
+        known, lock = self._metrics.setdefault(name, {}), self._lock
+
+        def aggregate(value: float, labels: Mapping[str, str]) -> None:
+            key = frozenset(labels.items())
+            with lock:
+                series = known.get(key)
+                if series is None:
+                    record(value, labels)
+                    if len(known) >= SERIES_LIMIT:
+                        return
+                    series = known[key] = _Series([0] * (len(bounds) + 1), value, value)
+                series.buckets[bisect_left(bounds, value)] += 1
+                series.total += value
+                if not series.lowest <= value <= series.highest:
+                    series.lowest, series.highest = min(series.lowest, value), max(series.highest, value)
+
+        return aggregate if self._enabled else record
+
+    def reader(self, kind: type[MetricReader], *arguments: object) -> MetricReader:
+        """Create a reader of the given class that reports the local totals."""
+        complete = self._complete
+
+        # `_receive_metrics` is the abstract method that the SDK documents for readers to implement.
+        class Completing(MetricReader):
+            def _receive_metrics(self, metrics_data: MetricsData, timeout_millis: float = 10_000, **more: Any) -> None:
+                following: Any = super()
+                following._receive_metrics(complete(metrics_data), timeout_millis, **more)  # noqa: SLF001 - see above
+
+        reader: MetricReader = type(kind.__name__, (Completing, kind), {})(*arguments)
+        return reader
+
+    def _complete(self, data: MetricsData) -> MetricsData:
+        resources = [
+            replace(
+                resource,
+                scope_metrics=[
+                    replace(scope, metrics=[self._completed(metric) for metric in scope.metrics])
+                    for scope in resource.scope_metrics
+                ],
+            )
+            for resource in data.resource_metrics
+        ]
+        return replace(data, resource_metrics=resources)
+
+    def _completed(self, metric: Metric) -> Metric:
+        known = self._metrics.get(metric.name, {})
+        data: Any = metric.data  # a sum, gauge or histogram, with points of the matching class
+        with self._lock:
+            points = [_point(each, known.get(frozenset(each.attributes.items()))) for each in data.data_points if known]
+        return replace(metric, data=replace(data, data_points=points)) if points else metric
+
+
+def _point(point: Any, series: _Series | None) -> Any:
+    if series is None:
+        return point
+    if not isinstance(point, HistogramDataPoint):
+        return replace(point, value=series.total)
+    buckets = tuple(series.buckets)
+    return replace(
+        point, count=sum(buckets), sum=series.total, bucket_counts=buckets, min=series.lowest, max=series.highest
+    )
