@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import grpc.aio
@@ -113,19 +114,24 @@ def redact(text: str, secret: Iterable[tuple[str, str]]) -> str:
     return text
 
 
+@lru_cache(maxsize=256)
+def _format_second(second: int) -> str:
+    return (EPOCH + timedelta(seconds=second)).isoformat().removesuffix("+00:00")
+
+
 def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
     """Build the request metadata. The patterns for ids, names and keys guarantee ASCII values."""
-    step_time = EPOCH + timedelta(microseconds=request.step_time)
+    second, micros = divmod(request.step_time, 1_000_000)
     pairs: list[tuple[str, str]] = [
         ("idempotency-key", request.key),
         ("amends-key-uuid", key_uuid(ledger_name, request.key)),
         ("amends-saga-id", request.saga_id),
         ("amends-ledger", ledger_name),
         ("amends-step", request.step),
-        ("amends-kind", request.kind.value.lower()),
-        ("amends-direction", request.direction.value.lower()),
+        ("amends-kind", request.kind.lower()),
+        ("amends-direction", request.direction.lower()),
         ("amends-attempt", str(request.attempt)),
-        ("amends-step-time", step_time.isoformat(timespec="microseconds").replace("+00:00", "Z")),
+        ("amends-step-time", f"{_format_second(second)}.{micros:06d}Z"),
     ]
     if request.action_key is not None:
         pairs.append(("amends-action-key", request.action_key))
@@ -133,6 +139,8 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
     if request.action_participant is not None:
         # An unknown participant ("") counts as "other", so the compensation runs instead of being skipped.
         pairs.append(("amends-action-target", "same" if request.participant == request.action_participant else "other"))
+    if not (extra or request.baggage or request.tracestate):
+        return [*pairs, ("traceparent", request.traceparent)] if request.traceparent else pairs
     pairs += [pair for pair in extra if pair[0] != "baggage"]
     # Many servers read only one baggage header, so a configured one is merged with the saga's.
     baggage = ",".join(value for key, value in (("baggage", request.baggage), *extra) if key == "baggage" and value)

@@ -6,6 +6,7 @@ after the commit is acknowledged.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -21,13 +22,15 @@ if TYPE_CHECKING:
 REMEMBERED_BYTES = 64 << 20
 """The limit on the total payload size of remembered writes."""
 
+STORED_LIMIT = 2_048
+"""How many acknowledged writes are remembered. They are never resent, so forgetting one only costs a full update."""
+
 
 @dataclass(eq=False, slots=True)
 class _Last:
     content: NewSaga | Write
     batch: str
     payload_bytes: int
-    is_stored: bool = False
 
 
 class LastWrites:
@@ -35,7 +38,9 @@ class LastWrites:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._of: dict[SagaId, _Last] = {}
+        # A plain dict scans all its deleted entries to find the oldest one.
+        self._of: OrderedDict[SagaId, _Last] = OrderedDict()
+        self._stored: OrderedDict[SagaId, None] = OrderedDict()
         self._payload_bytes = 0
 
     def sent(self, content: NewSaga | Write, batch: str) -> None:
@@ -51,17 +56,20 @@ class LastWrites:
         last = self._of.pop(saga_id, None)
         if last is not None:
             self._payload_bytes -= last.payload_bytes
+            self._stored.pop(saga_id, None)
 
     def stored(self, content: NewSaga | Write) -> None:
         """Record that the write's commit was acknowledged."""
         last = self._of.get(content.saga.id)
         if last is not None and last.content is content:
-            last.is_stored = True
+            self._stored[content.saga.id] = None
+            if len(self._stored) > STORED_LIMIT:
+                self._forget(next(iter(self._stored)))
 
     def before(self, write: Write) -> Saga | None:
         """Return the stored saga at the version that `write` saw, or None if it is unknown."""
         last = self._of.get(write.saga.id)
-        if last is None or not last.is_stored:
+        if last is None or write.saga.id not in self._stored:
             return None
         version = last.content.seen_version + 1 if isinstance(last.content, Write) else 1
         return last.content.saga if version == write.seen_version else None
