@@ -76,12 +76,8 @@ class Coordinator:
         self._logs = LogTelemetry() if on_event is None else EventFeed(on_event, clock=clock)
         telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
         catalog = Catalog(ledger_name=settings.ledger_name)
-        self._registry = Registry(
-            ledger=ledger,
-            clock=clock,
-            telemetry=telemetry,
-            lease_us=round(settings.participant_lease_s * _MICROS),
-        )
+        lease_us = round(settings.participant_lease_s * _MICROS)
+        self._registry = Registry(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us)
         secrets = Secrets(settings.secrets_dir)
         self._capacity = SharedCapacity(ledger, node=self.node, clock=clock, holds_lease=self._holds_lease)
         self._participants = UnaryParticipants(

@@ -115,7 +115,8 @@ async def test_b04_node_frozen_inside_a_batch_is_fenced(first, postgres_ledger):
         dialect.committing = lambda _: thawed.wait(60)
         dialect.response_timeout_s = 60  # the watchdog of a frozen process does not run either
         batch = asyncio.create_task(frozen.start(new(saga("s"), owner="frozen")))
-        assert await asyncio.wait_for(fenced_peer(postgres_ledger), LEASE_S + 2) == [("frozen",)]
+        fenced = "SELECT node_id FROM node WHERE fenced"
+        await eventually(lambda: ask(postgres_ledger, fenced) == [("frozen",)], what="fencing", bound_s=LEASE_S + 2)
         thawed.set()
         with pytest.raises(NodeFencedError):
             await batch
@@ -123,12 +124,6 @@ async def test_b04_node_frozen_inside_a_batch_is_fenced(first, postgres_ledger):
         thawed.set()
         await frozen.close()
     assert ask(postgres_ledger, "SELECT id FROM saga") == []
-
-
-async def fenced_peer(url):
-    while not (found := await asyncio.to_thread(ask, url, "SELECT node_id FROM node WHERE fenced")):  # noqa: ASYNC110 - polls SQL
-        await asyncio.sleep(0.1)
-    return found
 
 
 async def until_health(node, status):

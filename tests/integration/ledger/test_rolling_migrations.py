@@ -1,6 +1,5 @@
 """Migrations of a PostgreSQL ledger that other processes are using."""
 
-import asyncio
 import shutil
 import sys
 
@@ -13,6 +12,7 @@ from amends_coordinator.ports.ledger import LedgerSchemaError
 from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.sagas import plan_of
 from tests.support.ledger.servers import ask, open_server
+from tests.support.processes import spawn_async
 
 
 @pytest.fixture
@@ -65,6 +65,7 @@ async def test_contraction_waits_for_old_nodes_and_then_refuses_them(postgres_da
 @pytest.mark.slow
 async def test_simultaneous_migrations_all_succeed(postgres_database):
     script = "import sys; from amends_coordinator.ledger.factory import upgrade; upgrade(sys.argv[1], schema='new')"
-    processes = [await asyncio.create_subprocess_exec(sys.executable, "-c", script, postgres_database) for _ in "ab"]
-    assert [await process.wait() for process in processes] == [0, 0]
+    command = (sys.executable, "-c", script, postgres_database)
+    async with spawn_async(*command) as first, spawn_async(*command) as second:
+        assert (await first.wait(), await second.wait()) == (0, 0)
     assert ask(postgres_database, "SELECT * FROM new.amends_version") == [(REVISION,)]
