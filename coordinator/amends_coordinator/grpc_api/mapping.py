@@ -11,6 +11,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_definition_pb2, saga_pb2
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.redaction import redact, redacted
+from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -217,6 +218,8 @@ def intent_message(
         resolved_by=intent.resolved_by,
         participant=intent.participant,
     )
+    if isinstance(stored.saga.plan, ClientPlan):
+        message.template_version = stored.saga.plan.added[intent.step].template.version
     if intent.attempt and not intent.by_client:  # zero attempts means that the request could not be built
         request_type = definition.request_type(intent.step, intent.direction)
         _write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))

@@ -156,7 +156,8 @@ def _blocked_time(saga: Saga) -> Instant | None:
         max(letter.opened_time, saga.failure.time)
         for letter in saga.dead_letters
         if (letter.closed_time is None or letter.closed_time > saga.failure.time)
-        and letter.reason not in (DeadLetterReason.DRIVER_FAILED, DeadLetterReason.UNREADABLE)
+        and letter.reason
+        not in (DeadLetterReason.DRIVER_FAILED, DeadLetterReason.UNREADABLE, DeadLetterReason.LATE_REPORT)
         and not _runs_after_end(saga, letter.step)
     )
     return min(times, default=None)

@@ -89,7 +89,7 @@ def read_payload(argument: str, option: str) -> Json:
 def pack_payload(
     definition: SagaDefinition, value: Json, *, response_of: str = "", request_of: str = "", signal: str = ""
 ) -> Any:
-    """Convert decoded JSON to the saga's input, the response of a "package.Service/Method", or a step's signal."""
+    """Convert decoded JSON to the saga's input, a method's response or request, or a step's signal."""
     pool, option = pool_of(definition), "--response" if response_of or request_of else "--input"
     name = (response_of or request_of).replace("/", ".") or definition.input_type
     if signal:

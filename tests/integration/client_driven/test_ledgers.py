@@ -14,6 +14,7 @@ from tests.support.api.client_driven import NamedSteps, RawClient, commit_step, 
 from tests.support.api.refusals import refused
 from tests.support.ledger.databases import query
 from tests.support.scenarios.coordinator import embedded_coordinator
+from tests.support.waiting import pause
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 
@@ -93,8 +94,8 @@ async def test_retention_removes_the_steps(tmp_path, steps):
         await client.execute("a", request=packed(DoRequest(name="card-4242")))
         await client.commit()
         async with asyncio.timeout(30):
-            while not (saga := await client.get()).purged:  # noqa: ASYNC110 - nothing announces a purge
-                await asyncio.sleep(0.05)
+            while not (saga := await client.get()).purged:
+                await pause()
         assert (saga.state, saga.step_count) == (Saga.STATE_COMMITTED, 1)
         await client.open(resume=True)
         assert (await refused(client.execute("a"))).reason == "SAGA_NOT_RUNNING"

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.core.model.client import ClientSession
 from amends_coordinator.core.model.ids import Instant, StepName
 from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import Direction
@@ -43,7 +44,8 @@ def rest_of_row(value: Saga) -> dict[str, object]:
 def test_partial_saga_update_loses_no_change(name: str) -> None:
     """S11: a partial update is used only if the other columns are unchanged."""
     before = replace(saga("order-1"), updated_time=after(1), progress_time=after(1), deadline_time=after(1))
-    change: dict[str, Any] = {name: getattr(full("order-1"), name)}  # Any: each field has a type of its own
+    session = ClientSession(token="t", idle_timeout_us=1, active_time=after(1), node=NODE)
+    change = {name: getattr(replace(full("order-1"), client=session), name)}
     later = replace(before, **change)
     assert later != before
     assert encode.progress_only(before, later) is (rest_of_row(before) == rest_of_row(later))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.policy import require_plan
+from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_NAME
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.definitions.validation.registration import resolve
@@ -100,7 +101,8 @@ class SagaService:
 
     async def GetSagaDefinition(self, request: pb.GetSagaDefinitionRequest, _: Context) -> pb.GetSagaDefinitionResponse:
         checks = Checks()
-        name = checks.text("name", request.name, NAME, example="order")
+        if (name := request.name) != TEMPLATE_NAME:
+            checks.text("name", name.removeprefix(CLIENT_PREFIX), NAME, example="order")
         version = checks.version("version", request.version)
         checks.raise_if_any()
         return pb.GetSagaDefinitionResponse(definition=definition_message(await self._definitions.get(name, version)))
