@@ -200,7 +200,7 @@ def _must_stop(ctx: InvocationContext, run: Run, failure: str) -> bool:
         raise run.error
     if requested := ctx.session.state.get("saga_abort"):
         failure = "saga_abort was set" if requested is True else str(requested)
-    if getattr(ctx, "is_aborted", False):  # Older ADK releases cannot abort an invocation.
+    if ctx.is_aborted:
         failure = "the invocation was aborted"
     run.abort_reason = run.abort_reason or failure
     return bool(run.abort_reason)
