@@ -19,7 +19,14 @@ DEMO_EXTRAS = ("--extra=coordinator", "--extra=cli", "--extra=barrier")
 LOCKS = {
     "locks/dev.txt": ("pyproject.toml", "--all-extras", "--group", "dev", "--constraint", "locks/constraints.txt"),
     # A subset of the same versions, so that `make demo` need not install the test tools and google-adk.
-    "locks/demo.txt": ("pyproject.toml", *DEMO_EXTRAS, "--group=editable", "--group=demo", "--constraint", "locks/dev.txt"),
+    "locks/demo.txt": (
+        "pyproject.toml",
+        *DEMO_EXTRAS,
+        "--group=editable",
+        "--group=demo",
+        "--constraint",
+        "locks/dev.txt",
+    ),
     "locks/docs.txt": ("pyproject.toml", "--extra", "cli", "--group", "docs", "--constraint", "locks/constraints.txt"),
     "locks/bench.txt": ("pyproject.toml", "locks/bench.in", "--constraint", "locks/constraints.txt"),
     "locks/proto.txt": ("locks/proto.in",),
