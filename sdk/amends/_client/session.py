@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, cast
 
 import grpc
 
@@ -20,7 +20,7 @@ from amends.errors import (
     SagaNotRunningError,
 )
 from amends.v1.saga_pb2 import Failure, Saga
-from amends.v1.saga_service_pb2 import ExecuteStepRequest, KeepSagaAliveRequest, OpenSagaRequest
+from amends.v1.saga_service_pb2 import KeepSagaAliveRequest, OpenSagaRequest
 
 HEARTBEATS_PER_TIMEOUT = 4
 MIN_HEARTBEAT_DEADLINE_S = 1.0
@@ -80,7 +80,7 @@ class Session:
             request.driver = self._driver
         while True:
             sent_s, timeout_s = self.now(), transport.timeouts.call_s
-            if isinstance(request, ExecuteStepRequest):
+            if rpc is cast("object", self.rpcs.ExecuteStep):
                 wait_s = PROBE_WAIT_S if outage else LONG_POLL_S
                 request.wait_timeout.FromMilliseconds(int(wait_s * 1_000))
                 timeout_s += wait_s

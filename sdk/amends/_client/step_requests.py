@@ -103,7 +103,7 @@ class StepRequests:
         undo_options = _pop_undo_options(given)
         step = add(name, _unbound(action), **given)
         if callable(undo) and not hasattr(undo, "method"):
-            undo = cast("Callable[[Res], Call[Any, Any]]", undo)(step.response)
+            undo = undo(step.response)
         if undo is not None:
             step.compensated_by(_as_call(undo, name), **undo_options)
         elif undo_options:

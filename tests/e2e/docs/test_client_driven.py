@@ -26,8 +26,8 @@ async def main():
         await saga.abort()
 
 asyncio.run(main())
-for case in ("client/killed-after-call", "client/restarted-after-call", "action/late-arrival"):
-    print(BASKET.run(f"saga/reserve_0/{case}").consistent)
+cases = ("client/killed-after-call", "client/restarted-after-call", "action/late-arrival")
+print(*[BASKET.run(f"saga/reserve_0/{case}").consistent for case in cases])
 """
 
 
@@ -42,7 +42,7 @@ def terminal(tmp_path_factory):
 
 def test_effect_and_matrix_examples(terminal):
     terminal.write("rest.py", USE_THE_REST)
-    assert terminal.run("python rest.py").endswith("True\nTrue\nFalse\n")
+    assert terminal.run("python rest.py").endswith("True True False\n")
     for mail in ("paid 1000", "Sorry, your order failed.", "Please cancel wrapping job 7."):
         terminal.store.wait_for(mail)
 
