@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -38,6 +39,7 @@ from amends_coordinator.settings import Settings, SettingsError, misspelt
 from amends_coordinator.system import SystemClock
 from amends_coordinator.telemetry import event_feed, names
 from amends_coordinator.telemetry.logs import configure
+from amends_coordinator.workers import supervise
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -178,16 +180,26 @@ def run(
     configure(level=settings.log_level, form=settings.log_format)
     for variable, meant in misspelt(os.environ).items():
         _log.warning(names.SETTING_MISSPELT, **{names.VARIABLE: variable, names.SETTING: meant})
+    if settings.workers > 1:
+        return _run_until_signal(partial(supervise, settings, _run_worker, ready=ready or _print_address))
+    return _run_until_signal(partial(serve, settings, ready=ready or _print_address, on_event=on_event))
+
+
+def _run_worker(settings: Settings, ready: Callable[[str], None]) -> int:
+    configure(level=settings.log_level, form=settings.log_format)
+    return _run_until_signal(partial(serve, settings, ready=ready))
+
+
+def _run_until_signal(work: Callable[..., Coroutine[Any, Any, int | None]]) -> int:
     _tune_gc()
     try:
-        uvloop.run(_until_signal(settings, ready=ready or _print_address, on_event=on_event))
+        return uvloop.run(_until_signal(work)) or 0
     except (SettingsError, CannotListenError, LedgerError) as error:
         _print_error(error)
         return 1
     except Exception as error:  # noqa: BLE001 - log the traceback and exit
         _log.critical(names.NODE_FAILED, exc_info=error)
         return 1
-    return 0
 
 
 def _tune_gc() -> None:
@@ -232,12 +244,12 @@ def migrate(url: str | None = None) -> str:
     return f"the ledger {place_of(chosen)} has the schema of this release"
 
 
-async def _until_signal(settings: Settings, *, ready: Callable[[str], None], on_event: EventCallback | None) -> None:
+async def _until_signal(work: Callable[..., Coroutine[Any, Any, int | None]]) -> int | None:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
-    await serve(settings, ready=ready, stopping=stopping, on_event=on_event)
+    return await work(stopping=stopping)
 
 
 def _open_exports(settings: Settings) -> Exports | None:

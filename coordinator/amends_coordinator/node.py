@@ -259,6 +259,7 @@ def api_settings(settings: Settings, security: Security) -> ApiSettings:
     return ApiSettings(
         host=settings.host,
         port=settings.port,
+        shares_ports=settings.workers > 1,
         health_port=settings.health_port,
         credentials=security.credentials,
         access=security.rules,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import os
 import re
+import sys
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field, ValidationError, model_validator
@@ -65,6 +66,9 @@ class Settings(BaseSettings):
 
     port: int = Field(default=7070, ge=0, le=65_535)
     """The port to listen on. 0 picks a free port, which the `listening on` line reports."""
+
+    workers: int = Field(default=1, ge=1, le=256)
+    """The number of node processes behind `port`. More than one requires PostgreSQL and Linux."""
 
     insecure: bool = False
     """Allow a non-loopback `host` without TLS or without authentication."""
@@ -233,7 +237,7 @@ class Settings(BaseSettings):
 
     def check(self) -> None:
         """Raise `SettingsError` if settings conflict."""
-        faults = self._security_faults()
+        faults = self._security_faults() + self._worker_faults()
         if self.heartbeat_interval_s * 3 > self.lease_ttl_s:
             faults.append(
                 f"AMENDS_HEARTBEAT_INTERVAL_S is {self.heartbeat_interval_s:g}: it must be at most a third of "
@@ -250,6 +254,20 @@ class Settings(BaseSettings):
             faults.append(f"AMENDS_PROMETHEUS_PORT is {self.prometheus_port}: it must differ from AMENDS_PORT.")
         if faults:
             raise SettingsError(faults)
+
+    def _worker_faults(self) -> list[str]:
+        if self.workers == 1:
+            return []
+        first, last = self.prometheus_port, self.prometheus_port + self.workers - 1
+        overlaps = last > 65_535 or any(first <= port <= last for port in (self.port, self.health_port))
+        problems = {
+            "need a postgresql:// AMENDS_LEDGER_URL": not self.ledger_url.lower().startswith("postgres"),
+            "need Linux, which balances the connections of a shared port": sys.platform != "linux",
+            f"need ports {first} to {last} for metrics; change AMENDS_PROMETHEUS_PORT": first and overlaps,
+        }
+        return [
+            f"AMENDS_WORKERS is {self.workers}: several workers {text}." for text, found in problems.items() if found
+        ]
 
     def _security_faults(self) -> list[str]:
         faults = [

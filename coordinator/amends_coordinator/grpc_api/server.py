@@ -79,6 +79,7 @@ class ApiSettings:
     payload_limit_bytes: int
     propagators: frozenset[str] = PROPAGATORS
     health_port: int = 0
+    shares_ports: bool = False
     credentials: grpc.ServerCredentials | None = None
     access: AccessRules = field(default_factory=AccessRules)
 
@@ -148,11 +149,11 @@ class ApiServer(grpc.GenericRpcHandler):
         """Bind the port, unless already bound, and return it. Raises `CannotListenError`."""
         if self.port:
             return self.port
-        self.port = _listen(self._server, self._settings.host, self._settings.port, self._settings.credentials)
+        self.port = _listen(self._server, self._settings, self._settings.port, self._settings.credentials)
         self._needs_start = True
         for server in self._probes:
             try:
-                _listen(server, self._settings.host, self._settings.health_port, None)
+                _listen(server, self._settings, self._settings.health_port, None)
             except CannotListenError as error:
                 raise CannotListenError(f"AMENDS_HEALTH_PORT: {str(error).partition(';')[0]}") from error
         return self.port
@@ -176,8 +177,12 @@ class ApiServer(grpc.GenericRpcHandler):
         await asyncio.gather(*(server.stop(FLUSH_S) for server in (self._server, *self._probes)))
 
 
-def _listen(server: grpc.aio.Server, host: str, port: int, credentials: grpc.ServerCredentials | None) -> int:
-    _probe(host, port)
+def _listen(
+    server: grpc.aio.Server, settings: ApiSettings, port: int, credentials: grpc.ServerCredentials | None
+) -> int:
+    host = settings.host
+    if not settings.shares_ports:  # Otherwise the supervisor has reserved the port.
+        _probe(host, port).close()
     try:
         if credentials is None:
             return server.add_insecure_port(target(host, port))
@@ -198,8 +203,8 @@ def target(host: str, port: int) -> str:
 
 def _options(settings: ApiSettings) -> list[tuple[str, int]]:
     return [
-        # Off, so that a second process gets an error instead of half of the connections.
-        ("grpc.so_reuseport", 0),
+        # Off except among workers, so that a second process gets an error instead of half of the connections.
+        ("grpc.so_reuseport", int(settings.shares_ports)),
         ("grpc.max_receive_message_length", max(MESSAGE_LIMIT_BYTES, 4 * settings.payload_limit_bytes)),
         # Waiting clients may send a keepalive ping every 5 s.
         ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
@@ -207,7 +212,16 @@ def _options(settings: ApiSettings) -> list[tuple[str, int]]:
     ]
 
 
-def _probe(host: str, port: int) -> None:
+def reserve_port(host: str, port: int) -> socket.socket:
+    """Hold a free port for workers, without listening on it. Raises `CannotListenError`."""
+    reserved = _probe(host, port)
+    # From here on, workers can bind the port and another coordinator's probe cannot.
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+    return reserved
+
+
+def _probe(host: str, port: int) -> socket.socket:
     """Try to bind first, because gRPC does not report why binding failed."""
     bare = host.strip("[]")
     try:
@@ -215,6 +229,7 @@ def _probe(host: str, port: int) -> None:
         with socket.socket(family, kind, protocol) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as gRPC does, to ignore TIME_WAIT
             probe.bind(address)
+            return probe.dup()
     except (socket.gaierror, UnicodeError) as error:
         raise CannotListenError(f"cannot resolve {host!r}; set AMENDS_HOST to a local address") from error
     except OSError as error:

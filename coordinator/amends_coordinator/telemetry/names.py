@@ -66,6 +66,7 @@ LEDGER_BACK = "ledger is back"
 PEER_FENCED = "fenced a node whose lease expired"
 NODE_FENCED = "node shut out of the ledger; the next incarnation begins"
 TASK_FAILED = "a task beside the engine failed; sagas go on"
+WORKER_EXITED = "worker process exited"
 NODE_FAILED = "node failed"
 EXPORT_FAILED = "telemetry failed; sagas go on"
 

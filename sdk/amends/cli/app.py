@@ -12,6 +12,7 @@ from typing import Annotated
 import typer
 
 from amends.cli.commands.check import check
+from amends.cli.commands.cluster import node_commands
 from amends.cli.commands.deadletter import deadletter_commands
 from amends.cli.commands.definition import definition_commands
 from amends.cli.commands.export import export
@@ -43,6 +44,7 @@ app.command(short_help="Validate saga definitions and explain each step.")(check
 app.add_typer(saga_commands, name="saga")
 app.add_typer(definition_commands, name="definition")
 app.add_typer(participant_commands, name="participant")
+app.add_typer(node_commands, name="node")
 app.add_typer(deadletter_commands, name="deadletter")
 app.add_typer(key_commands, name="key")
 app.add_typer(token_commands, name="token")

@@ -24,9 +24,13 @@ LedgerUrl = Annotated[
 
 
 def serve(
+    *,
     host: Annotated[str | None, typer.Option(help="The address to listen on (AMENDS_HOST).")] = None,
     port: Port = None,
     ledger_url: LedgerUrl = None,
+    workers: Annotated[
+        int | None, typer.Option(metavar="N", help="Run N nodes behind the port. Needs PostgreSQL (AMENDS_WORKERS).")
+    ] = None,
     insecure: Annotated[
         bool | None, typer.Option("--insecure", help="Allow a non-loopback host without TLS or authentication.")
     ] = None,
@@ -41,7 +45,13 @@ def serve(
         with coordinator_extra():
             from amends_coordinator import bootstrap
         code = bootstrap.main(
-            host=host, port=port, ledger_url=ledger_url, insecure=insecure, log_level=log_level, log_format=log_format
+            host=host,
+            port=port,
+            ledger_url=ledger_url,
+            workers=workers,
+            insecure=insecure,
+            log_level=log_level,
+            log_format=log_format,
         )
     raise typer.Exit(code)
 
@@ -76,6 +86,7 @@ def dev(
                 ready=printer.ready,
                 on_event=printer.print_event,
                 port=port,
+                workers=1,
                 ledger_url=ledger.url,
                 ledger_name=ledger.name,
                 participant_lease_s=6.0,  # report a killed participant promptly

@@ -1,0 +1,50 @@
+"""The `amends node` commands."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Annotated
+
+import typer
+from google.protobuf.json_format import MessageToJson
+from rich.text import Text
+
+from amends._formats import cut, instant
+from amends.cli.connection import DEFAULT_COORDINATOR, MAX_PAGE_SIZE, Coordinator, connect
+from amends.cli.options import command_group
+from amends.cli.render.show import QUIET, columns, print_lines
+from amends.v1.operator_service_pb2 import ListNodesRequest, ListNodesResponse, Node
+
+node_commands = command_group("Inspect the coordinator nodes of a ledger.")
+
+
+@node_commands.command("list")
+def list_nodes(
+    show_all: Annotated[bool, typer.Option("--all", help="Include nodes that have stopped or crashed.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    coordinator: Coordinator = DEFAULT_COORDINATOR,
+) -> None:
+    """List the active nodes, newest first.
+
+    A crashed node stays active until another node fences it, about one lease after its last heartbeat.
+    """
+    nodes = [node for node in asyncio.run(_fetch_all(coordinator)) if show_all or not node.fenced]
+    if as_json:
+        typer.echo(MessageToJson(ListNodesResponse(nodes=nodes), always_print_fields_with_no_presence=True))
+    else:
+        print_lines(columns(["NODE", "STATE", "STARTED", "HEARTBEAT"], [_row(node) for node in nodes]))
+
+
+async def _fetch_all(coordinator: str) -> list[Node]:
+    async with connect(coordinator) as api:
+        pages = api.pages(api.operator.ListNodes, ListNodesRequest(page_size=MAX_PAGE_SIZE))
+        return [node async for page in pages for node in page.nodes]
+
+
+def _row(node: Node) -> list[Text]:
+    return [
+        Text(cut(node.node_id), "bold"),
+        Text("fenced", QUIET) if node.fenced else Text("active"),
+        Text(instant(node.start_time)),
+        Text(instant(node.heartbeat_time)) if node.HasField("heartbeat_time") else Text("-", QUIET),
+    ]
