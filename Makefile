@@ -123,6 +123,14 @@ trace-demo: $(VENV)/.ready ## Show the traces of a committed, a compensated and 
 explore: $(VENV)/.ready ## Model-check the core on every scenario (slow)
 	@$(RUN)/python -m tests.model.explore $(ARGS)
 
+.PHONY: simulate
+simulate: $(VENV)/.ready ## Simulate three nodes under seeded faults; SEEDS=500 sets the number of runs
+	@$(RUN)/python -m tests.model.simulation $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
+
+.PHONY: chaos
+chaos: $(VENV)/.ready ## Kill nodes, participants and PostgreSQL under load, then audit (minutes; or ARGS=--short)
+	@$(RUN)/python -m tests.e2e.chaos $(ARGS)
+
 .PHONY: fault-matrix
 fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example sagas
 	@$(RUN)/python -m amends.testing tests.support.faults.shop_world:ORDER tests.support.faults.bank_world:TRANSFER \

@@ -53,6 +53,10 @@ ON_VIRTUAL_TIME = "tests/unit/testing/"
 """These tests run on virtual time, where sleeping is instant."""
 
 
+FAULT_SCHEDULES = ("tests/model/simulation/", "tests/e2e/chaos/")
+"""These programs sleep to pace their load and to model latency."""
+
+
 def is_test(path: str) -> bool:
     """Whether a file is test code that must not sleep."""
     exempt = path == "tests/support/waiting.py" or path.startswith(ON_VIRTUAL_TIME)
@@ -232,7 +236,7 @@ CHECKS = (
     Check("file-length", is_code, long_file),
     Check("module-docstring", is_code, missing_docstring),
     Check("leftovers", lambda _: True, leftovers),
-    Check("sleeping-tests", is_test, sleeps),
+    Check("sleeping-tests", lambda path: is_test(path) and not path.startswith(FAULT_SCHEDULES), sleeps),
     Check("pure-core", is_core, impurities),
     Check("lazy-coordinator", is_sdk, eager_coordinator),
     Check("entry-point", is_main, entry_point_imports),

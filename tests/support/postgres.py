@@ -59,9 +59,12 @@ def find_package() -> Path | None:
 
 
 class PostgresServer:
-    """A running server in a temporary folder. `package` comes from `find_package`."""
+    """A running server in a temporary folder. `package` comes from `find_package`.
 
-    def __init__(self, package: Path) -> None:
+    With `primary`, it becomes that server's synchronous standby.
+    """
+
+    def __init__(self, package: Path, *, primary: PostgresServer | None = None) -> None:
         self._account = pwd.getpwnam(UNPRIVILEGED) if os.geteuid() == 0 else None
         self.folder = Path(tempfile.mkdtemp(prefix="amends-postgres-"))
         if self._account is not None:
@@ -70,11 +73,16 @@ class PostgresServer:
         self._process: subprocess.Popen[bytes] | None = None
         self._numbers = itertools.count(1)
         self.port = 0
-        self._initialize()
+        if primary is None:
+            self._initialize()
+        else:
+            self._clone(primary)
         for _ in range(PORTS_TRIED):
             self.port = free_port()
             self.start()
             if self.runs:
+                if primary is not None:
+                    primary._require_standby()
                 return
         raise AssertionError(f"PostgreSQL did not start: {self.log()}")
 
@@ -106,6 +114,10 @@ class PostgresServer:
         """Stop the server as a crash would, without a checkpoint."""
         self._end(signal.SIGQUIT)
 
+    def promote(self) -> None:
+        """Turn this standby into a primary."""
+        self._administer("SELECT pg_promote()")
+
     @contextmanager
     def frozen(self) -> Generator[None]:
         """Suspend the server and its sessions while their connections stay open (Linux)."""
@@ -134,6 +146,21 @@ class PostgresServer:
         initializing = self.spawn(["initdb", "-D", str(data), *options])
         assert initializing.wait(START_BOUND_S) == 0, self.log()
         (data / "postgresql.auto.conf").write_text(CONFIGURATION)
+
+    def _clone(self, primary: PostgresServer) -> None:
+        options = ["-d", primary.url("postgres"), "--write-recovery-conf", "--checkpoint=fast", "--no-sync"]
+        copying = self.spawn(["pg_basebackup", "-D", str(self.folder / "data"), *options])
+        assert copying.wait(START_BOUND_S) == 0, self.log()
+
+    def _require_standby(self) -> None:
+        self._administer("ALTER SYSTEM SET synchronous_standby_names = '*'")
+        self._administer("SELECT pg_reload_conf()")
+        with closing(self.connect("postgres")) as connection:
+            eventually_blocking(
+                lambda: ("sync",) in connection.execute("SELECT sync_state FROM pg_stat_replication").fetchall(),
+                what="the standby is synchronous",
+                bound_s=START_BOUND_S,
+            )
 
     def _is_ready_or_exited(self) -> bool:
         if not self.runs:

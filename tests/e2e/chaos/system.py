@@ -1,0 +1,122 @@
+"""Starts the processes under test and injects faults into them."""
+
+import asyncio
+import os
+import signal
+import time
+from contextlib import AsyncExitStack, asynccontextmanager
+
+from amends_coordinator.ledger.factory import upgrade
+from tests.support.ledger.servers import ask
+from tests.support.postgres import PostgresServer
+from tests.support.scenarios.processes import Process
+
+PARTICIPANTS = ("left", "right")
+BOUND_S = 60
+UNFINISHED = "state NOT IN ('COMMITTED', 'COMPENSATED')"
+
+
+class System:
+    """Three nodes, two participants, and a PostgreSQL primary with a synchronous standby.
+
+    Attributes:
+        takeovers_s: For each kill, the time until none of the node's sagas was left without a live owner.
+    """
+
+    def __init__(self, data, primary, standby, lease_s):
+        self.data, self.primary, self.standby = data, primary, standby
+        self.takeovers_s = []
+        # The standby comes first, so a node must look for the primary.
+        self.url = f"postgresql://postgres@127.0.0.1:{standby.port},127.0.0.1:{primary.port}/postgres"
+        settings = {
+            "AMENDS_LEDGER_URL": self.url,
+            "AMENDS_HOST": "127.0.0.1",
+            "AMENDS_PORT": "{port}",
+            "AMENDS_LEASE_TTL_S": str(lease_s),
+            "AMENDS_HEARTBEAT_INTERVAL_S": str(lease_s / 5),
+        }
+        self.nodes = {
+            name: Process(["amends_coordinator"], {**settings, "AMENDS_NODE_NAME": name}, data / f"{name}.log")
+            for name in ("node1", "node2", "node3")
+        }
+        self.participants = []
+
+    @property
+    def target(self):
+        return ",".join(node.address for node in self.nodes.values())
+
+    async def query(self, statement, *values):
+        return await asyncio.to_thread(ask, self.primary.url("postgres"), statement, *values)
+
+    async def until(self, statement, *values):
+        """Poll until a query returns a row, and return that row."""
+        deadline_s = time.monotonic() + BOUND_S
+        while not (rows := await self.query(statement, *values)):
+            assert time.monotonic() < deadline_s, f"no row after {BOUND_S} s: {statement} {values}"
+            await asyncio.sleep(0.2)
+        return rows[0]
+
+    async def kill_node(self):
+        node_id, node = await self._busiest_node()
+        killed_s = time.monotonic()
+        await node.kill()
+        owned = await self.query(f"SELECT id FROM saga WHERE owner = %s AND {UNFINISHED}", node_id)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(node.start())
+            orphans = f"SELECT 1 FROM saga WHERE id = ANY(%s) AND {UNFINISHED} AND (owner IS NULL OR owner = %s)"
+            await self.until(f"SELECT 1 WHERE NOT EXISTS ({orphans})", [row[0] for row in owned], node_id)
+            if owned:
+                self.takeovers_s.append(time.monotonic() - killed_s)
+
+    async def pause_node(self):
+        """Freeze a node until it has been fenced, then wait for it to rejoin."""
+        node_id, node = await self._busiest_node()
+        os.kill(node.pid, signal.SIGSTOP)
+        try:
+            await self.until("SELECT 1 FROM node WHERE node_id = %s AND released", node_id)
+        finally:
+            os.kill(node.pid, signal.SIGCONT)
+        await self.until("SELECT 1 FROM node WHERE starts_with(node_id, %s) AND NOT fenced", node_id.split("-")[0])
+
+    async def kill_participant(self):
+        self.participants.reverse()
+        await self.participants[0].kill()
+        await self.participants[0].start()
+
+    async def fail_over(self):
+        """Crash the primary and promote the standby."""
+        await asyncio.to_thread(self.primary.kill)
+        await asyncio.to_thread(self.standby.promote)
+        self.primary = self.standby
+
+    async def _busiest_node(self):
+        current = "SELECT DISTINCT ON (split_part(node_id, '-', 1)) node_id FROM node WHERE NOT fenced"
+        (node_id,) = await self.until(f"""
+            SELECT owner FROM saga
+            WHERE {UNFINISHED} AND owner IN ({current} ORDER BY split_part(node_id, '-', 1), started_time DESC)
+            GROUP BY owner ORDER BY count(*) DESC
+        """)
+        return node_id, self.nodes[node_id.split("-")[0]]
+
+
+@asynccontextmanager
+async def running_system(data, package, *, lease_s):
+    """Run a `System` with its logs and the participants' databases in `data`."""
+    async with AsyncExitStack() as cleanup:
+
+        async def start(processes):
+            async with asyncio.TaskGroup() as group:
+                for process in processes:
+                    cleanup.push_async_callback(process.kill)
+                    group.create_task(process.start())
+
+        cleanup.callback((primary := PostgresServer(package)).stop)
+        cleanup.callback((standby := PostgresServer(package, primary=primary)).stop)
+        system = System(data, primary, standby, lease_s)
+        upgrade(system.url)
+        await start(system.nodes.values())
+        for name in PARTICIPANTS:
+            arguments = [f"{__package__}.participant", name, system.target, "{port}", str(data / f"{name}.db")]
+            system.participants.append(Process(arguments, {}, data / f"{name}.log"))
+        await start(system.participants)
+        yield system

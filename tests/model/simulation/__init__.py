@@ -1,0 +1,1 @@
+"""A seeded simulation of several real engines on one ledger, on virtual time (`make simulate`)."""

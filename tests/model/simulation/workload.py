@@ -1,0 +1,48 @@
+"""The simulated sagas. Each has the compensatable steps a and b, the pivot c and the retriable step d."""
+
+from datetime import timedelta
+from functools import cache
+
+from amends_coordinator.core.model.client import StepRole
+from amends_coordinator.core.model.plan import StoredDefinition
+from amends_coordinator.definitions.catalog import Catalog
+from amends_coordinator.definitions.client_driven import RequestedSteps, empty_definition, resolve_header
+from amends_coordinator.definitions.validation.registration import resolve
+from tests.support.timelines.sagas import GUARDED, timeline
+
+
+@cache  # Compiling the definitions takes longer than running a seed.
+class Workload:
+    """Two declared sagas, and the header and steps of a client-driven one."""
+
+    def __init__(self):
+        self.catalog, self.definitions = Catalog(), {}
+        sequential, parallel = _definition("sequential", None), _definition("parallel", [])
+        self.declared = [self._store(resolve(each)) for each in (sequential, parallel)]
+        self.header = self._store(resolve_header(empty_definition("simulated")))
+        for step in sequential.steps:
+            step.ClearField("after")
+            step.ClearField("after_none")
+        steps, descriptors = sequential.steps, sequential.descriptors
+        self.calls = [self._added(RequestedSteps(StepRole.CALL, [step], descriptors))[0] for step in steps[:2]]
+        self.commit_steps = self._added(RequestedSteps(StepRole.COMMIT, steps[2:], descriptors))
+
+    def _added(self, requested):
+        return tuple(requested.instantiate(self.catalog.compiled(self._store(requested.template(())))))
+
+    def _store(self, resolved):
+        content = resolved.SerializeToString(deterministic=True)
+        stored = StoredDefinition(name=resolved.name, version=resolved.version, content=content, created_time=1)
+        self.catalog.compiled(stored)  # A warm cache keeps a seed independent of the seeds before it.
+        return self.definitions.setdefault((stored.name, stored.version), stored)
+
+
+def _definition(name, after):
+    saga = timeline(name, timeout=timedelta(hours=1))
+    first = [saga.step(step, GUARDED.do(name=step), after=after) for step in "ab"]
+    for step in first:
+        step.compensated_by(GUARDED.undo(name=step.name), by_key=True)
+    first[0].looked_up_by(GUARDED.find(name="a"))
+    saga.pivot("c", GUARDED.do(name="c"), after=first)
+    saga.retriable("d", GUARDED.do(name="d"))
+    return saga.definition()
