@@ -79,7 +79,10 @@ class Credentials:
         return cls(**found | given)
 
     def for_server(self) -> grpc.ServerCredentials:
-        """Return server credentials that follow certificate rotation. With `ca_file`, clients need a certificate."""
+        """Return server credentials that follow certificate rotation. With `ca_file`, clients need a certificate.
+
+        Call this again for each port, and for each start of a server: only one listener is told about a change.
+        """
         if not self._files.get().chain:
             raise CredentialsError("a TLS server needs a certificate file and a key file")
         return server_credentials(self._files)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import grpc
 
@@ -109,12 +109,13 @@ def watch_tls(ca_file: str, cert_file: str, key_file: str) -> WatchedFiles[TlsMa
 
 
 def server_credentials(files: WatchedFiles[TlsMaterial]) -> grpc.ServerCredentials:
-    """Return credentials that use the current files for each connection. With a CA, clients need a certificate."""
-    initial = files.get()
+    """Return one port's credentials, which follow the files. With a CA, clients need a certificate."""
+    initial = served = files.get()
 
-    def fetch() -> grpc.ServerCertificateConfiguration:
-        # None would mean "unchanged", but several ports may share these credentials and each must see the change.
-        return files.get().for_server()
+    def fetch() -> Any:  # Any: the stubs omit None, which keeps gRPC from rebuilding its TLS context per handshake
+        nonlocal served
+        previous, served = served, files.get()
+        return None if served is previous else served.for_server()
 
     return grpc.dynamic_ssl_server_credentials(initial.for_server(), fetch, bool(initial.ca))
 
