@@ -49,7 +49,11 @@ def is_code(path: str) -> bool:
     return path.endswith(".py")
 
 
-ON_VIRTUAL_TIME = "tests/unit/testing/"
+ON_VIRTUAL_TIME = (
+    "tests/unit/testing/",
+    "tests/integration/client_driven/test_rules.py",
+    "tests/support/api/client_driven.py",
+)
 """These tests run on virtual time, where sleeping is instant."""
 
 

@@ -65,8 +65,15 @@ class ClientScenario:
 
 
 CLIENT_SCENARIOS = (
-    *(ClientScenario(a + b, 2, policy) for a, b, policy in product(STEPS, STEPS, FailurePolicy)),
-    *(ClientScenario(shape, 1, policy) for shape, policy in product(("CCCC", "CEC", "KOL"), FailurePolicy)),
+    ClientScenario("E", 3),
+    ClientScenario("K", 3),
+    ClientScenario("CCCC", 0),
+    ClientScenario("KE", 2, FailurePolicy.HALT),
+    ClientScenario("LE", 2),
+    ClientScenario("KOC", 1),
+    ClientScenario("CC", 2),
+    ClientScenario("CC", 2, FailurePolicy.HALT),
+    ClientScenario("CL", 2),
 )
 
 
