@@ -113,7 +113,7 @@ async def _announce(session: Session, request: AnnounceStepRequest) -> tuple[Int
         response, sent_s = await session.send_timed(session.rpcs.AnnounceStep, request, doing)
     except SagaNotRunningError:
         # A committed saga accepts no announcement, but a resumed run must still get past its finished effects.
-        saga = await session.transport.get(session.saga_id)
+        saga = await session.read()
         intent = action_intent(saga, request.step)
         if saga.HasField("failure") or not saga.point_of_no_return_passed or not intent.step or intent.method:
             raise

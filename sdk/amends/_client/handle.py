@@ -10,11 +10,11 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 from google.protobuf import any_pb2
-from google.protobuf.message import DecodeError, EncodeError, Message
+from google.protobuf.message import DecodeError, Message
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends import errors
-from amends._client.arguments import build_request, invalid_argument
+from amends._client.arguments import build_request, pack
 from amends._client.transport import PROBE_WAIT_S, Outage, Transport
 from amends._definition.options import check_duration
 from amends._definition.payloads import from_message, message_class, to_message
@@ -187,19 +187,9 @@ async def signal_saga(
 ) -> saga_pb2.Saga:
     name, declared = (step.name, step.options.signal_class) if isinstance(step, Step) else (step, None)
     request = build_request(SignalSagaRequest, saga_id=saga_id, step=name, reason=reason)
-    try:
-        request.payload.Pack(to_message(declared or type(message), message, f"the signal of step {name!r}"))
-    except EncodeError as error:  # a required proto2 field is unset
-        raise invalid_argument("message", f"is incomplete: {error}") from error
-    now, doing = asyncio.get_running_loop().time, f"signalling saga {saga_id!r}"
-    deadline_s = now() + transport.timeouts.unavailable_s
-    while True:
-        try:
-            return (await transport.call(transport.sagas.SignalSaga, request, doing=doing)).saga
-        except errors.CoordinatorError as error:  # a running fan-out can win every race for the saga's row
-            if error.reason != "SAGA_BUSY" or error.retry_delay is None or now() >= deadline_s:
-                raise
-            await asyncio.sleep(error.retry_delay.total_seconds())
+    payload = to_message(declared or type(message), message, f"the signal of step {name!r}")
+    request.payload.CopyFrom(pack(payload, "message"))
+    return (await transport.call(transport.sagas.SignalSaga, request, doing=f"signalling saga {saga_id!r}")).saga
 
 
 def deadline_after(timeout: timedelta | None) -> float:

@@ -44,7 +44,7 @@ from amends.errors import (
 )
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Intent, Saga
-from amends.v1.saga_service_pb2 import AbortSagaRequest, GetSagaRequest, KeepSagaAliveRequest
+from amends.v1.saga_service_pb2 import AbortSagaRequest, KeepSagaAliveRequest
 
 
 class OpenSaga(SagaReferences):
@@ -202,7 +202,7 @@ class OpenSaga(SagaReferences):
         try:
             saga = (await session.send(session.rpcs.CommitSaga, request, "committing")).saga
         except SagaNotRunningError:
-            saga = await session.transport.get(self.saga_id)
+            saga = await session.read()
             if saga.point_of_no_return_passed:
                 raise  # an earlier run committed with other steps
         outcome = await self._wait(saga)
@@ -210,9 +210,9 @@ class OpenSaga(SagaReferences):
             raise rollback_error(outcome)
         if pivot is None:
             return None
-        found = await session.send(session.rpcs.GetSaga, GetSagaRequest(), "reading the committed")
+        found = await session.read()
         subject = f"saga {self.saga_id!r} committed, but the response of step {pivot.name!r}"
-        return unpack(action_intent(found.saga, pivot.name).response, pivot.call.method.response, subject)
+        return unpack(action_intent(found, pivot.name).response, pivot.call.method.response, subject)
 
     async def abort(self, reason: str = "") -> Compensated | CompensationFailed:
         """Roll the saga back and wait for the outcome. Leaving the block afterwards raises nothing.

@@ -59,6 +59,11 @@ class Session:
             beat = self._beat(idle_s / HEARTBEATS_PER_TIMEOUT)
             self._heartbeat = asyncio.create_task(beat, name=f"keep saga {self.saga_id} alive")
 
+    async def read(self) -> Saga:
+        """Fetch the saga with its step results. `GetSaga` would mask their sensitive fields."""
+        self._open_request.resume = False  # a repeated request without it changes nothing
+        return (await self.send(self.rpcs.OpenSaga, self._open_request, "reading")).saga
+
     def stop_heartbeat(self) -> None:
         if self._heartbeat is not None:
             self._heartbeat.cancel()

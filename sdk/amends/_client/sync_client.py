@@ -10,8 +10,7 @@ from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, cast, overload
 from uuid import UUID
 
-import grpc
-
+from amends._channel import AnyCredentials
 from amends._client.client import In, Out, SagaClient
 from amends._client.effect import SagaEffect, U
 from amends._client.handle import SagaHandle
@@ -106,7 +105,7 @@ class SyncSagaClient:
         self,
         target: str,
         *,
-        credentials: grpc.ChannelCredentials | None = None,
+        credentials: AnyCredentials = None,
         options: Sequence[tuple[str, Any]] = (),
         call_timeout: timedelta = timedelta(seconds=10),
         unavailable_timeout: timedelta | None = None,

@@ -273,6 +273,7 @@ _ERROR_TYPES: dict[str, type[CoordinatorError]] = {
     "PERMISSION_DENIED": errors.PermissionDeniedError,
     "OVERLOADED": errors.OverloadedError,
     "JWKS_UNAVAILABLE": CoordinatorUnavailableError,
+    "SAGA_BUSY": CoordinatorUnavailableError,
     "STOPPING": CoordinatorUnavailableError,
     "NO_COORDINATOR": CoordinatorUnavailableError,
     "NO_ANSWER": CoordinatorUnavailableError,

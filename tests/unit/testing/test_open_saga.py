@@ -2,6 +2,8 @@
 
 import asyncio
 from datetime import timedelta
+from itertools import cycle
+from unittest.mock import patch
 
 import pytest
 
@@ -9,6 +11,8 @@ import amends
 from amends import Committed, Compensated, CompensationFailed, DefinitionError, SagaCompensated, StepRejected
 from amends.testing import Rehearsal, run
 from amends.v1.saga_pb2 import Saga
+from amends_coordinator.engine.client_driven import ClientRunner
+from amends_coordinator.ports.engine import SagaBusyError
 from tests.support.client.orders import STEPS, Item, Receipt, Store, drop, place_order, take
 from tests.support.client.travel import Charge, Mail, Refund
 from typed.v1 import typed_pb2 as travel
@@ -108,6 +112,20 @@ async def test_slow_code_slow_steps_and_restarts_roll_nothing_back(client, store
         await asyncio.sleep(100)
         await saga.call("a", take, Item("a"), timeout=timedelta(minutes=5))
     assert store.log == ["a"]
+
+
+@rehearsed
+async def test_requests_are_retried_while_another_node_holds_the_saga(client, store):
+    submit, is_busy = ClientRunner.submit, cycle([True, False])
+
+    async def sometimes_busy(*args):
+        if next(is_busy):
+            raise SagaBusyError("busy")
+        return await submit(*args)
+
+    with patch.object(ClientRunner, "submit", sometimes_busy):
+        await place_order(client, store)
+    assert store.log == list(STEPS)
 
 
 @rehearsed

@@ -69,7 +69,7 @@ class Recording(Fragment):
         if isinstance(request, pb.OpenSagaRequest):
             if self.saga_id not in ("", request.saga_id):
                 raise DefinitionError("the program of a fault matrix must open only one saga")
-            self.saga_id, self.resumes = request.saga_id, request.resume
+            self.saga_id, self.resumes = request.saga_id, self.resumes or request.resume
             self.timeout = request.timeout.ToTimedelta() or None
             return
         if isinstance(request, pb.AnnounceStepRequest):
