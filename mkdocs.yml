@@ -66,6 +66,7 @@ nav:
       - guides/outbox.md
       - guides/testing.md
       - guides/deployment.md
+      - guides/containers.md
       - guides/security.md
       - guides/production.md
       - guides/high-availability.md
@@ -92,4 +93,5 @@ nav:
   - Internals:
       - internals/architecture.md
       - internals/invariants.md
+      - internals/fault-testing.md
       - internals/performance.md

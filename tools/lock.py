@@ -27,6 +27,7 @@ LOCKS = {
         "--constraint",
         "locks/dev.txt",
     ),
+    "locks/image.txt": ("pyproject.toml", *DEMO_EXTRAS, "--extra=prometheus", "--group=editable", "-clocks/dev.txt"),
     "locks/docs.txt": ("pyproject.toml", "--extra", "cli", "--group", "docs", "--constraint", "locks/constraints.txt"),
     "locks/bench.txt": ("pyproject.toml", "locks/bench.in", "--constraint", "locks/constraints.txt"),
     "locks/proto.txt": ("locks/proto.in",),

@@ -42,12 +42,14 @@ class Place:
 
     Attributes:
         coordinator: The coordinator's HOST:PORT.
-        port: The loopback port to listen on; 0 picks a free one.
+        host: The address to listen on and to advertise.
+        port: The port to listen on; 0 picks a free one.
         data: The database folder.
         holds: Injected reply delays; see `hosting.holds`.
     """
 
     coordinator: str
+    host: str = "127.0.0.1"
     port: int
     data: Path
     holds: Sequence[ReplyHold] = ()
@@ -76,6 +78,7 @@ async def hosted(name: str, service: Service, place: Place) -> AsyncGenerator[Pa
         server = ParticipantServer(
             name,
             coordinator=place.coordinator,
+            host=place.host,
             port=place.port,
             interceptors=around,
             credentials=credentials,
@@ -91,7 +94,8 @@ def add_place(parser: argparse.ArgumentParser) -> None:
     """Add the hosting options to a command line parser."""
     parser.add_argument("--coordinator", required=True, metavar="HOST:PORT", help="where to announce the service")
     parser.add_argument("--data", required=True, type=Path, metavar="DIR", help="folder of the service's database")
-    parser.add_argument("--port", type=int, default=0, help="port on the loopback interface (default: a free one)")
+    parser.add_argument("--host", default="127.0.0.1", help="address to listen on and to advertise")
+    parser.add_argument("--port", type=int, default=0, help="port to listen on (default: a free one)")
     parser.add_argument(
         "--hold-reply",
         type=_hold,
@@ -104,7 +108,13 @@ def add_place(parser: argparse.ArgumentParser) -> None:
 
 def place_of(options: argparse.Namespace) -> Place:
     """Read the hosting options from parsed arguments."""
-    return Place(coordinator=options.coordinator, port=options.port, data=options.data, holds=options.hold_reply)
+    return Place(
+        coordinator=options.coordinator,
+        host=options.host,
+        port=options.port,
+        data=options.data,
+        holds=options.hold_reply,
+    )
 
 
 def _hold(text: str) -> ReplyHold:

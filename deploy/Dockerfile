@@ -1,0 +1,30 @@
+# Build from the repository root: docker build -f deploy/Dockerfile -t amends:0.1.0 .
+FROM python:3.13-slim AS build
+WORKDIR /src
+COPY locks/image.txt locks/image.txt
+RUN python -m venv /opt/amends && /opt/amends/bin/pip install --no-cache-dir --require-hashes -r locks/image.txt
+COPY pyproject.toml README.md LICENSE ./
+COPY proto proto
+COPY sdk sdk
+COPY coordinator coordinator
+RUN /opt/amends/bin/pip install --no-cache-dir --no-deps --no-build-isolation .
+
+FROM python:3.13-slim AS runtime
+RUN useradd --uid 10001 --home-dir /data amends && install -d -o amends /data
+COPY --from=build /opt/amends /opt/amends
+ENV PATH=/opt/amends/bin:$PATH
+# Kubernetes can verify runAsNonRoot only for a numeric user.
+USER 10001
+WORKDIR /data
+
+# The example services of compose.yaml.
+FROM runtime AS shop
+COPY participants /opt/participants
+ENV PYTHONPATH=/opt/participants
+ENTRYPOINT ["python", "-m"]
+
+FROM runtime AS coordinator
+ENV AMENDS_LOG_FORMAT=json
+EXPOSE 7070
+ENTRYPOINT ["amends"]
+CMD ["serve", "--host", "0.0.0.0"]

@@ -1,0 +1,107 @@
+# Two nodes, PostgreSQL, the example shop and a telemetry stack, for evaluation on one machine.
+# It has no TLS, authentication or standby, so ports are published on loopback only. See docs/guides/containers.md.
+name: amends
+
+x-coordinator: &coordinator
+  build: {context: .., dockerfile: deploy/Dockerfile, target: coordinator}
+  environment:
+    AMENDS_LEDGER_URL: postgresql://amends:amends@postgres:5432/amends
+    AMENDS_OTLP_ENDPOINT: http://collector:4317
+    AMENDS_INSECURE: "true"
+    AMENDS_PORT: "7070"
+
+x-node: &node
+  <<: *coordinator
+  restart: unless-stopped
+  stop_grace_period: 30s
+  depends_on:
+    migrate: {condition: service_completed_successfully}
+
+x-shop: &shop
+  build: {context: .., dockerfile: deploy/Dockerfile, target: shop}
+  restart: unless-stopped
+  volumes: ["shop:/data"]
+
+services:
+  postgres:
+    image: postgres:18
+    restart: unless-stopped
+    environment: {POSTGRES_USER: amends, POSTGRES_PASSWORD: amends}
+    volumes: ["ledger:/var/lib/postgresql"]
+    healthcheck:
+      # Over TCP, because the temporary server of the first start already listens on the Unix socket.
+      test: [CMD, pg_isready, --host=127.0.0.1, --username=amends]
+      interval: 2s
+      retries: 30
+  migrate:
+    <<: *coordinator
+    command: migrate
+    depends_on:
+      postgres: {condition: service_healthy}
+  node-1:
+    <<: *node
+    hostname: node-1
+    ports: ["127.0.0.1:7070:7070"]
+  node-2:
+    <<: *node
+    hostname: node-2
+    ports: ["127.0.0.1:7071:7070"]
+
+  orders:
+    <<: *shop
+    command: shop.process orders --host=orders --coordinator=node-1:7070,node-2:7070 --data=/data
+  inventory:
+    <<: *shop
+    command: shop.process inventory --host=inventory --coordinator=node-1:7070,node-2:7070 --data=/data
+  shipping:
+    <<: *shop
+    command: shop.process shipping --host=shipping --coordinator=node-1:7070,node-2:7070 --data=/data
+  notifications:
+    <<: *shop
+    command: shop.process notifications --host=notifications --coordinator=node-1:7070,node-2:7070 --data=/data
+  cards:
+    <<: *shop
+    command: shop.cards --port=8080 --data=/data
+  payments:
+    <<: *shop
+    network_mode: service:cards  # The fake card provider listens only on loopback.
+    command: shop.process payments --host=cards --cards=127.0.0.1:8080 --coordinator=node-1:7070,node-2:7070 --data=/data
+  place-orders:
+    <<: *shop
+    profiles: [tools]
+    restart: "no"
+    command: shop.place_orders --coordinator=node-1:7070,node-2:7070
+
+  collector:
+    image: otel/opentelemetry-collector-contrib:0.123.0
+    volumes: ["./collector.yaml:/etc/otelcol-contrib/config.yaml:ro"]
+  jaeger:
+    image: jaegertracing/jaeger:2.10.0
+    ports: ["127.0.0.1:16686:16686"]
+  prometheus:
+    image: prom/prometheus:v3.5.0
+    ports: ["127.0.0.1:9090:9090"]
+    volumes: ["./alerts.yaml:/etc/prometheus/alerts.yaml:ro"]
+    configs: [{source: prometheus, target: /etc/prometheus/prometheus.yml}]
+  grafana:
+    image: grafana/grafana:12.1.0
+    ports: ["127.0.0.1:3000:3000"]
+    environment: {GF_AUTH_ANONYMOUS_ENABLED: "true"}
+    volumes:
+      - ./grafana/provisioning/datasources.yaml:/etc/grafana/provisioning/datasources/amends.yaml:ro
+      - ./grafana/provisioning/dashboards.yaml:/etc/grafana/provisioning/dashboards/amends.yaml:ro
+      - ./grafana/amends.json:/etc/grafana/dashboards/amends.json:ro
+
+configs:
+  prometheus:
+    content: |
+      global: {scrape_interval: 15s, evaluation_interval: 15s}
+      rule_files: [alerts.yaml]
+      scrape_configs:
+        - job_name: collector
+          honor_labels: true
+          static_configs: [{targets: ["collector:8889"]}]
+
+volumes:
+  ledger:
+  shop:

@@ -1,0 +1,54 @@
+# The chart only names Secrets, so no credential enters Helm's release history. See docs/guides/containers.md.
+
+image:
+  repository: ""  # Required. Build deploy/Dockerfile and push it to your registry.
+  tag: ""  # Default: the chart's appVersion.
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+replicaCount: 3
+
+ledger:
+  secretName: amends-ledger
+  secretKey: url  # The key that holds the postgresql:// URL.
+tls:
+  secretName: amends-tls  # tls.crt and tls.key, and ca.crt for the next two options.
+  requireClientCertificates: false
+  participants: false  # Call self-registering participants over mutual TLS.
+auth:
+  secretName: amends-auth  # auth.toml, from `amends token create`.
+encryption:
+  secretName: ""  # keys, from `amends key create`.
+files:
+  secretName: ""  # Mounted at /etc/amends/files as AMENDS_SECRETS_DIR. It can also hold PostgreSQL's CA certificate.
+insecure: false  # Allow an empty tls.secretName or auth.secretName.
+
+ports:
+  grpc: 7070
+  health: 7071  # Plaintext and health checks only, because the kubelet's gRPC probes cannot use TLS.
+  metrics: 9464
+
+stopGraceSeconds: 10  # Set it above your longest step timeout.
+
+env: {}  # Other settings, such as AMENDS_LEDGER_NAME or AMENDS_OTLP_ENDPOINT.
+envFrom: []
+
+networkPolicy:
+  enabled: true
+  # The peers that may reach each port. The default is every pod in the namespace. An empty list allows none.
+  from:
+    grpc: [{podSelector: {}}]
+    metrics: [{podSelector: {}}]
+  egress: []  # Empty: unrestricted. Otherwise allow DNS, PostgreSQL, participants, and any collector or JWKS URL.
+
+resources:
+  requests: {cpu: 500m, memory: 512Mi}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  fsGroup: 10001
+  seccompProfile: {type: RuntimeDefault}
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
+affinity: {}

@@ -1,0 +1,1 @@
+"""Renders the files in deploy/ and runs their commands as local processes."""
