@@ -12,7 +12,7 @@ from amends import Compensated, CoordinatorError, PermissionDeniedError
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from tests.support.processes import free_port, spawn_async
-from tests.support.security import CARD, INPUT, LITERAL, RECEIPT, SERVICE, as_environment, store
+from tests.support.security import CARD, INPUT, LITERAL, RECEIPT, SERVICE, Store, as_environment, store
 from tests.support.telemetry.receiver import receiver
 from tests.support.waiting import eventually
 from vault.v1.vault_pb2 import StoreRequest
@@ -68,6 +68,11 @@ async def test_client_driven_saga_returns_whole_responses_only_to_its_driver(sec
     responses = await inspect(secured, "viewer", "c1", "client:store")
     assert not canaries(*responses)
     assert b"owner-1" in responses[0].SerializeToString()
+
+
+async def test_commit_returns_the_whole_pivot_response(secured):
+    async with secured.participant(), secured.client("shop") as client, client.open(name="store") as saga:
+        assert (await saga.commit(pivot=saga.defer("store", Store, INPUT))).receipt == RECEIPT
 
 
 async def test_nothing_is_masked_without_authentication(site):
