@@ -50,6 +50,7 @@ def is_code(path: str) -> bool:
 
 
 ON_VIRTUAL_TIME = (
+    "tests/unit/engine/test_cluster.py",
     "tests/unit/testing/",
     "tests/integration/client_driven/test_rules.py",
     "tests/support/api/client_driven.py",
