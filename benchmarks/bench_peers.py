@@ -23,7 +23,7 @@ from tests.support.processes import CHECKOUT, free_port, spawn_async
 ENVIRONMENT = CHECKOUT / ".venv-bench"
 PYTHON = ENVIRONMENT / "bin" / "python"
 RESTATE_GLOB = ".tools/restate/node_modules/@restatedev/restate-server-*/bin/restate-server"
-REPLY_TIMEOUT_S = 120
+REPLY_TIMEOUT_S = 60
 
 # The user is not root inside the namespace, because PostgreSQL refuses to run as root.
 ISOLATE = (
@@ -42,12 +42,11 @@ def is_isolated() -> bool:
 
 
 async def _spawn(testbed: Testbed, *command: object, **options: object) -> asyncio.subprocess.Process:
-    environment = os.environ | {
+    environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")} | {
         "PYTHONPATH": os.pathsep.join(str(CHECKOUT / folder) for folder in (".", "sdk", "tests/protos")),
         "BENCH_PARTICIPANTS": ",".join(each.address for each in testbed.participants.values()),
         "RESTATE_DISABLE_TELEMETRY": "true",
         "RESTATE_CORE_LOG": "error",
-        "no_proxy": "*",
     }
     options = {"env": environment, "cwd": testbed.folder, "stdout": sys.stderr} | options
     return await testbed.stack.enter_async_context(spawn_async(*map(str, command), **options))
@@ -84,7 +83,7 @@ async def restate(testbed: Testbed) -> tuple[Load, str]:
     if server is None or not (ENVIRONMENT / ".ready").exists():
         raise MissingPeerError("it needs locks/bench.txt and npm")
     listen = ("--listen-mode=tcp", "--bind-ip=127.0.0.1", "--advertised-host=127.0.0.1")
-    await _spawn(testbed, server, *listen, "--no-logo", "--log-filter=error", "--default-num-partitions=1")
+    await _spawn(testbed, server, *listen, "--no-logo", "--log-filter=error,octocrab=off", "--default-num-partitions=1")
     port = free_port()
     granian = ("--interface=asginl", "--http=2", f"--port={port}", "--log-level=error", "--workers-kill-timeout=1")
     await _spawn(testbed, PYTHON, "-m", "granian", *granian, "benchmarks.peers.restate_order:app", stop=signal.SIGTERM)

@@ -2,7 +2,6 @@
 
 import asyncio
 import sys
-from contextlib import suppress
 from uuid import uuid4
 
 import aiohttp
@@ -11,6 +10,7 @@ import restate
 from benchmarks.peers import worker
 
 ADMIN, INGRESS = "http://127.0.0.1:9070", "http://127.0.0.1:8080"  # free, because the network namespace is ours
+JSON = {"content-type": "application/json"}
 
 service = restate.Service("Order")
 
@@ -32,7 +32,9 @@ app = restate.app([service])
 
 
 async def main(service_url: str) -> None:
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), raise_for_status=True) as http:
+    async with aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(limit=0), raise_for_status=True, skip_auto_headers=["content-type"]
+    ) as http:
 
         async def one() -> None:
             # The key makes a start safe to repeat and keeps its result, as a saga id does.
@@ -40,11 +42,13 @@ async def main(service_url: str) -> None:
                 assert await response.json() == "effect"
 
         while True:  # until the server and the service are up; the parent process limits the wait
-            with suppress(aiohttp.ClientError):
-                await http.post(f"{ADMIN}/deployments", json={"uri": service_url})
+            try:
+                await http.post(f"{ADMIN}/deployments", json={"uri": service_url}, headers=JSON)
                 await one()
                 break
-            await asyncio.sleep(0.2)
+            except aiohttp.ClientError as error:
+                print(f"waiting for Restate: {error}", file=sys.stderr)
+                await asyncio.sleep(1)
         await worker.serve_turns(one, (await (await http.get(f"{ADMIN}/version")).json())["version"])
 
 
