@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from amends.v1.saga_definition_pb2 import Call
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.principals import Role
+from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.definitions.protobuf.fields import is_map
 
 if TYPE_CHECKING:
@@ -73,6 +74,12 @@ def _definition(name_in: Callable[[Any], str]) -> Callable[[Principal, Any], Non
     return lambda principal, request: principal.require("definitions", name_in(request))
 
 
+def _get_definition(principal: Principal, request: Any) -> None:
+    """All client-driven sagas share step templates, which a client needs to decode its own saga's payloads."""
+    if request.name != TEMPLATE_NAME or not request.version:
+        principal.require("definitions", request.name)
+
+
 def _list_sagas(principal: Principal, request: Any) -> None:
     if not request.definition_name:
         raise PermissionDeniedError(f"{principal.name} needs the viewer role to list sagas without a definition filter")
@@ -111,7 +118,7 @@ START = Policy(_OPERATORS | {Role.INITIATOR}, results=True)  # see `require_star
 _BY_SERVICE = {
     "amends.v1.SagaService": {
         "RegisterSagaDefinition": Policy(_OPERATORS, Role.INITIATOR, _definition(lambda r: r.definition.name)),
-        "GetSagaDefinition": Policy(_VIEWERS, Role.INITIATOR, _definition(lambda r: r.name)),
+        "GetSagaDefinition": Policy(_VIEWERS, Role.INITIATOR, _get_definition),
         "ListSagaDefinitions": VIEW,
         "StartSaga": START,
         "GetSaga": VIEW_SAGA,

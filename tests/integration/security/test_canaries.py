@@ -63,7 +63,10 @@ async def test_client_driven_saga_returns_whole_responses_only_to_its_driver(sec
         opened = await sagas.OpenSaga(pb.OpenSagaRequest(saga_id="c1", name="store", idle_timeout={"seconds": 60}))
         step = pb.ExecuteStepRequest(saga_id="c1", driver=opened.driver, step="second", method=f"{SERVICE}/Store")
         step.request.Pack(INPUT)
-        assert canaries(await sagas.ExecuteStep(step)) == {RECEIPT}
+        executed = await sagas.ExecuteStep(step)
+        assert canaries(executed) == {RECEIPT}
+        template = pb.GetSagaDefinitionRequest(name="client::step", version=executed.intent.template_version)
+        assert b"owner-1" not in (await sagas.GetSagaDefinition(template)).SerializeToString()
         await sagas.CommitSaga(pb.CommitSagaRequest(saga_id="c1", driver=opened.driver))
     responses = await inspect(secured, "viewer", "c1", "client:store")
     assert not canaries(*responses)
