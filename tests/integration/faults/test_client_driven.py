@@ -88,3 +88,8 @@ def test_broken_program_fails_its_only_case():
 def test_program_must_open_a_saga():
     with pytest.raises(DefinitionError, match="must open a saga"):
         FaultMatrix.client_driven(lambda *_: asyncio.sleep(0), world=store_world).cases()
+
+
+def test_coordinator_killed_just_after_an_abort_is_replaced():
+    """L1: the abort wakes the sweeper at the moment that it is cancelled."""
+    assert ORDER.run("order/charge/compensation/killed-before-intent").findings == ()

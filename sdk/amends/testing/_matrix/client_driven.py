@@ -126,7 +126,7 @@ class ProgramRunner(CaseRunner):
         self.recording.points[step, point] = None
         for injector in self.script.injectors:
             if isinstance(injector, AbortBeforeCommit) and injector.fires(step, point):
-                await self.abort()
+                await self._environment.client.abort(self._saga_id)  # retried if the coordinator is killed
             elif isinstance(injector, ClientCrash) and injector.fires(step, point):
                 await self.crash_client(restart=injector.restart)
                 raise asyncio.CancelledError
