@@ -72,6 +72,10 @@ __all__ = [
 
 _log: Any = structlog.get_logger("amends.node")  # structlog's loggers are untyped proxies
 
+SWITCH_INTERVAL_S = 0.000_25
+"""The ledger's thread waits this long for the GIL after each statement. At Python's default of 5 ms, commits would
+stall while the event loop is busy."""
+
 RETRY_DELAY_S = 1.0
 """Delay between attempts to reacquire the ledger after being fenced."""
 
@@ -192,6 +196,7 @@ def _run_worker(settings: Settings, ready: Callable[[str], None]) -> int:
 
 def _run_until_signal(work: Callable[..., Coroutine[Any, Any, int | None]]) -> int:
     _tune_gc()
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
         return uvloop.run(_until_signal(work)) or 0
     except (SettingsError, CannotListenError, LedgerError) as error:

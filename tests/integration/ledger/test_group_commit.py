@@ -15,9 +15,11 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.ledger import SqlLedger
+from amends_coordinator.ledger.sql.write.writer import EARLY_FLUSH_COUNT
 from amends_coordinator.ports.ledger import Write
 from tests.support.ledger.databases import make_file, open_file, query
 from tests.support.ledger.sagas import advanced, after, new, saga, succeeded, write
+from tests.support.waiting import eventually_blocking
 
 
 @pytest_asyncio.fixture
@@ -102,4 +104,16 @@ async def test_late_decisions_join_the_open_batch(tmp_path: Path) -> None:
     assert ledger.statistics.batches - before.batches == 2
     (last,), *joined = query(path, "SELECT written_by FROM saga ORDER BY id")
     assert joined[0] == joined[1] != (last,)
+    await ledger.close()
+
+
+async def test_writes_commit_while_the_event_loop_is_busy(tmp_path):
+    ledger = await open_file(make_file(tmp_path))
+
+    async def block_the_loop():
+        eventually_blocking(lambda: ledger.statistics.decisions > 0, what="the first group commits")
+        assert ledger.statistics.decisions == EARLY_FLUSH_COUNT
+
+    starts = (ledger.start(new(saga(f"order-{number}"))) for number in range(EARLY_FLUSH_COUNT + 1))
+    await asyncio.gather(*starts, block_the_loop())
     await ledger.close()

@@ -7,13 +7,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 from sqlalchemy import Connection, event
 
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ledger.sql import membership, schema
+from amends_coordinator.ledger.sql import encode, membership, schema
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
+from amends_coordinator.ledger.sql.sqlite import direct
 from amends_coordinator.ledger.sql.write import tasks
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota
 from amends_coordinator.ports.ledger.filters import SagaFilter
@@ -60,6 +62,20 @@ def plan_for(path: Path, run_query: Callable[[Connection], object]) -> str:
             return "\n".join(str(row[3]) for row in rows)
     finally:
         engine.dispose()
+
+
+@pytest.mark.parametrize("analysed_rows", [0, 1, 5, 50])
+async def test_multi_row_updates_never_scan(tmp_path, analysed_rows):
+    path = make_file(tmp_path)
+    ledger = await open_file(path)
+    await asyncio.gather(*(ledger.start(new(full(f"order-{number}"))) for number in range(analysed_rows)))
+    await ledger.close()
+    query(path, "ANALYZE")
+    for table, key in (("saga", ("id",)), ("intent", encode.INTENT_KEY)):
+        for count in (2, direct.MAX_ROWS):
+            statement = direct._update_text(table, ("state",), key, count).replace("?", "'x'")
+            plan = [row[3] for row in query(path, f"EXPLAIN QUERY PLAN {statement}")]
+            assert not any(step.startswith((f"SCAN {table}", "BLOOM")) or "AUTOMATIC" in step for step in plan), plan
 
 
 def test_claims_use_the_index_of_due_sagas(tmp_path: Path) -> None:

@@ -11,9 +11,11 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from amends import CoordinatorUnavailableError, Credentials, SagaClient, SyncRequireCaller
 from amends._channel import open_channel
+from amends_coordinator.calls.call_stream import CallStream
 from tests.support.participant.serving import as_step
 from tests.support.processes import free_port
 from tests.support.security import INPUT, RECEIPT, Site, store
+from tests.support.waiting import eventually
 from vault.v1.vault_pb2_grpc import VaultServiceStub
 
 pytestmark = pytest.mark.security
@@ -85,6 +87,24 @@ async def test_participant_denies_other_certificates_of_the_same_ca(secured):
             with pytest.raises(grpc.RpcError, match="PERMISSION_DENIED"):
                 await VaultServiceStub(channel).Store(INPUT, metadata=metadata)
         assert (await HealthStub(channel).Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
+
+
+async def test_participant_checks_the_caller_of_each_streamed_call(secured):
+    service = INPUT.DESCRIPTOR.file.services_by_name["VaultService"].full_name
+
+    async def store(server, credentials):
+        async with open_channel(server.address, credentials) as channel:
+            stream = CallStream(channel, server.instance_id, 1 << 20, ended=lambda _: None)
+            try:
+                await eventually(stream.has_room, what="the call stream is open")
+                return await stream.call(f"/{service}/Store", INPUT.SerializeToString(), as_step("s1"), 10)
+            finally:
+                await stream.close()
+
+    async with secured.participant() as server:
+        assert await store(server, secured.credentials(certificate="coordinator")) is not None
+        with pytest.raises(grpc.RpcError, match="PERMISSION_DENIED"):
+            await store(server, secured.credentials())
 
 
 async def test_sync_server_can_restrict_only_step_calls(site):

@@ -21,7 +21,7 @@ from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
 from amends_coordinator.ledger.sql.encryption import PLAINTEXT
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.sqlite import direct
-from amends_coordinator.ledger.sql.sqlite.direct import RowByRow
+from amends_coordinator.ledger.sql.sqlite.direct import MultiRow
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerSchemaError, LedgerUnavailableError
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ class SqliteDialect:
     ) -> None:
         self._url = url
         self._busy_timeout_ms = busy_timeout_ms
-        self._connect_arguments = dict(connect_arguments or {})
+        self._connect_arguments = {"cached_statements": direct.CACHED_STATEMENTS, **(connect_arguments or {})}
         self.path = Path(url.database or "")
         self.place = str(self.path)
 
@@ -158,7 +158,7 @@ class SqliteDialect:
         """SQLite has no row locks."""
 
     def bulk_statements(self, compiler: Dialect) -> BulkStatements:
-        return RowByRow(self, compiler)
+        return MultiRow(self, compiler)
 
     def classify(self, error: DBAPIError) -> DatabaseErrorKind:
         refused = (DataError, IntegrityError, InterfaceError, NotSupportedError, ProgrammingError)
@@ -177,6 +177,7 @@ class SqliteDialect:
         self._prepare(connection)
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
+        connection.execute("PRAGMA temp_store = MEMORY")  # Multi-row statements would spill their undo log to a file.
         connection.execute("PRAGMA cache_size = -16384")
 
     def _prepare_reader(self, connection: sqlite3.Connection, record: object) -> None:

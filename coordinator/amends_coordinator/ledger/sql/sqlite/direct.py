@@ -1,18 +1,22 @@
-"""Bulk statements for SQLite, compiled once and executed per row.
+"""Bulk statements for SQLite that write many rows per execution.
 
-They call the sqlite3 driver directly, because SQLAlchemy's execution layer takes longer than SQLite itself. Errors are
-still raised as SQLAlchemy exceptions.
+sqlite3 releases the GIL for each execution, and the writer thread then waits for a busy event loop to return it. With
+one execution per row, the writer would advance only while the loop is idle.
+
+The statements call the driver directly, because SQLAlchemy's execution layer takes longer than SQLite itself. Errors
+are still raised as SQLAlchemy exceptions.
 """
 
 from __future__ import annotations
 
+import re
 import sqlite3
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from sqlalchemy import bindparam, text, update
+from sqlalchemy import bindparam, text
 from sqlalchemy.exc import DBAPIError
 
 from amends_coordinator.ledger.sql.dialect import NONE
@@ -20,7 +24,7 @@ from amends_coordinator.ledger.sql.dialect import NONE
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from sqlalchemy import BindParameter, Column, Connection, Select, Table
+    from sqlalchemy import Column, Connection, Select, Table
     from sqlalchemy.engine import Dialect
     from sqlalchemy.sql.elements import ClauseElement
 
@@ -30,8 +34,11 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_KEY = "key_"
-"""Prefix that separates key parameters from those of updated columns."""
+MAX_ROWS = 32
+"""The most rows per statement. Each row count is a separate prepared statement."""
+CACHED_STATEMENTS = 512
+MULTI_ROW = sqlite3.sqlite_version_info >= (3, 33)
+"""Older versions lack UPDATE FROM and allow few parameters, so they write one row at a time."""
 
 
 def execute(connection: Connection, text: str, values: Sequence[object] = ()) -> sqlite3.Cursor:
@@ -40,10 +47,6 @@ def execute(connection: Connection, text: str, values: Sequence[object] = ()) ->
 
 def fetch(connection: Connection, text: str, values: Sequence[object]) -> list[Any]:
     return _translated(text, execute(connection, text, values).fetchall)
-
-
-def execute_many(connection: Connection, text: str, rows: Sequence[Sequence[object]]) -> int:
-    return _translated(text, driver_of(connection).executemany, text, rows).rowcount
 
 
 def commit(connection: Connection) -> None:
@@ -86,22 +89,44 @@ def _translated(text: str, call: Callable[P, T], *arguments: P.args, **named: P.
 
 
 class Direct:
-    """A precompiled statement. `names` lists its parameters in the order of the values that `run` receives."""
+    """A statement whose `text` depends on the number of rows. `permute` reorders a row to match its parameters."""
 
-    def __init__(self, statement: ClauseElement, names: Sequence[str], dialect: Dialect) -> None:
-        compiled = statement.compile(dialect=dialect, column_keys=list(names))
-        self._text = str(compiled)
-        taken = tuple(getattr(compiled, "positiontup", ()))  # only compilers of positional dialects have one
-        self._permuted = None if taken == tuple(names) else _permutation(taken, names)
+    def __init__(self, text: Callable[[int], str], permute: Callable[[Row], Row] | None = None) -> None:
+        self._text, self._permute = lru_cache(text), permute
 
     def run(self, connection: Connection, values: Sequence[Row]) -> int:
         if not values:
             return 0
-        rows = values if self._permuted is None else [*map(self._permuted, values)]
-        return execute_many(connection, self._text, rows)
+        rows = values if self._permute is None else [*map(self._permute, values)]
+        changed, size = 0, MAX_ROWS if MULTI_ROW else 1
+        for start in range(0, len(rows), size):
+            chunk = rows[start : start + size]
+            changed += execute(connection, self._text(len(chunk)), [*chain.from_iterable(chunk)]).rowcount
+        return changed
 
 
-class RowByRow:
+def _insert(statement: ClauseElement, names: Sequence[str], dialect: Dialect) -> Direct:
+    """Repeat the VALUES row of an insert. `names` lists its parameters in the order of a row's values."""
+    compiled = statement.compile(dialect=dialect, column_keys=list(names))
+    head, row, tail = re.split(r"(?<= VALUES )(\(.*\))(?= ON CONFLICT)", str(compiled))
+    taken = tuple(getattr(compiled, "positiontup", ()))  # only compilers of positional dialects have one
+    return Direct(lambda count: head + ", ".join([row] * count) + tail, _permutation(taken, names))
+
+
+def _update_text(table: str, changed: Sequence[str], key: Sequence[str], count: int) -> str:
+    """Build an update by primary key. Without INDEXED BY, statistics from a nearly empty table would cause scans."""
+    numbers = range(1, len(changed) + len(key) + 1)
+    values = ["?" if count == 1 else f"given.column{number}" for number in numbers]
+    pairs = [f"{name}={value}" for name, value in zip((*changed, *key), values, strict=True)]
+    changes, where = ", ".join(pairs[: len(changed)]), " AND ".join(pairs[len(changed) :])
+    if count == 1:
+        return f"UPDATE {table} SET {changes} WHERE {where}"  # noqa: S608 - only names from the schema
+    rows = ", ".join([f"({', '.join('?' * len(values))})"] * count)
+    target = f"{table} INDEXED BY sqlite_autoindex_{table}_1"
+    return f"UPDATE {target} SET {changes} FROM (VALUES {rows}) AS given WHERE {where}"  # noqa: S608 - as above
+
+
+class MultiRow:
     """Implements `dialect.BulkStatements` for SQLite."""
 
     def __init__(self, dialect: SqlDialect, compiler: Dialect) -> None:
@@ -109,7 +134,7 @@ class RowByRow:
         self._compiler = compiler
 
     def insert_new(self, table: Table, columns: Sequence[str]) -> Direct:
-        return Direct(self._dialect.insert_new(table), columns, self._compiler)
+        return _insert(self._dialect.insert_new(table), columns, self._compiler)
 
     def insert_or_update(
         self,
@@ -123,14 +148,10 @@ class RowByRow:
         statement = self._dialect.insert_or_update(table, key=key, changed=changed)
         if constants:
             statement = statement.values({name: text(value) for name, value in constants.items()})
-        return Direct(statement, columns, self._compiler)
+        return _insert(statement, columns, self._compiler)
 
     def update(self, table: Table, changed: Sequence[str], *, key: Sequence[str]) -> Direct:
-        values: dict[str, BindParameter[Any]] = {name: bindparam(name) for name in changed}
-        statement = update(table).values(values)
-        for name in key:
-            statement = statement.where(table.c[name] == bindparam(_KEY + name))
-        return Direct(statement, (*changed, *(_KEY + name for name in key)), self._compiler)
+        return Direct(partial(_update_text, table.name, changed, key))
 
     def select_by_id(self, query: Select[*tuple[Any, ...]], id_column: Column[Any]) -> PaddedIds:
         return PaddedIds(query, id_column, self._compiler)

@@ -62,6 +62,12 @@ BatchWritten: TypeAlias = "Callable[[int, float], None]"
 SENT_LIMIT = 20_000
 """The number of sagas whose last write is remembered."""
 
+EARLY_FLUSH_COUNT = 32
+"""This many writes go to the thread without waiting for the end of the event loop's iteration.
+
+Otherwise all sagas would move in step, and the loop, the database and the participants would work only in turns.
+"""
+
 CHECK_INTERVAL_S = 0.5
 """How often the watchdog checks for an unresponsive database."""
 
@@ -176,9 +182,11 @@ class Writer:
             if not self._pending:
                 self._loop.call_soon(self._flush)
             self._pending.append(item)
+            if len(self._pending) >= EARLY_FLUSH_COUNT:
+                self._flush()
 
     def _flush(self) -> None:
-        """Pass all writes of one event loop iteration to the thread together, so that they share a batch."""
+        """Pass the pending writes to the thread together, so that they share a batch."""
         pending, self._pending = self._pending, []
         if pending:
             self._queue.put(pending)
