@@ -14,7 +14,7 @@ from pathlib import Path
 CHECKOUT = Path(__file__).resolve().parent.parent
 COMMON = ("--universal", "--python-version", "3.11", "--generate-hashes", "--no-annotate", "--no-header", "--quiet")
 NAMELESS = ("--no-emit-index-url", "--no-emit-find-links")
-DEMO_EXTRAS = ("--extra=coordinator", "--extra=cli", "--extra=barrier")
+DEMO_EXTRAS = ("--extra=coordinator", "--extra=cli", "--extra=barrier", "--extra=console")
 
 LOCKS = {
     "locks/dev.txt": ("pyproject.toml", "--all-extras", "--group", "dev", "--constraint", "locks/constraints.txt"),
