@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Iterator
 
@@ -82,3 +83,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     counts = [count for report in reports for name, count in report.user_properties if name == "explored_states"]
     if counts:
         terminalreporter.write_line(f"explore: states={sum(map(int, map(str, counts)))} in this slice")
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the collected tests from garbage collection. Scanning them stalls the event loop of timed tests."""
+    gc.collect()
+    gc.freeze()

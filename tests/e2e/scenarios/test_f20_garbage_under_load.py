@@ -37,6 +37,8 @@ async def test_f20_every_saga_ends(tmp_path: Path) -> None:
     over = asyncio.Event()
 
     async def collect() -> None:
+        gc.collect()
+        gc.freeze()  # objects of earlier tests would make every collection slow
         while not over.is_set():
             gc.collect()
             await pause()

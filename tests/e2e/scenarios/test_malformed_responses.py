@@ -150,7 +150,7 @@ async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> Non
         "raw_text": (Wire(trailers=(no, (b"grpc-message", b"\xff\xfe broken"))), rejected),
         "half_encoded": (Wire(trailers=(no, (b"grpc-message", b"100% %zz %0"))), rejected),
         "odd_trailer": (Wire(trailers=(no, (b"amends-sealed", b"\xff"), (b"amends-executed", b"\xfe"))), rejected),
-        "not_found": (Wire(headers=((b":status", b"404"),)), rejected),
+        "not_found": (Wire(headers=((b":status", b"404"),)), unknown),
     }
     async with AsyncExitStack() as stack:
         coordinator = await stack.enter_async_context(embedded_coordinator(tmp_path))

@@ -16,7 +16,7 @@ CHECKOUT = Path(__file__).resolve().parents[3]
 
 RUN = """\
 import sys
-
+from tests.unit.testing.test_same_run import timeline
 print(timeline(int(sys.argv[1])))
 """
 
