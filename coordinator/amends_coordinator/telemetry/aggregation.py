@@ -67,7 +67,7 @@ class LocalAggregates:
 
         return aggregate if self._enabled else record
 
-    def reader(self, kind: type[MetricReader], *arguments: object) -> MetricReader:
+    def reader(self, kind: type[MetricReader], *arguments: Any) -> MetricReader:
         """Create a reader of the given class that reports the local totals."""
         complete = self._complete
 
