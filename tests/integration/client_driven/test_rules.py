@@ -310,3 +310,17 @@ async def test_declared_and_client_driven_sagas_do_not_mix(rehearsal, steps, cli
     client.saga_id = "missing"
     assert await reason(client.keep_alive()) == "SAGA_NOT_FOUND"
     assert len((await client.stub.ListSagaDefinitions(pb.ListSagaDefinitionsRequest())).definitions) == 1
+
+
+@rehearsed
+async def test_invalid_bindings_are_refused_in_every_request(rehearsal, steps, client):
+    for binding in (
+        Binding.FromString(b"\x42\x00"),
+        Binding.FromString(b"\x0a\x04name\x42\x00"),
+        Binding(target="missing", input=""),
+    ):
+        undo = call(UNDO, bindings=[binding])
+        assert await reason(client.announce("a", compensation=undo)) == "INVALID_DEFINITION"
+        assert await reason(client.execute("a", options=Step(compensation=undo))) == "INVALID_DEFINITION"
+        assert await reason(client.commit(commit_step("a", "PIVOT", [binding]))) == "INVALID_DEFINITION"
+    assert (await client.get()).write_count == 1

@@ -182,6 +182,10 @@ class _Resolution:
             self._fill_budgets(step, LONG_BUDGET, path)
         if templates_used:
             self._resolve_templates(order)
+        else:  # An unused template may be incomplete, but it is still compiled.
+            for index, step in enumerate(definition.steps):
+                scope = self._scope(frozenset(), own=step.name, knows_failure=True)
+                self._check(step.compensation, scope, f"steps[{index}].compensation.request")
         self._check_output()
 
     def _check_header(self) -> None:
