@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast, ov
 from google.protobuf.empty_pb2 import Empty
 
 from amends._client.arguments import build_request, pack
+from amends._definition.definition import build_definition
 from amends._definition.descriptors import step_options
 from amends._definition.methods import Call, Method, MethodLike, check_call
 from amends._definition.options import Codes, Guarantee, OnUnknown, Retry, check_duration
@@ -81,6 +82,10 @@ class Fragment(Saga[Empty, None]):
         super().__init__(scope.saga, input=Empty)
         self._scope = scope
 
+    def definition(self) -> SagaDefinition:
+        """Skip the cache and the fingerprint, because a fragment is built only once."""
+        return build_definition(self._spec())
+
 
 class StepRequests:
     """Builds the requests of one saga, without the saga id and the driver number."""
@@ -116,13 +121,14 @@ class StepRequests:
         if lookup is not None:
             step.looked_up_by(_as_call(lookup, name))
         definition = self.build(fragment)
-        return ExecuteStepRequest(
+        built = ExecuteStepRequest(
             step=name,
             method=action.full_name,
             request=pack(message, "request"),
             options=definition.steps[0],
-            descriptors=definition.descriptors,
         )
+        built.descriptors.CopyFrom(definition.descriptors)  # the constructor would serialize and parse them
+        return built
 
     def announce(self, name: str, undo: MethodOrCall[Any, Any], options: EffectOptions) -> AnnounceStepRequest:
         fragment, call, given = Fragment(self.scope), _as_call(undo, name), dict[str, Any](options)

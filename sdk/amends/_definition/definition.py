@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from google.protobuf import duration_pb2
@@ -39,6 +40,9 @@ class SagaSpec(NamedTuple):
     steps_once_compensated: Sequence[Step[Any, Any]]
 
 
+_cached_descriptor_set = lru_cache(maxsize=64)(descriptor_set)  # client-driven sagas build a definition for every step
+
+
 def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     """Build the definition, or raise `DefinitionError` listing everything that is missing."""
     missing = list(_missing(saga))
@@ -51,8 +55,8 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
         timeout=duration_message(saga.timeout),
         on_compensated=_steps(saga.steps_once_compensated),
         compensation_failure_policy=saga.policy or saga_definition_pb2.COMPENSATION_FAILURE_POLICY_UNSPECIFIED,
-        descriptors=descriptor_set(_files(saga)),
     )
+    definition.descriptors.CopyFrom(_cached_descriptor_set(frozenset(_files(saga))))
     if saga.output_type is not None and saga.output_template is not None:
         definition.output_type = saga.output_type.DESCRIPTOR.full_name
         definition.output.CopyFrom(saga.output_template.to_proto())

@@ -524,20 +524,22 @@ class Saga(Generic[In, Out]):
     def _build(self) -> _CachedDefinition:
         # Building takes about 1 ms and every start needs the result, so cache it until the saga changes.
         if self._built is None or self._built.changes != self._scope.changes:
-            policy = self.compensation_failure_policy
-            spec = SagaSpec(
-                self.name,
-                self.input_type,
-                self.output_type,
-                self.output_template,
-                self.timeout,
-                policy.value if policy else None,
-                self.steps,
-                self.steps_once_compensated,
-            )
-            content = build_definition(spec).SerializeToString(deterministic=True)
+            content = build_definition(self._spec()).SerializeToString(deterministic=True)
             self._built = _CachedDefinition(self._scope.changes, content, hashlib.sha256(content).hexdigest())
         return self._built
+
+    def _spec(self) -> SagaSpec:
+        policy = self.compensation_failure_policy
+        return SagaSpec(
+            self.name,
+            self.input_type,
+            self.output_type,
+            self.output_template,
+            self.timeout,
+            policy.value if policy else None,
+            self.steps,
+            self.steps_once_compensated,
+        )
 
     def _add(
         self,
