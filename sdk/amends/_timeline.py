@@ -187,7 +187,7 @@ def _wait_lane(intent: Intent, before: Attempt | None, end: int) -> Lane:
         step=intent.step,
         kind=_kind(intent),
         number=f"#{intent.attempt_count + 1 if before is None else before.number + 1}"
-        if intent.method and intent.state != Intent.STATE_SKIPPED
+        if intent.state not in (Intent.STATE_SKIPPED, Intent.STATE_WAITING, Intent.STATE_QUEUED, Intent.STATE_SUCCEEDED)
         else "",
         spans=(Span(Kind.WAIT, since, max(since, end), Mark.RUNNING),) if waits and since is not None else (),
         duration_us=max(0, end - since) if waits and since is not None else None,

@@ -67,7 +67,7 @@ def test_every_row_of_the_tables_is_used(monkeypatch: pytest.MonkeyPatch) -> Non
         assert not explore(scenario).broken
     assert sagas == set(SAGA_TRANSITIONS)
     assert intents == set(INTENT_TRANSITIONS)
-    assert reasons | WRITTEN_BY_THE_LEDGER == set(DeadLetterReason)
+    assert reasons | WRITTEN_BY_THE_LEDGER == set(DeadLetterReason) - {DeadLetterReason.LATE_REPORT}  # client-driven
 
 
 def test_tables_cover_every_enum_member() -> None:

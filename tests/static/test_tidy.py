@@ -54,6 +54,7 @@ ON_VIRTUAL_TIME = (
     "tests/unit/testing/",
     "tests/integration/client_driven/test_rules.py",
     "tests/support/api/client_driven.py",
+    "tests/integration/flow/",
 )
 """These tests run on virtual time, where sleeping is instant."""
 

@@ -16,6 +16,7 @@ from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.forward import is_done, pass_point_of_no_return
 from amends_coordinator.core.model.ids import Instant, item_name
 from amends_coordinator.core.model.plan import MAX_ITEMS
+from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
 from amends_coordinator.core.model.states import ACTION, PENDING, RUNNING, DeadLetterReason, IntentState
 from amends_coordinator.core.settle import fail_step, new_intent
 from amends_coordinator.core.transitions import IntentMove
@@ -77,7 +78,7 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"saga {saga.id} is {state} and takes no more signals")
     if action.state is IntentState.PARKED:
         action = draft.move(action, IntentMove.QUEUE)
-    if action.state not in (QUEUED, WAITING):
+    if action.state not in ACCEPTS_SIGNAL:
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} is already {action.state}")
     draft.put(action, response=signal.payload)
     return True

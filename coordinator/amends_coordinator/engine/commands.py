@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+SIGNAL_METHOD = "SignalSaga"
 MAX_CONFLICTS = 20
 
 LOOKUP_POLL_INTERVAL_S = 0.05
@@ -119,7 +120,7 @@ class CommandRunner:
         return _require_saga(request, await self._execute(request, command))
 
     async def signal(self, saga_id: SagaId, actor: Actor, *, step: StepName, payload: bytes) -> StoredSaga | None:
-        request = CommandRequest(method="SignalSaga", saga_id=saga_id, actor=actor, details={"step": step})
+        request = CommandRequest(method=SIGNAL_METHOD, saga_id=saga_id, actor=actor, details={"step": step})
         return await self._execute(
             request, lambda: Signal(at=self._context.event_context(), step=step, payload=payload)
         )
@@ -160,6 +161,8 @@ class CommandRunner:
             except SupersededError as superseded:
                 stored = superseded.current
                 continue
+            if isinstance(command, Signal) and version > stored.version + 1:  # it was applied to a newer version
+                return await self._context.ledger.load(request.saga_id)
             return StoredSaga(saga=decision.saga, version=version, owner=stored.owner)
         raise SagaBusyError(
             f"the command conflicted with {MAX_CONFLICTS} other writes to saga {request.saga_id}"
@@ -184,7 +187,7 @@ class CommandRunner:
 
     async def _append(self, seen: StoredSaga, decision: Decision, audit: AuditEntry) -> int:
         with self._nudge_if_unknown(seen.saga.id):
-            version = await self._context.ledger.append_command(_write(decision, seen.version), audit)
+            version = await self._context.ledger.append_command(_write(decision, seen.version, audit), audit)
         self._nudge(seen.saga.id)
         self._context.emit(decision, before=seen.saga.state)
         return version
@@ -241,12 +244,13 @@ def _require_saga(request: CommandRequest, stored: StoredSaga | None) -> StoredS
     return stored
 
 
-def _write(decision: Decision, seen_version: int) -> Write:
+def _write(decision: Decision, seen_version: int, audit: AuditEntry) -> Write:
     return Write(
         saga=decision.saga,
         seen_version=seen_version,
         intents=decision.records.intents,
         dead_letters=decision.records.dead_letters,
+        is_signal=audit.verb == SIGNAL_METHOD and not decision.records.dead_letters,
     )
 
 

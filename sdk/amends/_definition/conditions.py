@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import Enum
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, NoReturn, TypeVar
 
-from amends._definition.references import STRING, Scope, Source, message_reference, source_of
+from amends._definition.references import STRING, Reference, Scope, Source, message_reference, source_of
 from amends.errors import DefinitionError, NotAValueError
 from amends.v1 import saga_definition_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from google.protobuf.descriptor import Descriptor
 
 T = TypeVar("T", bound=int | str | Enum)
@@ -75,9 +73,9 @@ def condition_of(given: object, where: str) -> Condition:
     return Condition(source)
 
 
-def response_condition(test: Callable[[Any], object], response: Descriptor, where: str) -> pb.Condition:
+def response_condition(test: object, response: Descriptor, where: str) -> pb.Condition:
     """Convert a function such as `lambda operation: operation.done` to a condition on a response."""
-    if not callable(test) or source_of(test) is not None:
+    if not callable(test) or isinstance(test, Reference):
         raise DefinitionError(f"{where} must be a function of the response, such as `lambda response: response.done`")
     scope = Scope(where)
     found = condition_of(test(message_reference(scope, "response", "", response)), where)

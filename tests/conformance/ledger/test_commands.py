@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+from contextlib import nullcontext
 
 import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import NodeId, SagaId
-from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, WriteRefusedError
+from amends_coordinator.core.model.states import IntentState
+from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, Write, WriteRefusedError
 from tests.support.ledger.commands import entry, parked, put, retried, write
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, stored
@@ -161,3 +163,31 @@ async def test_incarnations_are_listed(rig: Rig) -> None:
     ]
     assert rows[0].started_time >= rows[1].started_time
     await again.close()
+
+
+@pytest.mark.parametrize(
+    ("state", "response", "aborted", "accepted"),
+    [
+        (None, None, False, True),
+        (IntentState.WAITING, None, False, True),
+        (IntentState.WAITING, b"no", False, False),
+        (IntentState.SKIPPED, None, False, False),
+        (IntentState.WAITING, None, True, False),
+    ],
+)
+async def test_signal_applies_to_a_newer_version_that_still_takes_it(ledger, state, response, aborted, accepted):
+    """S11."""
+    seen, row = replace(saga("order-1"), intents=()), parked("order-1").intents[0]
+    await ledger.start(new(seen))
+    rows = () if state is None else (replace(row, state=state, response=response),)
+    newer = replace(seen, intents=rows, unproven=True, abort_requested=aborted)
+    await ledger.append(Write(saga=newer, seen_version=1, intents=rows))
+    signal = (replace(row, state=IntentState.QUEUED, response=b"yes"),)
+    stale = Write(saga=replace(seen, intents=signal), seen_version=1, intents=signal, is_signal=True)
+    with nullcontext() if accepted else pytest.raises(SupersededError):
+        assert await ledger.append_command(stale, entry("order-1")) == 3
+    found = (await ledger.load(SAGA)).saga
+    assert found.unproven
+    assert [(each.state, each.response) for each in found.intents] == [
+        (state or IntentState.QUEUED, b"yes" if accepted else response)
+    ]

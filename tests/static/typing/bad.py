@@ -116,3 +116,14 @@ def block_wrongly(client: SyncSagaClient, request: pb.BookRequest) -> None:
     client.list(state="running")  # M51 a misspelt filter
     with client.open() as saga:
         saga.call("a", Quote, request)  # M52 another method's request
+
+
+async def control_flow_wrongly(client: SagaClient) -> None:
+    quotes = trip.for_each("a", trip.input.tags, lambda tag: Quote(destination=tag))
+    trip.for_each("b", trip.input.tags, lambda tag: Book(seats=tag))  # M53 an item of another type
+    trip.step("c", Book(tags=quotes.responses))  # M54 a list of another type
+    trip.step("d", Book(), when=trip.input.destination)  # M55 text for a condition
+    trip.poll("e", Quote(), until=lambda response: response.done)  # M56 no such field
+    offer = trip.wait_for("f", QuoteResponse)
+    await client.signal("id", offer, QuoteResponse())
+    await client.signal("id", offer, BookResponse())  # M57 another signal

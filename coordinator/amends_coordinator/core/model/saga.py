@@ -37,6 +37,9 @@ _BYPASSED = frozenset({IntentState.SKIPPED, IntentState.FAILED})
 STEP_DONE = _BYPASSED | {IntentState.SUCCEEDED, IntentState.RESOLVED}
 """The states of an action that counts as done."""
 
+ACCEPTS_SIGNAL = frozenset({IntentState.QUEUED, IntentState.WAITING})
+"""The states in which a wait without a response stores a signal."""
+
 
 def idempotency_key(saga_id: SagaId, step: StepName, direction: Direction) -> IdempotencyKey:
     """Return the key shared by all attempts of a call, across nodes and crashes (S2)."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId
-from amends_coordinator.core.model.saga import DeadLetter
+from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, DeadLetter
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.memory.store import MemoryAccess, goes_first, merged
 from amends_coordinator.ports.ledger import (
@@ -40,9 +40,10 @@ class MemoryOperatorStore(MemoryAccess):
             raise WriteRefusedError(f"saga {write.saga.id} was not changed: the ledger has no saga with this id")
         if audit.id in self.store.audit:
             return record.stored.version
-        if record.stored.version != write.seen_version:
+        apply = merged if record.stored.version == write.seen_version else _merged_signal
+        if (saga := apply(record.stored.saga, write)) is None:
             raise SupersededError(self._readable(record.stored))
-        _change(record, merged(record.stored.saga, write))
+        _change(record, saga)
         record.goes_first, record.waits_for = goes_first(write.saga), write.waits_for
         self.store.audit[audit.id] = audit
         return record.stored.version
@@ -163,6 +164,19 @@ def _is_wanted(found: FoundLetter, wanted: LetterFilter) -> bool:
 
 def _change(record: Record, saga: Saga) -> None:
     record.stored = replace(record.stored, saga=saga, version=record.stored.version + 1)
+
+
+def _merged_signal(saga: Saga, write: Write) -> Saga | None:
+    """Apply a signal to a newer version than its decision saw. See `Write.is_signal`."""
+    if not write.is_signal or saga.state is not SagaState.RUNNING or saga.abort_requested:
+        return None
+    (new,) = write.intents
+    intents = {intent.key: intent for intent in saga.intents}
+    old = intents.get(new.key)
+    if old is not None and (old.state not in ACCEPTS_SIGNAL or old.response is not None):
+        return None
+    intents[new.key] = replace(old or new, response=new.response, updated_time=new.updated_time)
+    return replace(saga, intents=tuple(intents.values()), due_time=write.saga.updated_time)
 
 
 def _aborted(saga: Saga, failure: Failure) -> Saga:

@@ -132,6 +132,8 @@ class Write(Struct, frozen=True, kw_only=True):
         steps: The steps that a client added with this decision.
         waits_for: The participant of the next call, or empty for none or several. Operator commands leave it empty, so
             that no quota delays them.
+        is_signal: The command only stores the response of its one intent. It also applies to a newer version, if the
+            saga still runs and the step still lacks its signal. A busy fan-out would otherwise win every race.
     """
 
     saga: Saga
@@ -140,6 +142,7 @@ class Write(Struct, frozen=True, kw_only=True):
     dead_letters: tuple[DeadLetter, ...] = ()
     steps: tuple[AddedStep, ...] = ()
     waits_for: str = ""
+    is_signal: bool = False
 
     @property
     def client_participants(self) -> list[str]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import and_, func, insert, select, update
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant
+from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql import encode, schema
 from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
@@ -44,7 +45,11 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
     if _is_audited(connection, audit):
         return version
     if version != write.seen_version:
-        return None
+        is_running = row["state"] == SagaState.RUNNING and not row["abort_requested"]
+        if not (write.is_signal and is_running and _merge_signal(connection, dialect, write)):
+            return None
+        _put_audit(connection, audit)
+        return version + 1
     encrypt = dialect.keyring.encrypt
     *changes, _ = encrypt(schema.saga, (*encode.SAGA_CHANGES, "id"), [encode.saga_update(write, "", _identity)])[0]
     columns = zip(encode.SAGA_CHANGES, changes, strict=True)
@@ -61,6 +66,24 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
         connection.execute(put, _named(encode.DEAD_LETTER_COLUMNS, letters))
     _put_audit(connection, audit)
     return version + 1
+
+
+def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> bool:
+    """Store a signal in a saga that has changed since the decision, unless its step no longer takes one."""
+    table, now = schema.intent, write.saga.updated_time
+    rows = encode.intents(write.saga, write.intents, _identity).whole
+    (new,) = _named(encode.INTENT_COLUMNS, dialect.keyring.encrypt(table, encode.INTENT_COLUMNS, rows))
+    own = and_(*(table.c[name] == new[name] for name in encode.INTENT_KEY))
+    found = connection.execute(select(table.c.state, table.c.response.is_(None)).where(own)).first()
+    if found is None:
+        position = connection.execute(select(func.count()).where(table.c.saga_id == write.saga.id)).scalar_one()
+        connection.execute(insert(table), new | {"position": position})
+    elif found[0] in ACCEPTS_SIGNAL and found[1]:
+        connection.execute(update(table).where(own).values(response=new["response"], updated_time=now))
+    else:
+        return False
+    _change_saga(connection, write.saga.id, {"due_time": now, "waits_for": ""})
+    return True
 
 
 def request_abort(connection: Connection, saga_id: SagaId, failure: Failure, audit: AuditEntry) -> bool | None:
