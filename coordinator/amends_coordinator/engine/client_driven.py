@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.client import ClientSession
+from amends_coordinator.core.model.client import ClientSession, KeepAlive
 from amends_coordinator.core.model.events import Started
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Saga
@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import StoredSaga
 
 RETRY_DELAY_S = 0.05
-MAX_DELIVERIES = 200
+BUSY_TIMEOUT_S, HEARTBEAT_BUSY_TIMEOUT_S = 3.0, 0.5
+"""How long a request waits for its saga. Past the client's deadline, the client would take this node for dead."""
 
 
 class ClientRunner:
@@ -87,7 +88,9 @@ class ClientRunner:
         return _client_driven(saga_id, await self._context.ledger.load(saga_id))
 
     async def submit(self, saga_id: SagaId, request: ClientRequest) -> StoredSaga:
-        for _ in range(MAX_DELIVERIES):
+        clock, delay_s = self._context.clock, RETRY_DELAY_S
+        end_s = clock.elapsed_s() + (HEARTBEAT_BUSY_TIMEOUT_S if isinstance(request, KeepAlive) else BUSY_TIMEOUT_S)
+        while True:
             self._require_running()
             if not self._supervisor.holds(saga_id):
                 await self._load(saga_id)
@@ -95,8 +98,10 @@ class ClientRunner:
                 _client_driven(saga_id, driver.stored)
                 if (stored := await driver.submit(request)) is not None:
                     return stored
-            await asyncio.sleep(RETRY_DELAY_S)
-        raise SagaBusyError(f"saga {saga_id} is busy on another node or its driver is restarting; try again")
+            if (left_s := end_s - clock.elapsed_s()) < RETRY_DELAY_S:
+                raise SagaBusyError(f"saga {saga_id} is busy on another node or its driver is restarting; try again")
+            await asyncio.sleep(min(delay_s, left_s))
+            delay_s *= 2
 
     async def submit_and_wait(
         self, saga_id: SagaId, request: ClientRequest, *, until: Callable[[Saga], bool], timeout_s: float

@@ -6,13 +6,13 @@ On a shared ledger another node may take the registration, so the default versio
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING
 
 from cachetools import LRUCache
 
 from amends_coordinator.core.model.ids import DefinitionVersion
 from amends_coordinator.definitions.errors import DescriptorError
+from amends_coordinator.engine.commands import ShieldedTasks
 from amends_coordinator.grpc_api.errors import DefinitionNotFoundError
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
 
@@ -33,6 +33,7 @@ class KnownDefinitions:
         self._catalog = catalog
         self._cache: LRUCache[tuple[str, str], StoredDefinition] = LRUCache(capacity)
         self._generation = 0
+        self._shielded = ShieldedTasks()
 
     def known(self, name: str, version: str) -> StoredDefinition | None:
         """Return a cached definition. A hit also proves that the name and version are valid."""
@@ -77,6 +78,6 @@ class KnownDefinitions:
                 self._generation += 1
                 self._cache.pop((definition.name, ""), None)
 
-        stored = await asyncio.shield(store())  # The write continues if the client cancels.
+        stored = await self._shielded.run(store())  # The write continues if the client cancels.
         self._cache[stored.name, stored.version] = stored
         return stored

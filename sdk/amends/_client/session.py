@@ -24,6 +24,8 @@ from amends.v1.saga_service_pb2 import KeepSagaAliveRequest, OpenSagaRequest
 
 HEARTBEATS_PER_TIMEOUT = 4
 MIN_HEARTBEAT_DEADLINE_S = 1.0
+MIN_BUSY_LIMIT_S = 60.0
+"""A saga stays busy until its dead node's lease expires, however short its idle timeout is."""
 
 
 class Session:
@@ -94,7 +96,8 @@ class Session:
                 return await call, sent_s
             except CoordinatorUnavailableError as error:
                 outage = outage or Outage(transport.notices, transport.spare_count)
-                if not await outage.back_off(error, limit_s=self._outage_limit_s):
+                limit_s = max(self._outage_limit_s, MIN_BUSY_LIMIT_S if error.reason == "SAGA_BUSY" else 0.0)
+                if not await outage.back_off(error, limit_s=limit_s):
                     raise
 
     def not_running(self, failure: Failure | None = None) -> SagaNotRunningError:

@@ -301,3 +301,28 @@ async def test_unresponsive_server(postgres: PostgresServer, postgres_ledger: st
     await again.open(NodeId("node-2"), plans=plan_of)
     assert await again.load(value.id) is not None
     await again.close()
+
+
+async def test_cancelled_wait_for_the_standby_is_not_acknowledged(postgres_ledger):
+    """S11: PostgreSQL reports such a commit as successful, although a failover would lose it."""
+    ledger, _ = await open_server(postgres_ledger, retry_timeout_s=60)
+
+    def waiting():
+        return set(ask(postgres_ledger, "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"))
+
+    try:
+        ask(postgres_ledger, "ALTER SYSTEM SET synchronous_standby_names = 'absent'")
+        ask(postgres_ledger, "SELECT pg_reload_conf()")
+        for number in range(1_000):  # The setting takes a moment to apply.
+            starting = asyncio.create_task(ledger.start(new(saga(f"s-{number}"))))
+            await eventually(lambda task=starting: task.done() or waiting(), what="the start commits or waits")
+            if first := waiting():
+                break
+        ask(postgres_ledger, "SELECT pg_cancel_backend(%s)", *min(first))
+        await eventually(lambda: starting.done() or waiting() - first, what="the start is resent")
+        assert not starting.done()
+    finally:
+        ask(postgres_ledger, "ALTER SYSTEM RESET synchronous_standby_names")
+        ask(postgres_ledger, "SELECT pg_reload_conf()")
+        await ledger.close()
+    assert (await starting).started

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from dataclasses import replace
 
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
+from amends_coordinator.ports.ledger import NodeFencedError
 from tests.support.ledger.rigs import MemoryRig, opened
 from tests.support.ledger.sagas import DEFINITION
+from tests.support.waiting import pause
 
 
 async def test_slow_read_does_not_cache_a_stale_default(monkeypatch):
@@ -30,3 +33,21 @@ async def test_slow_read_does_not_cache_a_stale_default(monkeypatch):
     resume.set()
     assert await reading == newer
     assert await cache.get("order", "") == DEFINITION
+
+
+async def test_registration_that_fails_after_its_client_left_logs_nothing(monkeypatch):
+    ledger, reports = await opened(MemoryRig()), []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context))
+
+    async def fail_late(*_, **__):
+        registering.cancel()
+        await asyncio.wait([registering])
+        raise NodeFencedError("fenced")
+
+    monkeypatch.setattr(ledger, "put_definition", fail_late)
+    cache = KnownDefinitions(ledger=ledger, catalog=Catalog())
+    registering = asyncio.create_task(cache.register(DEFINITION, make_default=False))
+    await asyncio.gather(registering, return_exceptions=True)
+    await pause()
+    gc.collect()
+    assert not [report for report in reports if "never retrieved" in report["message"]]

@@ -74,9 +74,10 @@ def _postgresql(rest: str) -> URL:
     if len(hosts) == 1:
         url = url.set(host=hosts[0] or None, port=int(ports[0]) if ports[0] else None)
     else:
+        url = url.set(query={"host": ",".join(hosts), "port": ",".join(ports), **url.query})
+    if "," in ",".join(url.normalized_query.get("host", ())):
         # By default libpq takes the first host that responds, even a standby.
-        defaults = {"host": ",".join(hosts), "port": ",".join(ports), "target_session_attrs": "primary"}
-        url = url.set(query={**defaults, **url.query})
+        url = url.set(query={"target_session_attrs": "primary", **url.query})
     if isinstance(ssl := url.query.get("ssl"), str):  # asyncpg's name for sslmode
         mode = {"true": "require", "false": "disable"}.get(ssl.lower(), ssl)
         url = url.set(query={"sslmode": mode, **url.query}).difference_update_query(["ssl"])

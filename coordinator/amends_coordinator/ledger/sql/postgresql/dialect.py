@@ -204,12 +204,26 @@ class PostgresqlDialect:
         connection.exec_driver_sql(f"SET LOCAL lock_timeout = {BRIEF_LOCK_WAIT_MS}")
 
     def commit(self, connection: Connection) -> None:
-        """Send COMMIT in its own round trip and check the command tag."""
+        """Send COMMIT in its own round trip and check the command tag.
+
+        If someone cancels the wait for a synchronous standby, PostgreSQL reports success with only a warning. That
+        counts as a lost reply here, so the writer resends the transaction and waits for the standby again.
+        """
         driver: Any = connection.connection.driver_connection  # SQLAlchemy does not type the psycopg connection.
+        sources: list[str | None] = []
+
+        def on_notice(notice: psycopg.errors.Diagnostic) -> None:
+            sources.append(notice.source_function)  # The warning has no SQLSTATE of its own, and its text is localised.
+
+        driver.add_notice_handler(on_notice)
         try:
             tag = driver.execute("COMMIT").statusmessage
         except psycopg.Error as error:
             raise OperationalError("COMMIT", None, error) from error
+        finally:
+            driver.remove_notice_handler(on_notice)
+        if "SyncRepWaitForLSN" in sources:
+            raise OperationalError("COMMIT", None, psycopg.OperationalError("no standby has confirmed the commit"))
         if tag != "COMMIT":
             raise OperationalError("COMMIT", None, NotCommittedError(tag))
         connection.commit()  # Ends SQLAlchemy's transaction state and sends nothing.
