@@ -1,7 +1,8 @@
 """Aggregates the metrics that every saga updates, because a measurement through the SDK is expensive.
 
 The Python SDK has no way to report a finished histogram. So only a series' first measurement goes to the SDK, which
-creates the data point with its resource, scope and start time. At collection, the reader fills in the local totals.
+creates the data point with its resource, scope and start time. An exporter wrapper fills in the local totals.
+The Prometheus reader has no public hook for that, so with Prometheus every measurement goes through the SDK.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from bisect import bisect_left
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from opentelemetry.sdk.metrics.export import HistogramDataPoint, MetricReader
+from opentelemetry.sdk.metrics.export import HistogramDataPoint, MetricExporter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from opentelemetry.sdk.metrics.export import Metric, MetricsData
+    from opentelemetry.sdk.metrics.export import Metric, MetricExportResult, MetricsData
 
 Record: TypeAlias = "Callable[[float, Mapping[str, str]], None]"
 
@@ -42,8 +43,10 @@ class _Series:
 class LocalAggregates:
     """Cumulative totals by metric and labels. Thread-safe."""
 
-    def __init__(self) -> None:
-        self._enabled = all(os.environ.get(name, "").lower() in ("", value) for name, value in SDK_DEFAULTS.items())
+    def __init__(self, *, enabled: bool = True) -> None:
+        self._enabled = enabled and all(
+            os.environ.get(name, "").lower() in ("", value) for name, value in SDK_DEFAULTS.items()
+        )
         self._lock = threading.Lock()
         self._metrics: dict[str, dict[frozenset[tuple[str, str]], _Series]] = {}
 
@@ -67,18 +70,9 @@ class LocalAggregates:
 
         return aggregate if self._enabled else record
 
-    def reader(self, kind: type[MetricReader], *arguments: Any) -> MetricReader:
-        """Create a reader of the given class that reports the local totals."""
-        complete = self._complete
-
-        # `_receive_metrics` is the abstract method that the SDK documents for readers to implement.
-        class Completing(MetricReader):
-            def _receive_metrics(self, metrics_data: MetricsData, timeout_millis: float = 10_000, **more: Any) -> None:
-                following: Any = super()
-                following._receive_metrics(complete(metrics_data), timeout_millis, **more)  # noqa: SLF001 - see above
-
-        reader: MetricReader = type(kind.__name__, (Completing, kind), {})(*arguments)
-        return reader
+    def exporter(self, inner: MetricExporter) -> MetricExporter:
+        """Wrap an exporter so that it reports the local totals."""
+        return _CompletingExporter(inner, self._complete) if self._enabled else inner
 
     def _complete(self, data: MetricsData) -> MetricsData:
         resources = [
@@ -99,6 +93,23 @@ class LocalAggregates:
         with self._lock:
             points = [_point(each, known.get(frozenset(each.attributes.items()))) for each in data.data_points if known]
         return replace(metric, data=replace(data, data_points=points)) if points else metric
+
+
+class _CompletingExporter(MetricExporter):
+    def __init__(self, inner: MetricExporter, complete: Callable[[MetricsData], MetricsData]) -> None:
+        super().__init__()  # pyright: ignore[reportUnknownMemberType] - the SDK leaves it partly untyped
+        self._inner: Any = inner  # Any: the SDK's keyword arguments are untyped
+        self._complete = complete
+
+    def export(self, metrics_data: MetricsData, timeout_millis: float = 10_000, **kwargs: Any) -> MetricExportResult:
+        result: MetricExportResult = self._inner.export(self._complete(metrics_data), timeout_millis, **kwargs)
+        return result
+
+    def force_flush(self, timeout_millis: float = 10_000) -> bool:
+        return bool(self._inner.force_flush(timeout_millis))
+
+    def shutdown(self, timeout_millis: float = 30_000, **kwargs: Any) -> None:
+        self._inner.shutdown(timeout_millis, **kwargs)
 
 
 def _point(point: Any, series: _Series | None) -> Any:

@@ -74,8 +74,8 @@ class Exports:
             raise
         except Exception as error:  # the SDK raises many types for its own variables
             raise ExportError(f"invalid OTEL_* variable: {redact_headers(str(error))}") from error
-        local = LocalAggregates()
-        self._prometheus = _PrometheusEndpoint(config, local) if config.prometheus_port else None
+        local = LocalAggregates(enabled=not config.prometheus_port)
+        self._prometheus = _PrometheusEndpoint(config) if config.prometheus_port else None
         readers = [] if self._prometheus is None else [self._prometheus.reader]
         spans += [ConsoleSpanExporter()] if config.console_traces else []
         metrics += [ConsoleMetricExporter()] if config.console_metrics else []
@@ -85,7 +85,7 @@ class Exports:
                 BatchSpanProcessor(exporter, config.span_queue, config.span_delay_ms, config.span_batch)
             )
         readers += [
-            local.reader(PeriodicExportingMetricReader, exporter, config.interval_s * 1e3) for exporter in metrics
+            PeriodicExportingMetricReader(local.exporter(exporter), config.interval_s * 1e3) for exporter in metrics
         ]
         self._meters = MeterProvider(readers, resource=resource, shutdown_on_exit=False)
         self.metrics = Metrics(self._meters.get_meter("amends_coordinator"), self.gauges, local)
@@ -148,7 +148,7 @@ def _otlp_exporters(target: OtlpTarget | None, grpc_class: Any, http_class: Any)
 class _PrometheusEndpoint:
     """Serves metrics to Prometheus from a separate thread."""
 
-    def __init__(self, config: TelemetryConfig, local: LocalAggregates) -> None:
+    def __init__(self, config: TelemetryConfig) -> None:
         try:
             from opentelemetry.exporter.prometheus import PrometheusMetricReader
             from prometheus_client import start_http_server
@@ -164,7 +164,7 @@ class _PrometheusEndpoint:
                 f"the Prometheus endpoint can't listen on {config.prometheus_host}:{config.prometheus_port} "
                 f"({error.strerror}): choose another AMENDS_PROMETHEUS_PORT"
             ) from error
-        self.reader = local.reader(PrometheusMetricReader)
+        self.reader = PrometheusMetricReader()
 
     def close(self) -> None:
         """Release the port. This takes up to half a second."""

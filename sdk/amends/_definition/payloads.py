@@ -45,7 +45,7 @@ def message_class(payload_type: object, what: str = "the payload type") -> type[
         return Empty
     if isinstance(payload_type, type) and issubclass(payload_type, Message) and payload_type is not Message:
         return payload_type
-    if (codec := codec_of(cast("object", payload_type))) is None:
+    if (codec := codec_of(cast("Any", payload_type))) is None:
         raise DefinitionError(f"{what} is {payload_type!r}: pass a generated message class or a dataclass")
     return codec.message
 

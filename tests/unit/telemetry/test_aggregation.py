@@ -1,11 +1,13 @@
 """Locally aggregated metrics equal those that the OpenTelemetry SDK aggregates."""
 
+import io
+import math
 import random
 from dataclasses import replace
 
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
-from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+from opentelemetry.sdk.metrics.export import ConsoleMetricExporter, PeriodicExportingMetricReader
 
 from amends_coordinator.telemetry import aggregation
 
@@ -14,7 +16,9 @@ BOUNDS = (1, 5, 10)
 
 def collect_twice(*, locally):
     local, numbers, points = aggregation.LocalAggregates(), random.Random(1), []
-    reader = local.reader(InMemoryMetricReader) if locally else InMemoryMetricReader()
+    exported = []
+    exporter = ConsoleMetricExporter(io.StringIO(), formatter=lambda data: exported.append(data) or "")
+    reader = PeriodicExportingMetricReader(local.exporter(exporter) if locally else exporter, math.inf)
     meter = MeterProvider([reader], shutdown_on_exit=False).get_meter("test")
     add = meter.create_counter("counter").add
     record = meter.create_histogram("histogram", explicit_bucket_boundaries_advisory=BOUNDS).record
@@ -25,7 +29,8 @@ def collect_twice(*, locally):
             labels = numbers.choice([{}, {"a": "1", "b": "2"}, {"b": "2", "a": "1"}, {"a": "2"}])
             add(1, labels)
             record(numbers.randrange(13), labels)
-        for metric in reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics:
+        reader.collect()
+        for metric in exported.pop().resource_metrics[0].scope_metrics[0].metrics:
             points += [replace(point, start_time_unix_nano=0, time_unix_nano=0) for point in metric.data.data_points]
     return points
 
