@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -103,6 +104,7 @@ class Transport:
         self._metadata = (("amends-max-response-bytes", str(2**31 - 1 if limit < 0 else limit)),)
         self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
         self._closed = False
+        self._answered_s = -math.inf
 
     async def close(self) -> None:
         """Close the channel. Calls in flight raise `ClientClosedError`."""
@@ -215,21 +217,25 @@ class Transport:
     def _retry_limit_s(self, error: CoordinatorUnavailableError) -> float:
         return 0.0 if error.status_code is StatusCode.DEADLINE_EXCEEDED else self.timeouts.unavailable_s
 
-    def _is_node_failure(self, error: grpc.aio.AioRpcError) -> bool:
+    def _is_node_failure(self, error: grpc.aio.AioRpcError, sent_s: float) -> bool:
+        if error.code() is StatusCode.DEADLINE_EXCEEDED:
+            # A node that answered other calls in the second half of the wait is only slow. Leaving it would cancel
+            # every call, and their retries would slow the next node down in turn.
+            return self._answered_s < (sent_s + time.monotonic()) / 2
         reason = _translate(error, self.target, "").reason
         if reason == "NO_ANSWER":  # behind a single address, an interrupted call is usually a proxy's idle timeout
-            return error.code() is StatusCode.DEADLINE_EXCEEDED or "," in self.target
+            return "," in self.target
         return reason in _NODE_FAILURES
 
     async def _attempt(self, send: Callable[[], Awaitable[Response]], doing: str) -> Response:
         task = asyncio.current_task()
         assert task is not None
-        cancellations, generation = task.cancelling(), self.failover.generation
+        cancellations, generation, sent_s = task.cancelling(), self.failover.generation, time.monotonic()
         try:
             response = await send()
         except grpc.aio.AioRpcError as error:
             error.__traceback__ = None  # it would keep the gRPC call alive, which makes a fork unsafe
-            if self.spare_count and self._is_node_failure(error):
+            if self.spare_count and self._is_node_failure(error, sent_s):
                 await self.failover.fail_over(generation)
             # Keep the new error out of local variables: a reference cycle would keep the request in memory.
             raise _translate(error, self.target, self._error_prefix(doing)) from error
@@ -245,6 +251,7 @@ class Transport:
             # gRPC swallows a cancellation that arrives just as the call ends.
             if task.cancelling() > cancellations:
                 raise asyncio.CancelledError
+        self._answered_s = time.monotonic()
         self.notices.available()
         return response
 

@@ -10,7 +10,7 @@ import pytest
 from amends import Announcer, CoordinatorUnavailableError, InvalidAddressError, SagaClient, _failover
 from amends.cli import connection
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import GetSagaRequest
+from amends.v1.saga_service_pb2 import GetSagaRequest, WaitSagaRequest
 from tests.support.client.coordinator import FakeCoordinator, Refusal, error_info, serving
 from tests.support.client.travel import whole_saga
 from tests.support.participant.registry import Registry, serving_registry
@@ -86,6 +86,17 @@ async def test_calls_and_watches_move_to_a_healthy_node(form, how):
         await asyncio.gather(*(client.start(whole_saga(), PlanTrip(), saga_id=f"s{n}") for n in range(5)))
         assert len(spare.sagas) == 6
         assert (await anext(watch)).state == Saga.STATE_COMMITTED
+
+
+async def test_one_late_call_does_not_leave_a_node_that_answers_others(in_order):
+    async with Node() as slow, Node() as spare, connection.connect(f"{slow.address},{spare.address}") as api:
+        request = WaitSagaRequest(saga_id="trip", wait_timeout=timedelta(seconds=30))
+        late = asyncio.create_task(api.call_once(api.sagas.WaitSaga, request, timeout_s=1.5))
+        while not late.done():
+            await api.get("trip")
+        assert late.exception().status_code is grpc.StatusCode.DEADLINE_EXCEEDED
+        await api.get("trip")
+        assert not spare.received
 
 
 async def test_total_outage_opens_few_connections():
