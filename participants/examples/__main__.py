@@ -56,7 +56,7 @@ SCENARIOS = (
     Scenario("declined", trip, WITH_CAR, BOOKINGS, "SIGNAL_REJECTED", {"approval": Decision(approved=False)}),
     Scenario("no decision", trip, WITH_CAR, BOOKINGS, "SIGNAL_TIMED_OUT"),
     Scenario("free zone", provision, Machine("north"), ONE_MACHINE),
-    Scenario("full zone", provision, Machine("full"), ONE_MACHINE, "OPERATION_FAILED"),
+    Scenario("full zone", provision, Machine("full"), ONE_MACHINE, "RESPONSE_REJECTED"),
 )
 
 

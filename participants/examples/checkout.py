@@ -21,8 +21,13 @@ class Summary:
 
 
 @dataclass
+class Recipient:
+    address: str
+
+
+@dataclass
 class Email:
-    to: str
+    to: list[Recipient]
     summary: Summary
 
 
@@ -41,8 +46,9 @@ def add_up(cart: Cart) -> Money:
 
 @orders.step
 def send_email(email: Email) -> None:
-    if email.to.endswith(".invalid"):
-        raise Rejected(f"{email.to} does not exist", reason="BOUNCED")
+    for recipient in email.to:
+        if recipient.address.endswith(".invalid"):
+            raise Rejected(f"{recipient.address} does not exist", reason="BOUNCED")
     record("emails", 1)
 
 
@@ -52,4 +58,4 @@ reservations = checkout.for_each("reserve", checkout.input.items, reserve, concu
 total = checkout.read_only("total", add_up(checkout.input))
 checkout.pivot("charge", charge(total.response))
 summary = Summary(cents=total.response.cents, reservations=reservations.responses)
-checkout.retriable("email", send_email(Email(to=checkout.input.email, summary=summary)), best_effort=True)
+checkout.retriable("email", send_email(Email(to=[Recipient(checkout.input.email)], summary=summary)), best_effort=True)

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from datetime import timedelta
 
-from amends import Guarantee, Rejected, Saga, Service, is_set
+from amends import Guarantee, Saga, Service, is_set
 
 
 @dataclass
@@ -63,12 +63,11 @@ async def get_operation(request: GetOperation) -> Operation:
     return Operation(request.name, done, "the zone has no capacity" if done and job.zone == "full" else None)
 
 
-@cloud.step
-async def fail(operation: Operation) -> None:
-    raise Rejected(f"the operation failed: {operation.error}", reason="OPERATION_FAILED")
-
-
 provision = Saga("provision", input=Machine, timeout=timedelta(minutes=5))
 create = provision.step("create", create_machine(CreateMachine(provision.input, request_id=provision.key_uuid)))
-ready = provision.poll("ready", get_operation(GetOperation(create.response.name)), until=lambda op: op.done)
-provision.read_only("check", fail(ready.response), when=is_set(ready.response.error))
+provision.poll(
+    "ready",
+    get_operation(GetOperation(create.response.name)),
+    until=lambda op: op.done,
+    rejected_if=lambda op: is_set(op.error),
+)

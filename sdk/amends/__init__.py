@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from amends._definition.options import Codes, Guarantee, OnUnknown, Retry
     from amends._definition.saga import CompensationFailurePolicy, Saga
     from amends._definition.steps import ForEach, Step
+    from amends._definition.templates import nested
     from amends.errors import (
         AmendsError,
         ClientClosedError,
@@ -169,6 +170,7 @@ __all__ = [
     "is_set",
     "key_uuid",
     "method",
+    "nested",
     "not_",
 ]
 
@@ -179,6 +181,7 @@ HOMES = (
     "results",
     "_credentials",
     "_definition.conditions",
+    "_definition.templates",
     "_definition.methods",
     "_definition.functions",
     "_definition.steps",

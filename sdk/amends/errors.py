@@ -205,12 +205,14 @@ class StepRejected(AmendsError):
         reason: The participant's reason code, such as "CARD_DECLINED".
         status_code: The name of the participant's gRPC status code, if any.
         message: The participant's message.
+        metadata: The participant's `ErrorInfo.metadata`.
     """
 
     def __init__(self, failure: SagaFailure) -> None:
         super().__init__(failure)
         self.step, self.reason = failure.step, failure.reason
         self.status_code, self.message = failure.status_code, failure.message
+        self.metadata = failure.metadata
 
 
 class SagaCompensated(AmendsError):

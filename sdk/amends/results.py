@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 Out_co = TypeVar("Out_co", covariant=True)
@@ -20,6 +20,8 @@ class SagaFailure:
     """The name of the participant's gRPC status code. Empty if no response caused the failure."""
     message: str
     """The error message."""
+    metadata: dict[str, str] = field(default_factory=dict[str, str], hash=False, repr=False)
+    """The participant's `ErrorInfo.metadata`, as set by `Rejected(metadata=...)`."""
 
     def __str__(self) -> str:
         where = f"step {self.step!r}: " if self.step else ""

@@ -83,6 +83,7 @@ ALONE = Scenario(shape="C", guarantee=KEY)
 WITHOUT = (
     Without("is_open", _whatever_attempt, Scenario(shape="C", rounds=2), "S2"),
     Without("is_proof", _every_refusal, replace(ALONE, rounds=2), "S4"),
+    Without("response_is_final", _always, replace(ALONE, rounds=2, declines=True), "S4"),
     Without("seal_counts", _always, replace(ALONE, elsewhere=True), "S4"),
     Without("may_be_rejected", _always, Scenario(shape="R"), "S6"),
     Without("may_be_guessed", _always, Scenario(shape="P", lookup=False, guarantee=KEY), "S6"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING
@@ -18,6 +19,7 @@ from amends_coordinator.core.model.answer import ABORT_TRAILER, SEALED_TRAILER, 
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.bindings.keys import key_uuid
+from amends_coordinator.definitions.bindings.rejections import error_info
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -139,6 +141,9 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
     if request.action_participant is not None:
         # An unknown participant ("") counts as "other", so the compensation runs instead of being skipped.
         pairs.append(("amends-action-target", "same" if request.participant == request.action_participant else "other"))
+    if request.metadata:  # A starter must not override a header that is configured for the participant.
+        configured = dict(extra)
+        pairs += [pair for pair in request.metadata if pair[0] not in configured]
     if not (extra or request.baggage or request.tracestate):
         return [*pairs, ("traceparent", request.traceparent)] if request.traceparent else pairs
     pairs += [pair for pair in extra if pair[0] != "baggage"]
@@ -172,14 +177,16 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         # A proxy can send these after forwarding the call. All other transport errors map to unknown outcomes already.
         return _unknown("UNKNOWN", f"the reply has no gRPC status, so the call may have run: {message}")
     trailers = _by_key(error.trailing_metadata())
-    reason, retry_delay_us = _details(trailers.get(STATUS_DETAILS))
+    details = raw if isinstance(raw := trailers.get(STATUS_DETAILS), bytes) else b""
+    reason, metadata = error_info(details, lambda text: redact(text, secret))
     return Answer(
         outcome=classify(code, trailers, parses=False),
         status_code=code,
         message=clean_text(message),
-        reason=redact(reason, secret),
+        reason=reason,
+        metadata=metadata,
         sealed=trailers.get(SEALED_TRAILER) == "1",
-        retry_delay_us=retry_delay_us,
+        retry_delay_us=_retry_delay_us(details),
     )
 
 
@@ -191,18 +198,11 @@ def _by_key(trailers: Iterable[tuple[str, str | bytes]] | None) -> dict[str, str
     return dict(iter(trailers or ()))  # without `iter`, `dict` mistakes gRPC's Metadata for a mapping
 
 
-def _details(raw: str | bytes | None) -> tuple[str, int | None]:
-    """Return `ErrorInfo.reason` and the `RetryInfo` delay in microseconds, if present."""
-    reason, delay_us = "", None
-    if not isinstance(raw, bytes):
-        return reason, delay_us
-    try:
-        for detail in status_pb2.Status.FromString(raw).details:
-            if detail.type_url.endswith("/google.rpc.ErrorInfo"):
-                reason = clean_text(error_details_pb2.ErrorInfo.FromString(detail.value).reason)
-            elif detail.type_url.endswith("/google.rpc.RetryInfo"):
+def _retry_delay_us(status: bytes) -> int | None:
+    delay_us = None
+    with suppress(DecodeError):
+        for detail in status_pb2.Status.FromString(status).details:
+            if detail.type_url.endswith("/google.rpc.RetryInfo"):
                 delay = error_details_pb2.RetryInfo.FromString(detail.value).retry_delay
                 delay_us = min(max(0, delay.seconds * 1_000_000 + delay.nanos // 1_000), MAX_RETRY_DELAY_US)
-    except DecodeError:
-        return reason, delay_us
-    return reason, delay_us
+    return delay_us

@@ -1,6 +1,6 @@
 """Retry backoff and budgets.
 
-A budget limits total time and the number of refusals. Each attempt is charged its duration plus the backoff after it.
+A budget limits time, refusals and optionally attempts. Each attempt is charged its duration plus the backoff after it.
 Unsent attempts, attempts interrupted by a coordinator pause, and coordinator downtime cost no time (S12).
 """
 
@@ -31,6 +31,7 @@ class Charge(Struct, frozen=True):
     unsent_us: int
     delay_us: int
     spent: bool
+    attempts: int = 0
 
 
 def backoff_us(retry: RetryPlan, attempt: int, fraction: float) -> int:
@@ -49,11 +50,14 @@ def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext) -
     cost_us = 0 if at.interrupted else max(0, at.now - intent.attempt_start_time) + delay
     if answer.outcome is Outcome.NOT_SENT:
         unsent = intent.unsent_us + cost_us
-        return Charge(intent.refusals, intent.spent_us, unsent, delay, spent=False)
+        return Charge(intent.refusals, intent.spent_us, unsent, delay, spent=False, attempts=intent.spent_attempts)
     refusals = intent.refusals + (answer.outcome in REFUSALS)
     spent_us = intent.spent_us + cost_us
     spent = spent_us >= retry.total_timeout_us or refusals >= retry.maximum_refusals
-    return Charge(refusals, spent_us, 0, delay, spent=spent)
+    attempts = intent.spent_attempts + (retry.maximum_attempts > 0 and not at.interrupted)
+    return Charge(
+        refusals, spent_us, 0, delay, spent=spent or 0 < retry.maximum_attempts <= attempts, attempts=attempts
+    )
 
 
 def stalled(intent: Intent, retry: RetryPlan) -> bool:

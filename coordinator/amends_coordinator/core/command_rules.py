@@ -196,6 +196,7 @@ def _call_again(draft: Draft, parked: Intent, *, key_expired: bool) -> None:
     draft.put(
         again,
         refusals=0,
+        spent_attempts=0,
         spent_us=0,
         unsent_us=0,
         next_attempt_time=draft.at.now,

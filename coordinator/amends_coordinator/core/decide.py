@@ -39,6 +39,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.core.settle import (
+    apply_rejected_if,
     fail_step,
     give_up_action,
     give_up_lookup,
@@ -111,6 +112,8 @@ def _require_new(saga: Saga) -> None:
 def _end_attempt(draft: Draft, intent: Intent, answer: Answer) -> None:
     step = draft.plan.by_name[intent.step]
     failure: Failure | None = None
+    if intent.direction is not Direction.COMPENSATION:
+        answer = apply_rejected_if(step, answer)
     if intent.direction is ACTION:
         if answer.outcome is not Outcome.SUCCEEDED:
             answer = reclassify(step.action, answer)

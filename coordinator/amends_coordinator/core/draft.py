@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.decision import Decision, Records
 from amends_coordinator.core.model.effects import CALL_OF, Effect, Park
-from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
+from amends_coordinator.core.model.ids import DeadLetterId, Instant, Metadata, StepName
 from amends_coordinator.core.model.plan import Payloads
 from amends_coordinator.core.model.saga import (
     FIRST_ATTEMPTS_KEPT,
@@ -56,11 +56,13 @@ class IntentChanges(TypedDict, total=False):
     unsettled: bool
     refusals: int
     spent_us: int
+    spent_attempts: int
     unsent_us: int
     request: bytes
     response: bytes | None
     last_error: str
     last_code: str
+    error_metadata: Metadata
     key_forced: bool
     resolution: Resolution | None
     resolved_by: str
@@ -195,7 +197,10 @@ class Draft:
         )
         if answer.status_code == "OK" and answer.response is not None:
             return self.put(intent, attempts=attempts)
-        return self.put(intent, attempts=attempts, last_error=answer.message, last_code=answer.status_code)
+        metadata = () if self.saga.client is None else answer.metadata
+        return self.put(
+            intent, attempts=attempts, last_error=answer.message, last_code=answer.status_code, error_metadata=metadata
+        )
 
     def move_saga(self, move: SagaMove) -> None:
         self._progressed = True

@@ -47,6 +47,11 @@ def is_proof(intent: Intent, outcome: Outcome) -> bool:
     return outcome is Outcome.REJECTED_SEALED or (outcome is Outcome.REJECTED and not intent.unsettled)
 
 
+def response_is_final(step: StepPlan) -> bool:
+    """Whether a rejection in an OK response covers all attempts. A barrier replays the first response of a key."""
+    return step.guarantee is Guarantee.BARRIER or step.kind is StepKind.READ_ONLY
+
+
 def seal_counts(lookup: Intent, action: Intent) -> bool:
     """Whether a lookup's seal covers the action. A participant can seal a key only for itself."""
     return action.participant in ("", lookup.participant)

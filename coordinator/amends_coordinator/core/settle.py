@@ -24,6 +24,16 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import PollPlan, StepPlan
 
 
+def apply_rejected_if(step: StepPlan, answer: Answer) -> Answer:
+    """Turn a successful action or lookup into a rejection if its response reports one."""
+    if step.action.rejection_in is None or answer.outcome is not Outcome.SUCCEEDED:
+        return answer
+    rejection = step.action.rejection_in(answer.response or b"")
+    if rejection is not None and guards.response_is_final(step):
+        return replace(rejection, outcome=Outcome.REJECTED_SEALED, sealed=True)
+    return rejection or answer
+
+
 def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> Failure | None:
     """Apply an action's answer."""
     if answer.outcome is Outcome.SUCCEEDED:
@@ -93,7 +103,7 @@ def _poll_again(draft: Draft, step: StepPlan, poll: PollPlan, action: Intent) ->
     """Charge an unfinished poll to the action's budget. The last poll is made when the budget ends."""
     spent_us = action.spent_us + (0 if draft.at.interrupted else max(0, draft.at.now - action.attempt_start_time))
     delay_us = min(poll.interval_us, step.action.retry.total_timeout_us - spent_us)
-    action = draft.put(action, refusals=0, unsent_us=0, unsettled=False, last_error="", last_code="")
+    action = draft.put(action, refusals=0, spent_attempts=0, unsent_us=0, unsettled=False, last_error="", last_code="")
     if delay_us <= 0:
         message = "the operation did not finish within the step's timeout"
         return fail_step(draft, step, action, "POLL_TIMED_OUT", message, DeadLetterReason.BUDGET_SPENT)
@@ -114,13 +124,13 @@ def schedule_lookup(draft: Draft, step: StepPlan) -> None:
     """Schedule the lookup with a fresh budget. An attempt in flight continues."""
     lookup = draft.intent(step.name, Direction.LOOKUP)
     if lookup is not None and lookup.in_flight:
-        draft.put(lookup, refusals=0, spent_us=0, unsent_us=0)
+        draft.put(lookup, refusals=0, spent_attempts=0, spent_us=0, unsent_us=0)
         return
     if lookup is None:
         lookup = new_intent(draft, step, Direction.LOOKUP)
     elif lookup.state is not IntentState.PENDING:
         lookup = draft.move(lookup, IntentMove.CALL_AGAIN)
-    draft.put(lookup, refusals=0, spent_us=0, unsent_us=0, next_attempt_time=draft.at.now)
+    draft.put(lookup, refusals=0, spent_attempts=0, spent_us=0, unsent_us=0, next_attempt_time=draft.at.now)
 
 
 def settle_lookup(draft: Draft, step: StepPlan, lookup: Intent, answer: Answer) -> Failure | None:
@@ -129,7 +139,7 @@ def settle_lookup(draft: Draft, step: StepPlan, lookup: Intent, answer: Answer) 
     if answer.outcome is Outcome.SUCCEEDED:
         draft.move(lookup, IntentMove.ANSWERED_OK, response=answer.response)
         return _action_succeeded(draft, step, action, answer)
-    if answer.status_code == "NOT_FOUND" and answer.outcome in guards.REFUSALS:
+    if answer.status_code in ("NOT_FOUND", "OK") and answer.outcome in guards.REFUSALS:  # OK: it matched `rejected_if`
         if answer.outcome is Outcome.REJECTED_SEALED and not guards.seal_counts(lookup, action):
             answer = replace(answer, outcome=Outcome.REJECTED)
         return _settle_not_found(draft, step, lookup, action, answer)
@@ -184,6 +194,7 @@ def failure_of(draft: Draft, intent: Intent, answer: Answer) -> Failure:
         reason=reason,
         status_code=answer.status_code,
         message=answer.message or intent.last_error,
+        metadata=answer.metadata,
         time=draft.at.now,
     )
 
@@ -253,7 +264,7 @@ def _repeat_refused_action(draft: Draft, step: StepPlan, action: Intent, answer:
     # The coordinator may have been down or paused since the action ended, so only the attempt itself is charged.
     end_time = min(draft.at.now, action.attempt_start_time + step.action.timeout_us)
     charged = charge(action, step.action.retry, answer, structs.replace(draft.at, now=end_time))
-    action = draft.put(action, refusals=charged.refusals, spent_us=charged.spent_us)
+    action = draft.put(action, refusals=charged.refusals, spent_attempts=charged.attempts, spent_us=charged.spent_us)
     if action.state is IntentState.UNKNOWN and not charged.spent:
         schedule_retry(draft, draft.move(action, IntentMove.CALL_AGAIN), charged.delay_us)
     elif action.state is IntentState.UNKNOWN:
@@ -265,6 +276,7 @@ def _apply_charge(draft: Draft, intent: Intent, answer: Answer, charged: Charge)
     return draft.put(
         intent,
         refusals=charged.refusals,
+        spent_attempts=charged.attempts,
         spent_us=charged.spent_us,
         unsent_us=charged.unsent_us,
         unsettled=intent.unsettled or answer.outcome is Outcome.UNKNOWN,

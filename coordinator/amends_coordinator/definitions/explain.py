@@ -143,6 +143,8 @@ def _flow(step: pb.Step, plan: Plan) -> Iterator[str]:
         yield f"waits for a {step.signal.message_type} signal; after {timeout} {failure}"
     if step.signal.HasField("rejected_if"):
         yield f"if {condition_text(step.signal.rejected_if)}, {failure}"
+    if step.action.HasField("rejected_if"):
+        yield f"rejected if {condition_text(step.action.rejected_if)}; then {failure}"
     if step.HasField("poll"):
         every, timeout = (readable(d.ToMicroseconds()) for d in (step.poll.interval, step.action.retry.total_timeout))
         yield f"every {every} until {condition_text(step.poll.until)}; after {timeout} {failure}"
@@ -219,7 +221,8 @@ def when_unknown(step: StepPlan, plan: Plan) -> Iterator[str]:
     """Describe, in order, how the core handles an action whose outcome is unknown."""
     retry, window_us = step.action.retry, step.action.idempotency_window_us
     window = f", at most {readable(window_us)} after the first call" if window_us else ""
-    retried = f"retried with the same key for {readable(retry.total_timeout_us)}{window}"
+    attempts = f" or until attempt {retry.maximum_attempts}" if retry.maximum_attempts else ""
+    retried = f"retried with the same key for {readable(retry.total_timeout_us)}{attempts}{window}"
     yield "not retried (at_most_once)" if step.at_most_once else retried
     if step.best_effort:
         yield "else it is marked failed, and the saga continues"
@@ -345,6 +348,9 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
                 " bind a request field or saga.action_key instead, set by_key, or use the barrier"
             ),
         )
+    unchecked_poll = step.HasField("poll") and not step.action.HasField("rejected_if")
+    if unchecked_poll and schema.method(step.action.method).output_type.full_name == "google.longrunning.Operation":
+        yield "action.rejected_if", "a failed operation counts as success; add rejected_if=lambda op: is_set(op.error)"
     yield from (("compensation.request", text) for text in _copied_keys(step))
     for field, call in calls.items():
         if call.method and schema.method(call.method).output_type.full_name == "google.longrunning.Operation":

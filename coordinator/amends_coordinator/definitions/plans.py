@@ -24,6 +24,7 @@ from amends_coordinator.core.model.plan import (
 )
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.flow import FlowReaders, response_test
+from amends_coordinator.definitions.bindings.rejections import rejection_reader
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.codes import code_name
 from amends_coordinator.definitions.validation.step_calls import annotation_of
@@ -146,6 +147,7 @@ def _call_plan(
             maximum_delay_us=call.retry.maximum_delay.ToMicroseconds(),
             total_timeout_us=call.retry.total_timeout.ToMicroseconds(),
             maximum_refusals=call.retry.maximum_refusal_count,
+            maximum_attempts=call.retry.maximum_attempts,
         ),
         needs_response=needs_response,
         by_key=by_key,
@@ -160,6 +162,9 @@ def _call_plan(
         ),
         idempotency_window_us=call.idempotency_window.ToMicroseconds(),
         guarantee_declared=_declares_guarantee(call, step, schema),
+        rejection_in=rejection_reader(call.rejected_if, schema.method(call.method).output_type)
+        if call.HasField("rejected_if")
+        else None,
     )
 
 

@@ -68,6 +68,7 @@ class ClientRunner:
             traceparent=request.traceparent,
             tracestate=request.tracestate,
             baggage=request.baggage,
+            metadata=request.metadata,
         )
         new = NewSaga(
             saga=decide(saga, Started(at)).saga,

@@ -171,6 +171,7 @@ class Starter:
             traceparent=request.traceparent,
             tracestate=request.tracestate,
             baggage=request.baggage,
+            metadata=request.metadata,
         )
 
     async def _insert(

@@ -103,6 +103,8 @@ def write_summary(
         _write_any(message.input, definition.input_type, saga.input, definition.schema)
     if stored.purged is not None:
         message.purged = True
+    if saga.metadata:
+        message.metadata.update(saga.metadata)
     if saga.labels:
         message.labels.update(saga.labels)
     if saga.failure is not None:
@@ -239,6 +241,7 @@ def rejection_message(action: Intent) -> saga_pb2.Failure | None:
         reason=(action.attempts[-1].reason or action.last_code or "REJECTED") if action.attempts else "BINDING_FAILED",
         status_code=action.last_code,
         message=action.last_error,
+        metadata=dict(action.error_metadata),
         failure_time=_time(action.updated_time),
     )
 
@@ -326,6 +329,7 @@ def failure_message(failure: Failure) -> saga_pb2.Failure:
         reason=failure.reason,
         status_code=failure.status_code,
         message=failure.message,
+        metadata=dict(failure.metadata),
         failure_time=_time(failure.time),
     )
 

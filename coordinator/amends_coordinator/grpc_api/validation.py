@@ -7,6 +7,7 @@ import binascii
 import re
 from typing import TYPE_CHECKING, TypeVar
 
+from amends._metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.definitions.errors import Violation, quote
 
@@ -17,15 +18,11 @@ if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
     from google.protobuf.timestamp_pb2 import Timestamp
 
-SAGA_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._~-]{0,127}")
 NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 VERSION = re.compile(r"[0-9a-f]{16}")
-LABEL_KEY = re.compile(r"[a-z][a-z0-9_.-]{0,62}")
 FULL_NAME = re.compile(r"(?=.{1,255}\Z)[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*")
 ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9]([A-Za-z0-9._-]{0,252}[A-Za-z0-9])?):([0-9]{1,5})")
 
-LABEL_COUNT_LIMIT = 16
-LABEL_VALUE_LIMIT = 256
 SERVICE_COUNT_LIMIT = 64
 CAPACITY_LIMIT = 1_000_000
 LETTER_ID_LIMIT = 256
@@ -125,6 +122,10 @@ class Checks:
                 self.fault(where, f"the value has {len(value)} characters; at most {LABEL_VALUE_LIMIT}")
             self.without_nul(where, value)
         return dict(labels)
+
+    def metadata(self, path: str, metadata: Mapping[str, str]) -> None:
+        for problem in metadata_problems(metadata) if metadata else ():
+            self.fault(path, problem)
 
     def payload(self, path: str, payload: AnyMessage, *, limit_bytes: int) -> AnyMessage:
         if not payload.type_url:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 
-from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.ids import Metadata, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import NO_LABELS
 
@@ -68,6 +68,7 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     traceparent: str = ""
     tracestate: str = ""
     baggage: str = ""
+    metadata: Metadata = ()
 
 
 class ClientSagas(Protocol):

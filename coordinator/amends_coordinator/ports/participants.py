@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName
+from amends_coordinator.core.model.ids import IdempotencyKey, Instant, Metadata, SagaId, StepName
 from amends_coordinator.core.model.states import Direction, StepKind
 
 if TYPE_CHECKING:
@@ -50,6 +50,7 @@ class CallRequest(NamedTuple):
     parses: Callable[[bytes], bool]
     saga_deadline_time: Instant | None = None
     baggage: str = ""
+    metadata: Metadata = ()
 
 
 class Participants(Protocol):

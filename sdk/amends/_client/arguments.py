@@ -45,7 +45,9 @@ def build_request(kind: type[Request], **fields: Any) -> Request:
             except _REJECTED as error:
                 field = kind.DESCRIPTOR.fields_by_name[name]
                 types = {field.TYPE_STRING: "a UTF-8 str", field.TYPE_INT32: "a 32-bit int", field.TYPE_BOOL: "a bool"}
-                expected = "a mapping of str to str" if name == "labels" else types.get(field.type, "in range")
+                expected = (
+                    "a mapping of str to str" if name in ("labels", "metadata") else types.get(field.type, "in range")
+                )
                 raise invalid_argument(name, f"must be {expected}, got {reprlib.repr(value)}") from error
         raise
 

@@ -17,7 +17,7 @@ from uuid import UUID, uuid4
 import grpc
 
 from amends._channel import AnyCredentials, check_target
-from amends._client.arguments import build_request, invalid_argument, pack, saga_id_text, saga_states, trace_headers
+from amends._client.arguments import build_request, invalid_argument, saga_id_text, saga_states, trace_headers
 from amends._client.handle import (
     OUTCOMES,
     SagaHandle,
@@ -31,11 +31,12 @@ from amends._client.handle import (
 )
 from amends._client.open_saga import OpenSaga
 from amends._client.session import Session
+from amends._client.start_requests import StoredStart, start_request
 from amends._client.step_requests import StepRequests
 from amends._client.transport import Timeouts, Transport
 from amends._credentials import Credentials
 from amends._definition.options import check_duration, check_identifier, check_instant, check_type
-from amends._definition.payloads import message_class, to_message
+from amends._definition.payloads import message_class
 from amends._definition.saga import CompensationFailurePolicy, Saga
 from amends._definition.steps import Step
 from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError
@@ -138,6 +139,7 @@ class SagaClient:
         *,
         saga_id: str | UUID | None = None,
         labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
         output: type[Out] | None = None,
     ) -> SagaHandle[Out]:
         """Start a saga and return its handle once the saga is durable.
@@ -152,6 +154,7 @@ class SagaClient:
             saga_id: A UUID or a string that matches `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`. Prefer an id that you can
                 derive again after a crash, such as "order-1042". None generates a UUIDv7.
             labels: Up to 16 labels to filter by. Keys match `[a-z][a-z0-9_.-]{0,62}`; values have up to 256 characters.
+            metadata: Up to 16 headers for every call, such as a tenant id. Reserved and credential names are refused.
             output: With a name, the class of the saga's output. Without it, an output stays a `google.protobuf.Any`.
 
         Raises:
@@ -163,7 +166,7 @@ class SagaClient:
             SagaIdInUseError: A saga with a different definition or input has this id.
             CoordinatorUnavailableError: The saga may or may not have started. Retry with the id in the message.
         """
-        request = self._start_request(saga, input, saga_id, labels)
+        request = start_request(saga, input, self._new_saga_id() if saga_id is None else saga_id, labels, metadata)
         handle = self.handle(saga, request.saga_id, output=output)
         await self._start(saga, request, math.inf)
         return handle
@@ -175,6 +178,7 @@ class SagaClient:
         *,
         saga_id: str | UUID | None = None,
         labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
         timeout: timedelta | None = None,
         output: type[Out] | None = None,
     ) -> Committed[Out] | Compensated | CompensationFailed:
@@ -189,7 +193,7 @@ class SagaClient:
                 the start within `timeout`. Retry with the id in the message.
         """
         deadline_s, transport = deadline_after(timeout), self._connection()
-        request = self._start_request(saga, input, saga_id, labels)
+        request = start_request(saga, input, self._new_saga_id() if saga_id is None else saga_id, labels, metadata)
         handle = self.handle(saga, request.saga_id, output=output)
         if timeout is None or timeout.total_seconds() > START_WAIT_S:
             request.wait_timeout.seconds = START_WAIT_S
@@ -201,7 +205,7 @@ class SagaClient:
                 current = await wait_for_outcome(transport, request.saga_id, deadline_s, timeout)
         return handle.end(current)
 
-    def open(
+    def open(  # noqa: PLR0913 - each option has a default and is given by name
         self,
         saga_id: str | UUID | None = None,
         *,
@@ -210,6 +214,7 @@ class SagaClient:
         timeout: timedelta | None = None,
         wait_timeout: timedelta | None = None,
         labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
         resume: bool = False,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
     ) -> OpenSaga:
@@ -227,6 +232,7 @@ class SagaClient:
             timeout: The saga rolls back if it has not begun to commit in this time. Default: 1 h.
             wait_timeout: How long to wait for a commit or rollback to finish. None waits indefinitely.
             labels: As for `start`.
+            metadata: As for `start`.
             resume: Take over the saga if it exists. Finished steps then return their recorded results.
             compensation_failure_policy: Default: `CONTINUE`.
 
@@ -249,6 +255,7 @@ class SagaClient:
             idle_timeout=idle_timeout,
             timeout=timeout,
             labels=labels,
+            metadata=metadata,
             resume=resume,
             compensation_failure_policy=compensation_failure_policy and compensation_failure_policy.value,
         )
@@ -401,19 +408,13 @@ class SagaClient:
             )
         return self._transport
 
-    def _start_request(
-        self, saga: Saga[In, Out] | str, message: object, saga_id: str | UUID | None, labels: Mapping[str, str] | None
-    ) -> StartSagaRequest:
-        if isinstance(saga, str):
-            name, input_class = saga, type(message)  # the coordinator checks the type
-        else:
-            _check_type("saga", saga, Saga)
-            name, input_class = saga.name, saga.input_class
-        packed = pack(to_message(input_class, message, f"the input of saga {name!r}"), "input")
-        saga_id = self._new_saga_id() if saga_id is None else saga_id_text(saga_id)
-        return build_request(StartSagaRequest, saga_id=saga_id, definition_name=name, input=packed, labels=labels)
+    async def start_stored(self, start: StoredStart, timeout: timedelta) -> None:
+        """Deliver a start that `outbox.start_saga` stored. The outbox relay calls this."""
+        await self._start(start if start.has_definition else start.name, start.request, deadline_after(timeout))
 
-    async def _start(self, saga: Saga[In, Out] | str, request: StartSagaRequest, deadline_s: float) -> saga_pb2.Saga:
+    async def _start(
+        self, saga: Saga[In, Out] | StoredStart | str, request: StartSagaRequest, deadline_s: float
+    ) -> saga_pb2.Saga:
         transport, trace, waits = self._connection(), trace_headers(), request.HasField("wait_timeout")
         if isinstance(saga, str):
             return (await transport.start(request, trace, waits=waits, deadline_s=deadline_s)).saga
@@ -426,7 +427,7 @@ class SagaClient:
             request.definition_version = await self._register(saga, deadline_s)
             return (await transport.start(request, trace, waits=waits, deadline_s=deadline_s)).saga
 
-    async def _register(self, saga: Saga[In, Out], deadline_s: float) -> str:
+    async def _register(self, saga: Saga[In, Out] | StoredStart, deadline_s: float) -> str:
         transport, fingerprint = self._connection(), saga.fingerprint()
         # Time spent waiting for the lock counts. Otherwise concurrent starts would time out one after another.
         deadline_s = min(deadline_s, asyncio.get_running_loop().time() + self._timeouts.unavailable_s)

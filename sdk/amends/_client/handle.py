@@ -147,7 +147,7 @@ def action_intent(saga: saga_pb2.Saga, step: str) -> saga_pb2.Intent:
 
 
 def failure_of(failure: saga_pb2.Failure) -> SagaFailure:
-    return SagaFailure(failure.step, failure.reason, failure.status_code, failure.message)
+    return SagaFailure(failure.step, failure.reason, failure.status_code, failure.message, dict(failure.metadata))
 
 
 def rollback_of(saga: saga_pb2.Saga) -> Compensated | CompensationFailed:

@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast, ov
 from google.protobuf.empty_pb2 import Empty
 
 from amends._client.arguments import build_request, pack
+from amends._definition.conditions import Condition
 from amends._definition.definition import build_definition
 from amends._definition.descriptors import step_options
 from amends._definition.methods import Call, Method, MethodLike, check_call
@@ -37,6 +38,7 @@ class ActionOptions(TypedDict, total=False):
     timeout: timedelta | None
     retry: Retry | None
     codes: Codes | None
+    rejected_if: Callable[[Any], bool | Condition] | None
     idempotency_window: timedelta | None
     participant: str
     guarantee: Guarantee | None

@@ -138,11 +138,14 @@ class SyncSagaClient:
         *,
         saga_id: str | UUID | None = None,
         labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
         output: type[Out] | None = None,
     ) -> SyncSagaHandle[Out]:
         """See `SagaClient.start`."""
         return SyncSagaHandle(
-            process_loop().run(lambda: self._async.start(saga, input, saga_id=saga_id, labels=labels, output=output))
+            process_loop().run(
+                lambda: self._async.start(saga, input, saga_id=saga_id, labels=labels, metadata=metadata, output=output)
+            )
         )
 
     def run(
@@ -152,12 +155,15 @@ class SyncSagaClient:
         *,
         saga_id: str | UUID | None = None,
         labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
         timeout: timedelta | None = None,
         output: type[Out] | None = None,
     ) -> Committed[Out] | Compensated | CompensationFailed:
         """See `SagaClient.run`."""
         return process_loop().run(
-            lambda: self._async.run(saga, input, saga_id=saga_id, labels=labels, timeout=timeout, output=output)
+            lambda: self._async.run(
+                saga, input, saga_id=saga_id, labels=labels, metadata=metadata, timeout=timeout, output=output
+            )
         )
 
     def handle(
@@ -170,6 +176,7 @@ class SyncSagaClient:
     get = _blocking(SagaClient.get)
     abort = _blocking(SagaClient.abort)
     signal = _blocking(SagaClient.signal)
+    start_stored = _blocking(SagaClient.start_stored)
     watch = _iterating(SagaClient.watch)
     list = _iterating(SagaClient.list)
 

@@ -151,6 +151,7 @@ def _retry(retry: Retry | None) -> saga_definition_pb2.RetryPolicy | None:
         maximum_delay=duration_message(retry.maximum_delay),
         total_timeout=duration_message(retry.total_timeout),
         maximum_refusal_count=retry.maximum_refusal_count or 0,
+        maximum_attempts=retry.maximum_attempts or 0,
     )
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, ca
 
 from google.protobuf.message import Message
 
-from amends._definition.templates import Template, make_template
+from amends._definition.templates import Template, make_template, template_of
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
@@ -67,6 +67,10 @@ class Method(Generic[P, Req, Res]):
             DefinitionError: A field is unknown, or its value has the wrong type.
         """
         return Call(self.method, make_template(self.request, self.full_name, args, kwargs))
+
+    def with_request(self, request: Req, /) -> Call[Req, Res]:
+        """Use a whole message or a reference to one as the request: `Charge.with_request(order.input.payment)`."""
+        return Call(self.method, template_of(self.request, self.full_name, request))
 
     def __repr__(self) -> str:
         return f"<method {self.full_name}>"

@@ -56,6 +56,8 @@ class Retry:
     """How long to keep retrying, at most 30 days. Defaults: 30 s, 1 h."""
     maximum_refusal_count: int | None = None
     """Stop after this many definite rejections, from 1 to 10,000. Default: 10."""
+    maximum_attempts: int | None = None
+    """Stop after this many sent attempts, from 1 to 10,000. An unknown outcome stays unknown. Default: no limit."""
 
     def __post_init__(self) -> None:
         check_duration("initial_delay", self.initial_delay)
@@ -69,10 +71,11 @@ class Retry:
             raise DefinitionError(
                 f"initial_delay {self.initial_delay} is longer than maximum_delay {self.maximum_delay}"
             )
-        check_type("maximum_refusal_count", self.maximum_refusal_count, int)
-        count = self.maximum_refusal_count
-        if count is not None and (isinstance(count, bool) or not 1 <= count <= 10_000):
-            raise DefinitionError(f"maximum_refusal_count must be from 1 to 10000, got {count}")
+        for name in ("maximum_refusal_count", "maximum_attempts"):
+            count = getattr(self, name)
+            check_type(name, count, int)
+            if count is not None and (isinstance(count, bool) or not 1 <= count <= 10_000):
+                raise DefinitionError(f"{name} must be from 1 to 10000, got {count}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -44,6 +44,13 @@ class Source:
     shape: Shape
     per_item: bool = False
     """The value belongs to one item of a `for_each` step, so only that step's calls can read it."""
+    oneof: str = ""
+    """The oneof that the field belongs to."""
+
+    def excludes(self, other: Source) -> bool:
+        """Whether the two are different members of one oneof, so that at most one is set."""
+        here, there = ((each.root, each.step, each.path[:-1], each.oneof) for each in (self, other))
+        return bool(self.oneof) and here == there and self.path != other.path
 
     def __str__(self) -> str:
         return ".".join([self.step or "saga", *([] if self.root == "saga" else [self.root]), *self.path]).lower()
@@ -53,7 +60,9 @@ class Source:
         message = self.shape.message
         if message is None:
             raise UnknownFieldError(f"{self} is of type {self.shape.text}: it has no field {name!r}")
-        return replace(self, path=(*self.path, name), shape=shape_of_field(find_field(message, name)))
+        field = find_field(message, name)
+        oneof = "" if field.containing_oneof is None else field.containing_oneof.name
+        return replace(self, path=(*self.path, name), shape=shape_of_field(field), oneof=oneof)
 
     def binding(self, target: str) -> saga_definition_pb2.Binding:
         """Return the binding that copies this source into `target`."""
@@ -88,7 +97,8 @@ def find_field(message: Descriptor, name: str) -> FieldDescriptor:
 def _refuse(self: Reference, *_: object) -> NoReturn:
     raise NotAValueError(
         f"{source_of(self)}: this is a reference, not a value: a definition only names fields, it can't compute with "
-        "them. Compute before start() and put the result into the input, or do it in the participant."
+        "them. Compute before start() and put the result into the input, or do it in the participant. Inside a "
+        "protobuf message, write nested(MessageClass)(field=reference)."
     )
 
 
@@ -224,6 +234,13 @@ def is_repeated(field: FieldDescriptor) -> bool:
     """Return whether a field is a list or a map. Older protobuf releases have only `label`."""
     newer = getattr(field, "is_repeated", None)
     return bool(getattr(field, "label", None) == FieldDescriptor.LABEL_REPEATED if newer is None else newer)
+
+
+def empty_scalar(field: FieldDescriptor) -> object:
+    """Return the zero value of one element of a scalar or enum field."""
+    if field.enum_type is not None:
+        return field.enum_type.values[0].number
+    return {"string": "", "bytes": b"", "bool": False}.get(_PLAIN.get(field.type, ""), 0)
 
 
 def _single(field: FieldDescriptor) -> Shape:

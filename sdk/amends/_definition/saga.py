@@ -199,6 +199,7 @@ class Saga(Generic[In, Out]):
         timeout: timedelta | None = None,
         retry: Retry | None = None,
         codes: Codes | None = None,
+        rejected_if: Callable[[Res], bool | Condition] | None = None,
         idempotency_window: timedelta | None = None,
         participant: str = "",
         guarantee: Guarantee | None = None,
@@ -216,6 +217,7 @@ class Saga(Generic[In, Out]):
             timeout: The deadline of one attempt, from 1 ms to 1 h. Default: the annotation's, else 5 s.
             retry: The retry policy.
             codes: Overrides the meaning of status codes.
+            rejected_if: Treats a matching OK response as a rejection, as in `lambda charge: charge.declined`.
             idempotency_window: How long the method remembers a key. The key is not retried after that. Default: the
                 annotation's, else forever.
             participant: The participant for all calls of this step: a name, or an input field such as
@@ -240,7 +242,9 @@ class Saga(Generic[In, Out]):
             at_most_once=at_most_once,
             when=when,
         )
-        return self._add(NewStep(self.name, name, StepKind.COMPENSATABLE), StepCall(call, call_options), after, options)
+        return self._add(
+            NewStep(self.name, name, StepKind.COMPENSATABLE), StepCall(call, call_options), after, options, rejected_if
+        )
 
     def read_only(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -251,6 +255,7 @@ class Saga(Generic[In, Out]):
         timeout: timedelta | None = None,
         retry: Retry | None = None,
         codes: Codes | None = None,
+        rejected_if: Callable[[Res], bool | Condition] | None = None,
         idempotency_window: timedelta | None = None,
         participant: str = "",
         guarantee: Guarantee | None = None,
@@ -260,7 +265,9 @@ class Saga(Generic[In, Out]):
         """Add a step that has no side effects and needs no compensation. See `retriable` for the arguments."""
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee, when=when, best_effort=best_effort)
-        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), StepCall(call, call_options), after, options)
+        return self._add(
+            NewStep(self.name, name, StepKind.READ_ONLY), StepCall(call, call_options), after, options, rejected_if
+        )
 
     def pivot(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -271,6 +278,7 @@ class Saga(Generic[In, Out]):
         timeout: timedelta | None = None,
         retry: Retry | None = None,
         codes: Codes | None = None,
+        rejected_if: Callable[[Res], bool | Condition] | None = None,
         idempotency_window: timedelta | None = None,
         participant: str = "",
         guarantee: Guarantee | None = None,
@@ -280,7 +288,9 @@ class Saga(Generic[In, Out]):
         """Add the point of no return, which follows every step that can be rejected. See `step` for the arguments."""
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee, at_most_once=at_most_once, when=when)
-        return self._add(NewStep(self.name, name, StepKind.PIVOT), StepCall(call, call_options), after, options)
+        return self._add(
+            NewStep(self.name, name, StepKind.PIVOT), StepCall(call, call_options), after, options, rejected_if
+        )
 
     def retriable(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -291,6 +301,7 @@ class Saga(Generic[In, Out]):
         timeout: timedelta | None = None,
         retry: Retry | None = None,
         codes: Codes | None = None,
+        rejected_if: Callable[[Res], bool | Condition] | None = None,
         idempotency_window: timedelta | None = None,
         participant: str = "",
         guarantee: Guarantee | None = None,
@@ -304,7 +315,9 @@ class Saga(Generic[In, Out]):
         """
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee, when=when, best_effort=best_effort)
-        return self._add(NewStep(self.name, name, StepKind.RETRIABLE), StepCall(call, call_options), after, options)
+        return self._add(
+            NewStep(self.name, name, StepKind.RETRIABLE), StepCall(call, call_options), after, options, rejected_if
+        )
 
     def on_compensated(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -315,6 +328,7 @@ class Saga(Generic[In, Out]):
         timeout: timedelta | None = None,
         retry: Retry | None = None,
         codes: Codes | None = None,
+        rejected_if: Callable[[Res], bool | Condition] | None = None,
         idempotency_window: timedelta | None = None,
         participant: str = "",
         guarantee: Guarantee | None = None,
@@ -333,6 +347,7 @@ class Saga(Generic[In, Out]):
             StepCall(call, call_options),
             after,
             options,
+            rejected_if,
         )
 
     def for_each(  # noqa: PLR0913 - each option has a default and is given by name
@@ -347,6 +362,7 @@ class Saga(Generic[In, Out]):
         timeout: timedelta | None = None,
         retry: Retry | None = None,
         codes: Codes | None = None,
+        rejected_if: Callable[[Res], bool | Condition] | None = None,
         idempotency_window: timedelta | None = None,
         participant: str = "",
         guarantee: Guarantee | None = None,
@@ -389,7 +405,9 @@ class Saga(Generic[In, Out]):
             item=item,
         )
         action = StepCall(call(cast("Item", Reference(item))), call_options)
-        step = self._add(NewStep(self.name, name, StepKind[kind.upper()]), action, after, options, [("items", source)])
+        step = self._add(
+            NewStep(self.name, name, StepKind[kind.upper()]), action, after, options, rejected_if, [("items", source)]
+        )
         return cast("ForEach[Item, Req, Res]", step)
 
     def undo_only(
@@ -465,6 +483,7 @@ class Saga(Generic[In, Out]):
         call_timeout: timedelta | None = None,
         after: Sequence[Step[Any, Any]] | None = None,
         codes: Codes | None = None,
+        rejected_if: Callable[[Res], bool | Condition] | None = None,
         participant: str = "",
         when: bool | Condition | None = None,
         best_effort: bool = False,
@@ -485,7 +504,9 @@ class Saga(Generic[In, Out]):
         retry = None if timeout is None else Retry(total_timeout=timeout)
         call_options = CallOptions(timeout=call_timeout, retry=retry, codes=codes)
         options = StepOptions(participant=participant, when=when, best_effort=best_effort, form=form)
-        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), StepCall(call, call_options), after, options)
+        return self._add(
+            NewStep(self.name, name, StepKind.READ_ONLY), StepCall(call, call_options), after, options, rejected_if
+        )
 
     def output(self, message: Callable[P, Out]) -> Callable[P, None]:
         """Bind the output of a committed saga: `order.output(OrderPlaced)(shipment_id=...)`.
@@ -547,11 +568,17 @@ class Saga(Generic[In, Out]):
         action: StepCall | None,
         after: Sequence[Step[Any, Any]] | None,
         options: StepOptions,
+        rejected_if: Callable[[Any], object] | None = None,
         reads: Sequence[tuple[str, Source]] = (),
     ) -> Step[Any, Any]:
         where = f"step {new.name!r}"
         if action is not None:
             check_call(action.call, where)
+            if rejected_if is not None:
+                response = action.call.method.descriptor.output_type
+                options.form.action.rejected_if.CopyFrom(
+                    response_condition(rejected_if, response, f"{where}: rejected_if")
+                )
         check_name(new, self._steps)
         dependencies = followed_by(new, self._steps, after)
         if not new.begins_once_compensated:

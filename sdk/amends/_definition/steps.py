@@ -98,7 +98,7 @@ class StepOptions:
     when: bool | Condition | None = None
     best_effort: bool = False
     form: saga_definition_pb2.Step = field(default_factory=saga_definition_pb2.Step)
-    """Holds the step's `for_each`, `signal`, `poll` or `undo_only` field."""
+    """Holds the step's `for_each`, `signal`, `poll` or `undo_only` field, and `action.rejected_if`."""
     item: Source | None = None
     signal_class: type | None = None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from amends._metadata import fit_metadata
 from amends.barrier import statements
 from amends.barrier.errors import BarrierUseError, UndecidedError
 from amends.barrier.rules import Query, RowState, Rule, lookup_of, rule_for
@@ -49,7 +51,9 @@ class GuardedCall:
 
     def reject(self, refusal: Rejected, *, sealed: bool) -> Verdict:
         """Encode a rejection. The barrier, not the handler, decides whether it is sealed."""
-        copy = Rejected(refusal.message, reason=refusal.reason, code=refusal.code, sealed=sealed)
+        copy = Rejected(
+            refusal.message, reason=refusal.reason, code=refusal.code, sealed=sealed, metadata=refusal.metadata
+        )
         return wire.rejected(copy, participant=self.served.participant)
 
     def own_row(self, state: RowState) -> dict[str, object]:
@@ -208,7 +212,13 @@ def _undone_verdict(action: Row, call: GuardedCall) -> Verdict:
 def refusal_of(row: Row) -> Rejected:
     """Return the rejection stored in a row."""
     code = grpc.StatusCode[row.code or grpc.StatusCode.FAILED_PRECONDITION.name]
-    return Rejected(row.message or "", reason=row.reason or "REJECTED", code=code, sealed=True)
+    return Rejected(
+        row.message or "",
+        reason=row.reason or "REJECTED",
+        code=code,
+        sealed=True,
+        metadata=json.loads(row.abort_reason or b"{}"),
+    )
 
 
 def storable(refusal: Rejected) -> Rejected:
@@ -218,12 +228,15 @@ def storable(refusal: Rejected) -> Rejected:
         reason=_clean(refusal.reason, wire.REASON_LIMIT_BYTES),
         code=refusal.code,
         sealed=True,
+        metadata=fit_metadata(refusal.metadata, wire.METADATA_LIMIT_BYTES),
     )
 
 
 def columns_of(refusal: Rejected) -> dict[str, object]:
     """Return the column values that store a rejection."""
-    return {"code": refusal.code.name, "message": refusal.message, "reason": refusal.reason}
+    # The released table has no column for metadata. A rejection has no abort reason, so that column is free.
+    metadata = json.dumps(refusal.metadata).encode() if refusal.metadata else None
+    return {"abort_reason": metadata, "code": refusal.code.name, "message": refusal.message, "reason": refusal.reason}
 
 
 def _clean(text: str, limit_bytes: int) -> str:

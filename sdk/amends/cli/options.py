@@ -110,15 +110,15 @@ def read_enum(option: str, kind: EnumDescriptor, text: str) -> Any:
         raise CommandError(f"Invalid {option}: {error}.", exit_code=USAGE) from error
 
 
-def read_labels(pairs: list[str]) -> dict[str, str]:
+def read_labels(pairs: list[str], option: str = "--label") -> dict[str, str]:
     """Parse KEY=VALUE pairs."""
     labels: dict[str, str] = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
         if not key or not equals:
-            raise CommandError(f"Invalid --label {cut(pair)!r}: expected KEY=VALUE.")
+            raise CommandError(f"Invalid {option} {cut(pair)!r}: expected KEY=VALUE.")
         if labels.setdefault(key, value) != value:
-            raise CommandError(f"Invalid --label {cut(pair)!r}: the key already has another value.")
+            raise CommandError(f"Invalid {option} {cut(pair)!r}: the key already has another value.")
     return labels
 
 

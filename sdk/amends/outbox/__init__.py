@@ -22,6 +22,7 @@ from amends.outbox.options import RelayOptions
 from amends.outbox.publisher import Publisher
 from amends.outbox.publishing import PAYLOAD_LIMIT_BYTES, publish
 from amends.outbox.relay import Relay
+from amends.outbox.starts import start_saga
 from amends.outbox.tables import TABLES
 
 __all__ = [
@@ -36,4 +37,5 @@ __all__ = [
     "Relay",
     "RelayOptions",
     "publish",
+    "start_saga",
 ]

@@ -15,12 +15,15 @@ from amends.outbox.database import Database
 from amends.outbox.errors import OutboxUseError
 from amends.outbox.lease import LeaseLostError, RelayLease
 from amends.outbox.options import RelayOptions, outage_delay_s, should_warn
+from amends.outbox.starts import Router
 from amends.outbox.writing import commit_listeners, translate_error
 
 if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
+    from amends._client.client import SagaClient
+    from amends._client.sync_client import SyncSagaClient
     from amends.outbox.database import Sessions
     from amends.outbox.publisher import Publisher
 
@@ -46,14 +49,24 @@ class Relay:
         sessions: An `async_sessionmaker` or `sessionmaker` for the participant's database.
         publisher: The destination. Close it after the relay stops.
         options: Timeouts and limits.
+        client: An open client that delivers the starts of `start_saga`. A threaded relay needs a `SyncSagaClient`.
 
     Raises:
         OutboxUseError: The database is not PostgreSQL or SQLite.
     """
 
-    def __init__(self, sessions: Sessions, publisher: Publisher, options: RelayOptions = DEFAULTS) -> None:
+    def __init__(
+        self,
+        sessions: Sessions,
+        publisher: Publisher | None = None,
+        options: RelayOptions = DEFAULTS,
+        *,
+        client: SagaClient | SyncSagaClient | None = None,
+    ) -> None:
+        if publisher is None and client is None:
+            raise OutboxUseError("A Relay needs a publisher, a client or both.")
         self._database = Database(sessions)
-        self._publisher, self._options = publisher, options
+        self._publisher, self._options = Router(publisher, client, options.publish_timeout), options
         self._holder = str(uuid.uuid4())
         self._loop: asyncio.AbstractEventLoop | None = None
         self._signal = asyncio.Event()

@@ -19,6 +19,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
+from amends._metadata import fit_metadata
 from amends.participant.errors import Rejected, TryLater
 
 log = logging.getLogger("amends.participant")
@@ -27,6 +28,7 @@ TRAILERS_LIMIT_BYTES = 3584
 """The limit for the encoded message and trailers. The rest of 4 KiB is for headers that gRPC and proxies add."""
 TEXT_LIMIT_BYTES = 1024
 REASON_LIMIT_BYTES = 256
+METADATA_LIMIT_BYTES = 1024
 MAX_RETRY_DELAY = timedelta(days=365)  # timedelta.max does not fit a protobuf Duration
 
 EXECUTED_TRAILER = "amends-executed"
@@ -58,9 +60,13 @@ def status(code: grpc.StatusCode, text: str, trailers: Trailers = (), detail: Me
 
 
 def rejected(refusal: Rejected, *, participant: str) -> Refusal:
-    """Encode a rejection, with its reason in `ErrorInfo`."""
+    """Encode a rejection, with its reason and metadata in `ErrorInfo`."""
     info = error_details_pb2.ErrorInfo(domain=participant, reason=cut_utf8(refusal.reason, REASON_LIMIT_BYTES).decode())
-    return status(refusal.code, refusal.message, ((SEALED_TRAILER, "1"),) if refusal.sealed else (), info)
+    info.metadata.update(fit_metadata(refusal.metadata, METADATA_LIMIT_BYTES))
+    if len(info.metadata) < len(refusal.metadata):
+        log.warning("dropped entries of a rejection's metadata to stay within %d bytes", METADATA_LIMIT_BYTES)
+    text = _cut_message(refusal.message, TEXT_LIMIT_BYTES // 2) if info.metadata else refusal.message
+    return status(refusal.code, text, ((SEALED_TRAILER, "1"),) if refusal.sealed else (), info)
 
 
 def try_later(refusal: TryLater) -> Refusal:
@@ -117,9 +123,9 @@ def _percent_encoded_sizes(text: str) -> Iterable[int]:
     return (1 if 0x20 <= byte <= 0x7E and byte != ord("%") else 3 for byte in text.encode("utf-8", "replace"))
 
 
-def _cut_message(text: str) -> str:
+def _cut_message(text: str, limit_bytes: int = TEXT_LIMIT_BYTES) -> str:
     totals = accumulate(_percent_encoded_sizes(text[:TEXT_LIMIT_BYTES]))
-    return cut_utf8(text, sum(total <= TEXT_LIMIT_BYTES for total in totals)).decode()
+    return cut_utf8(text, sum(total <= limit_bytes for total in totals)).decode()
 
 
 def _cut_details(value: str | bytes, text: str) -> bytes:

@@ -250,6 +250,11 @@ class StepContext:
         """The W3C `baggage` header, or None. Its entries are also available through `opentelemetry.baggage`."""
         return _header(self._metadata, "baggage") or None
 
+    def header(self, name: str) -> str | None:
+        """Return a text header of this call, such as an entry of the saga's `metadata`, or None if it is absent."""
+        value = self._metadata.get(name.lower())
+        return value if isinstance(value, str) else None
+
     def __eq__(self, other: object) -> bool:
         return self._fields() == other._fields() if isinstance(other, StepContext) else NotImplemented
 

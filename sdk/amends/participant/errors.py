@@ -30,7 +30,7 @@ class DescriptorConflictError(AmendsError):
 
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
 REFUSAL_CODES = frozenset(
     {
@@ -65,6 +65,8 @@ class Rejected(NotDone):
         code: One of `REFUSAL_CODES`. Any other code raises `ValueError`.
         sealed: Promises that this key will never run. Set it only if you record that durably. `barrier.transaction`
             does both for you.
+        metadata: Details for the starter, sent as `ErrorInfo.metadata`. Entries beyond 1,024 bytes are dropped. With
+            metadata, the message is truncated to 512 bytes.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class Rejected(NotDone):
         reason: str = "REJECTED",
         code: grpc.StatusCode = grpc.StatusCode.FAILED_PRECONDITION,
         sealed: bool = False,
+        metadata: Mapping[str, str] | None = None,
     ) -> None:
         if code not in REFUSAL_CODES:
             allowed = ", ".join(sorted(known.name for known in REFUSAL_CODES))
@@ -84,6 +87,7 @@ class Rejected(NotDone):
         super().__init__(message)
         # Untyped callers may pass an exception as the message. It must still arrive as a rejection.
         self.message, self.reason, self.code, self.sealed = str(message), str(reason), code, sealed
+        self.metadata = {str(key): str(value) for key, value in (metadata or {}).items()}
 
 
 class TryLater(NotDone):

@@ -560,6 +560,7 @@ class Call(_message.Message):
     NOTHING_TO_UNDO_CODES_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_WINDOW_FIELD_NUMBER: _builtins.int
     GUARANTEE_FIELD_NUMBER: _builtins.int
+    REJECTED_IF_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """Full name, "package.Service/Method". Required."""
     by_key: _builtins.bool
@@ -619,6 +620,12 @@ class Call(_message.Message):
         retry after that. From 1 ms to 3,650 days. Unset: taken from the annotation, or else unlimited.
         """
 
+    @_builtins.property
+    def rejected_if(self) -> Global___Condition:
+        """Actions only: an OK response that matches counts as a rejection, so it must mean that the call had no effect. Also
+        applies to the lookup's response and to every poll. Optional.
+        """
+
     def __init__(
         self,
         *,
@@ -633,10 +640,11 @@ class Call(_message.Message):
         nothing_to_undo_codes: _annotations_pb2.StatusCodes | None = ...,
         idempotency_window: _duration_pb2.Duration | None = ...,
         guarantee: _annotations_pb2.Guarantee.ValueType = ...,
+        rejected_if: Global___Condition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency_window", b"idempotency_window", "nothing_to_undo_codes", b"nothing_to_undo_codes", "request", b"request", "retry", b"retry", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency_window", b"idempotency_window", "nothing_to_undo_codes", b"nothing_to_undo_codes", "rejected_if", b"rejected_if", "request", b"request", "retry", b"retry", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_rejected_codes", b"added_rejected_codes", "already_done_codes", b"already_done_codes", "by_key", b"by_key", "guarantee", b"guarantee", "idempotency_window", b"idempotency_window", "method", b"method", "nothing_to_undo_codes", b"nothing_to_undo_codes", "removed_rejected_codes", b"removed_rejected_codes", "request", b"request", "retry", b"retry", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_rejected_codes", b"added_rejected_codes", "already_done_codes", b"already_done_codes", "by_key", b"by_key", "guarantee", b"guarantee", "idempotency_window", b"idempotency_window", "method", b"method", "nothing_to_undo_codes", b"nothing_to_undo_codes", "rejected_if", b"rejected_if", "removed_rejected_codes", b"removed_rejected_codes", "request", b"request", "retry", b"retry", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -654,8 +662,13 @@ class RetryPolicy(_message.Message):
     MAXIMUM_DELAY_FIELD_NUMBER: _builtins.int
     TOTAL_TIMEOUT_FIELD_NUMBER: _builtins.int
     MAXIMUM_REFUSAL_COUNT_FIELD_NUMBER: _builtins.int
+    MAXIMUM_ATTEMPTS_FIELD_NUMBER: _builtins.int
     maximum_refusal_count: _builtins.int
     """The number of rejections after which retries stop. From 1 to 10,000. Default: 10."""
+    maximum_attempts: _builtins.int
+    """The number of attempts after which retries stop, as when `total_timeout` ends: an unknown outcome stays unknown.
+    Attempts that were not sent, or that a coordinator outage interrupted, do not count. At most 10,000. 0: no limit.
+    """
     @_builtins.property
     def initial_delay(self) -> _duration_pb2.Duration:
         """Delay before the second attempt. From 1 ms to `maximum_delay`. Default: 100 ms for an action before the point of no
@@ -681,10 +694,11 @@ class RetryPolicy(_message.Message):
         maximum_delay: _duration_pb2.Duration | None = ...,
         total_timeout: _duration_pb2.Duration | None = ...,
         maximum_refusal_count: _builtins.int = ...,
+        maximum_attempts: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["initial_delay", b"initial_delay", "maximum_delay", b"maximum_delay", "total_timeout", b"total_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["initial_delay", b"initial_delay", "maximum_delay", b"maximum_delay", "maximum_refusal_count", b"maximum_refusal_count", "total_timeout", b"total_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["initial_delay", b"initial_delay", "maximum_attempts", b"maximum_attempts", "maximum_delay", b"maximum_delay", "maximum_refusal_count", b"maximum_refusal_count", "total_timeout", b"total_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -735,7 +749,9 @@ class Binding(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     ITEM_FIELD_NUMBER: _builtins.int
     target: _builtins.str
-    """Dotted path of the field to set, such as "address.city". Required."""
+    """Dotted path of the field to set, such as "address.city". `lines[0].sku` selects a list element (0 to 999), and
+    `notes["gift"]` a map entry, with the key in JSON notation. Missing elements are created. Required.
+    """
     input: _builtins.str
     """Path of a field of the saga's input; empty: the whole input."""
     saga: Global___SagaField.ValueType

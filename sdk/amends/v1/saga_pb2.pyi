@@ -191,6 +191,26 @@ class Saga(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SAGA_ID_FIELD_NUMBER: _builtins.int
     DEFINITION_NAME_FIELD_NUMBER: _builtins.int
     DEFINITION_VERSION_FIELD_NUMBER: _builtins.int
@@ -222,6 +242,7 @@ class Saga(_message.Message):
     CLIENT_DRIVEN_FIELD_NUMBER: _builtins.int
     IDLE_TIMEOUT_FIELD_NUMBER: _builtins.int
     FAILED_STEPS_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -321,6 +342,10 @@ class Saga(_message.Message):
     def failed_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The best-effort steps that failed. Their intents hold the errors. Omitted in lists and once `purged`."""
 
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The headers sent with every call of the saga. Empty once `purged`."""
+
     def __init__(
         self,
         *,
@@ -355,10 +380,11 @@ class Saga(_message.Message):
         client_driven: _builtins.bool = ...,
         idle_timeout: _duration_pb2.Duration | None = ...,
         failed_steps: _abc.Iterable[_builtins.str] | None = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "progress_time", b"progress_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "output", b"output", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "output", b"output", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -402,11 +428,32 @@ class Failure(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     STEP_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     STATUS_CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     FAILURE_TIME_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
     step: _builtins.str
     """The step that caused the rollback. Empty for a saga-level cause such as a timeout."""
     reason: _builtins.str
@@ -421,6 +468,10 @@ class Failure(_message.Message):
     def failure_time(self) -> _timestamp_pb2.Timestamp:
         """When it was recorded."""
 
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The participant's `ErrorInfo.metadata`, at most 2 KiB, with control characters escaped. Empty once `purged`."""
+
     def __init__(
         self,
         *,
@@ -429,10 +480,11 @@ class Failure(_message.Message):
         status_code: _builtins.str = ...,
         message: _builtins.str = ...,
         failure_time: _timestamp_pb2.Timestamp | None = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure_time", b"failure_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure_time", b"failure_time", "message", b"message", "reason", b"reason", "status_code", b"status_code", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure_time", b"failure_time", "message", b"message", "metadata", b"metadata", "reason", b"reason", "status_code", b"status_code", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

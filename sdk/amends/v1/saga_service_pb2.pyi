@@ -212,12 +212,33 @@ class StartSagaRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SAGA_ID_FIELD_NUMBER: _builtins.int
     DEFINITION_NAME_FIELD_NUMBER: _builtins.int
     DEFINITION_VERSION_FIELD_NUMBER: _builtins.int
     INPUT_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id, `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`. Empty: a generated UUIDv7, which makes the call unsafe to
     retry.
@@ -240,6 +261,12 @@ class StartSagaRequest(_message.Message):
         durable. Either way the saga continues if the client disconnects.
         """
 
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Headers to send with every call, such as a tenant id: at most 16 and 2 KiB, with lowercase names and printable
+        ASCII values. Reserved and credential headers are refused. A repeated start must have equal metadata.
+        """
+
     def __init__(
         self,
         *,
@@ -249,10 +276,11 @@ class StartSagaRequest(_message.Message):
         input: _any_pb2.Any | None = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         wait_timeout: _duration_pb2.Duration | None = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition_name", b"definition_name", "definition_version", b"definition_version", "input", b"input", "labels", b"labels", "saga_id", b"saga_id", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition_name", b"definition_name", "definition_version", b"definition_version", "input", b"input", "labels", b"labels", "metadata", b"metadata", "saga_id", b"saga_id", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -784,6 +812,26 @@ class OpenSagaRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SAGA_ID_FIELD_NUMBER: _builtins.int
     IDLE_TIMEOUT_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
@@ -792,6 +840,7 @@ class OpenSagaRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     TIMEOUT_FIELD_NUMBER: _builtins.int
     COMPENSATION_FAILURE_POLICY_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id, as in `StartSagaRequest`."""
     resume: _builtins.bool
@@ -818,6 +867,10 @@ class OpenSagaRequest(_message.Message):
     def timeout(self) -> _duration_pb2.Duration:
         """As `SagaDefinition.timeout`. Unset: 1 h."""
 
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """As in `StartSagaRequest`. For an existing saga it must be empty or equal."""
+
     def __init__(
         self,
         *,
@@ -829,10 +882,11 @@ class OpenSagaRequest(_message.Message):
         name: _builtins.str = ...,
         timeout: _duration_pb2.Duration | None = ...,
         compensation_failure_policy: _saga_definition_pb2.CompensationFailurePolicy.ValueType = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idle_timeout", b"idle_timeout", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation_failure_policy", b"compensation_failure_policy", "idle_timeout", b"idle_timeout", "labels", b"labels", "name", b"name", "request_id", b"request_id", "resume", b"resume", "saga_id", b"saga_id", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation_failure_policy", b"compensation_failure_policy", "idle_timeout", b"idle_timeout", "labels", b"labels", "metadata", b"metadata", "name", b"name", "request_id", b"request_id", "resume", b"resume", "saga_id", b"saga_id", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

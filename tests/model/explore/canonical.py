@@ -52,6 +52,7 @@ class IntentKey(NamedTuple):
     key_forced: bool
     resolution: Resolution | None
     request: bytes
+    spent_attempts: int
 
 
 class SagaKey(NamedTuple):
@@ -171,6 +172,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         intent.key_forced and bool(window_us),
         intent.resolution,
         intent.request,
+        min(intent.spent_attempts, call.retry.maximum_attempts) if is_open else 0,
     )
 
 
@@ -197,6 +199,7 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
         unsettled=key.unsettled,
         refusals=key.refusals,
         spent_us=key.spent_us,
+        spent_attempts=key.spent_attempts,
         unsent_us=key.unsent_us,
         response=key.response,
         key_forced=key.key_forced,

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 ALREADY_DONE = Answer(outcome=Outcome.REJECTED, status_code="ALREADY_EXISTS", message="it is there already")
 UNFINISHED = Answer(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"running")
+DECLINED = Answer(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"declined")
 TOO_OLD = Answer(outcome=Outcome.UNKNOWN, status_code="ABORTED", message="too old to know")
 MAX_COUNT = 2
 """Counters saturate here, because twice is as wrong as three times."""
@@ -129,6 +130,8 @@ class Participant:
     def _all_responses(self, truth: Truth, direction: Direction) -> Iterator[tuple[Answer, Truth]]:
         for answer, after in self._processed(truth, direction):
             yield answer, after
+            if self.scenario.declines and direction is not Direction.COMPENSATION and answer.response is None:
+                yield DECLINED, after
             refused = answer.outcome not in (Outcome.SUCCEEDED, Outcome.REJECTED_SEALED)
             if self.scenario.copies and self.step.guarantee is not Guarantee.NONE and not refused:
                 yield answer, self._copied(after, direction)

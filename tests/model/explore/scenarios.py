@@ -157,6 +157,16 @@ def _flow() -> list[Scenario]:
         replace(calm, shape="C2-O", outages=True),
         replace(calm, shape="C3-O"),
         replace(base, shape="U-(C?|W)-P-R~"),
+        *(
+            replace(base, shape=shape, guarantee=each, lookup=True, declines=True, rounds=2)
+            for shape in ("C", "P", "R~")
+            for each in REMEMBERING
+        ),
+        replace(base, shape="L", declines=True, attempts=2, rounds=3),
+        *(
+            replace(base, shape=shape, guarantee=Guarantee.KEY, attempts=2, rounds=3, refusals=2, operator=True)
+            for shape in ("C", "P")
+        ),
     ]
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, fields, replace
 
+from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.plan import (
     MAX_ITEMS,
@@ -19,7 +20,7 @@ from amends_coordinator.core.model.plan import (
     SignalPlan,
     StepPlan,
 )
-from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
+from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, Outcome, StepKind
 
 TICK_US = 1_000_000
 FAR_US = 1_000_000 * TICK_US
@@ -66,6 +67,8 @@ class Scenario:
         arbitrary: Participants ignore their guarantee and give any answer (see evidence.py).
         undeclared: Participants keep `guarantee`, but the core sees only the default, KEY.
         clock_faults: The coordinator pauses during a call, or restarts with an earlier clock.
+        declines: Participants may also refuse in an OK response that matches `rejected_if`.
+        attempts: The `maximum_attempts` of every call.
     """
 
     shape: str
@@ -98,6 +101,8 @@ class Scenario:
     arbitrary: bool = False
     undeclared: bool = False
     clock_faults: bool = False
+    declines: bool = False
+    attempts: int = 0
 
     def __str__(self) -> str:
         chosen = [self.shape, self.guarantee.value.lower()]
@@ -154,6 +159,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         maximum_delay_us=2 * TICK_US,
         total_timeout_us=2 * scenario.rounds * TICK_US,
         maximum_refusals=scenario.refusals,
+        maximum_attempts=scenario.attempts,
     )
     window_us = WINDOW_US if scenario.window else 0
     may_be_undone = kind is StepKind.COMPENSATABLE
@@ -168,6 +174,9 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             timeout_us=TICK_US,
             retry=retry,
             already_done_codes=already_done,
+            rejection_in={b"declined": Answer(outcome=Outcome.REJECTED, status_code="OK")}.get
+            if scenario.declines
+            else None,
             idempotency_window_us=window_us,
         ),
         compensation=CallPlan(

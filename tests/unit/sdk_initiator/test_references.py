@@ -10,7 +10,7 @@ import pytest
 
 from amends import AmendsError, NotAValueError, UnknownFieldError
 from amends._definition.references import source_of
-from tests.support.client.travel import Book, new_saga
+from tests.support.client.travel import new_saga
 
 # `Any`: a reference is anything but what the checkers take it for, and these tests use it in ways they would refuse.
 USES: dict[str, Callable[[Any], object]] = {
@@ -72,11 +72,3 @@ def test_reference_supports_introspection() -> None:
     assert copy.copy(reference) is reference
     assert copy.deepcopy(reference) is reference
     assert source_of("a value") is None
-
-
-def test_a_reference_inside_a_literal_is_refused() -> None:
-    saga = new_saga()
-    with pytest.raises(AmendsError, match=r"Book: tags is built from the reference saga.input.destination"):
-        Book(tags=["x", saga.input.destination])
-    with pytest.raises(AmendsError, match=r"Book: notes is built from the reference saga.input.destination"):
-        Book(notes={"to": saga.input.destination})

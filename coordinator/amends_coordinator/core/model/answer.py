@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.model.ids import Metadata
 from amends_coordinator.core.model.plan import REJECTED_CODES
 from amends_coordinator.core.model.states import Outcome
 
@@ -35,6 +36,7 @@ class Answer:
         sealed: The participant guarantees that it will never execute this key.
         abort_reason: Set if the participant succeeded but requests a rollback.
         retry_delay_us: The delay requested through `RetryInfo`.
+        metadata: The participant's `ErrorInfo.metadata`.
     """
 
     outcome: Outcome
@@ -45,6 +47,7 @@ class Answer:
     sealed: bool = False
     abort_reason: str | None = None
     retry_delay_us: int | None = None
+    metadata: Metadata = ()
 
 
 def classify(status_code: str, trailers: Mapping[str, str | bytes], *, parses: bool) -> Outcome:

@@ -34,3 +34,7 @@ def item_name(step: StepName, index: int) -> StepName:
 def declared_name(step: str) -> StepName:
     """Return the name that a step, or the fan-out of an item, has in the definition."""
     return StepName(step.partition(".")[0])
+
+
+Metadata = tuple[tuple[str, str], ...]
+"""Key-value pairs, sorted by key."""

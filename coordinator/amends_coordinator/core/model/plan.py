@@ -12,6 +12,8 @@ from amends_coordinator.core.model.states import ACTION, Direction, FailurePolic
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Set
 
+    from amends_coordinator.core.model.answer import Answer
+
 REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"})
 """Codes that gRPC libraries never generate, so they are the participant's own refusal."""
 
@@ -29,6 +31,8 @@ class RetryPlan:
     maximum_delay_us: int
     total_timeout_us: int
     maximum_refusals: int
+    maximum_attempts: int = 0
+    """0 means no limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,6 +48,7 @@ class CallPlan:
         nothing_to_undo_codes: The compensation's status codes that report nothing to undo.
         idempotency_window_us: How long after the first attempt the participant keeps a key. 0 means forever.
         guarantee_declared: The guarantee was stated explicitly and is not just the default.
+        rejection_in: Returns the rejection that an OK response reports, if any.
     """
 
     method: str
@@ -56,6 +61,7 @@ class CallPlan:
     nothing_to_undo_codes: frozenset[str] = NOTHING_TO_UNDO_CODES
     idempotency_window_us: int = 0
     guarantee_declared: bool = True
+    rejection_in: Callable[[bytes], Answer | None] | None = field(default=None, compare=False)
 
     @property
     def finds_unanswered_work(self) -> bool:

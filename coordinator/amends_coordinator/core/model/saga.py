@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from amends_coordinator.core.model.ids import DeadLetterId, IdempotencyKey, Instant, NodeId, SagaId, StepName
+from amends_coordinator.core.model.ids import DeadLetterId, IdempotencyKey, Instant, Metadata, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import Payloads
 from amends_coordinator.core.model.states import (
     ACTION,
@@ -54,6 +54,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     status_code: str
     message: str
     time: Instant
+    metadata: Metadata = ()
 
 
 class Attempt(Struct, frozen=True, kw_only=True):
@@ -79,6 +80,8 @@ class Intent(Struct, frozen=True, kw_only=True):
             when the wait times out.
         unsettled: An attempt had an unknown outcome that nothing has since proven.
         spent_us: The time charged to the budget.
+        spent_attempts: The attempts charged to the budget, if it limits them.
+        error_metadata: The last error's metadata. Only client-driven sagas keep it, to repeat it to the client.
         unsent_us: How long no attempt could be sent.
         key_forced: An operator forced a retry after the key's idempotency window.
     """
@@ -95,11 +98,13 @@ class Intent(Struct, frozen=True, kw_only=True):
     unsettled: bool = False
     refusals: int = 0
     spent_us: int = 0
+    spent_attempts: int = 0
     unsent_us: int = 0
     request: bytes = b""
     response: bytes | None = None
     last_error: str = ""
     last_code: str = ""
+    error_metadata: Metadata = ()
     key_forced: bool = False
     resolution: Resolution | None = None
     resolved_by: str = ""
@@ -220,6 +225,7 @@ class Saga(Struct, frozen=True, kw_only=True):
     traceparent: str = ""
     tracestate: str = ""
     baggage: str = ""
+    metadata: Metadata = ()
     client: ClientSession | None = None
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:

@@ -14,7 +14,8 @@ from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.bindings.keys import key_uuid
-from amends_coordinator.definitions.bindings.moves import Move, clearer, move, writer
+from amends_coordinator.definitions.bindings.moves import Move, clearer
+from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import BindingError, DamagedPayloadError
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import find_path
@@ -150,7 +151,7 @@ def _copies(
         if found is not None and found[1] not in scope.flow.fan_outs:
             kind, step, path = found
             source = find_path(_source_type(kind, StepName(step), scope), path)
-            copy = move(source, find_path(place.target, binding.target))
+            copy = Target(place.target, binding.target).move(source)
             moves.setdefault((kind, step), []).append(copy if place.step is not None else _best_effort(copy))
     return tuple((_root(kind, StepName(step), place, scope), tuple(copies)) for (kind, step), copies in moves.items())
 
@@ -205,17 +206,17 @@ def _fan_out_puts(template: pb.MessageTemplate, place: BindingTarget, flow: Flow
 
 def _item_put(binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> Put:
     step, _, index = str(place.step).partition(".")
-    items, item_type, target = flow.items(step), flow.item_type(step), find_path(place.target, binding.target)
+    items, item_type, target = flow.items(step), flow.item_type(step), Target(place.target, binding.target)
     if item_type is None:
-        write = writer(target)
+        write = target.writer()
         return lambda saga, built: write(built, items(saga.payloads)[int(index)])
-    copy = move(find_path(item_type, binding.item), target)
+    copy = target.move(find_path(item_type, binding.item))
     return lambda saga, built: copy(items(saga.payloads)[int(index)], built)
 
 
 def _list_put(binding: pb.Binding, source: tuple[str, str, str], place: BindingTarget, flow: FlowReaders) -> Put:
     kind, step, path = source
-    values, write = flow.values(step, path, kind.removeprefix("step_")), writer(find_path(place.target, binding.target))
+    values, write = flow.values(step, path, kind.removeprefix("step_")), Target(place.target, binding.target).writer()
     ignored = (TypeError, ValueError) if place.step is None else ()  # as in `_best_effort`
 
     def put(saga: Saga, built: Message) -> None:
@@ -234,7 +235,7 @@ def rename_sources(template: pb.MessageTemplate, old: str, new: str) -> None:
 
 
 def _put(binding: pb.Binding, place: BindingTarget, ledger_name: str) -> Put:
-    write = writer(find_path(place.target, binding.target))
+    write = Target(place.target, binding.target).writer()
     if binding.HasField("failure"):
         value = _failure_value(binding.failure)
     else:

@@ -227,7 +227,9 @@ def mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple[
     filled: set[str] = set()
     left_empty: set[str] = set()
     for binding in template.bindings:
-        (left_empty if binding.HasField("default_value") else filled).add(binding.target.partition(".")[0])
+        (left_empty if binding.HasField("default_value") else filled).add(
+            binding.target.partition(".")[0].partition("[")[0]
+        )
     if template.HasField("literals"):
         filled |= {each.name for each, _ in message_class(target).FromString(template.literals.value).ListFields()}
     return filled, left_empty

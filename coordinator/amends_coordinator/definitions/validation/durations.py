@@ -20,6 +20,7 @@ SAGA_TIMEOUT_US = HOUR_US
 CALL_TIMEOUT_US = 5 * SECOND_US
 REFUSAL_COUNT = 10
 MAX_REFUSALS = 10_000
+MAX_ATTEMPTS = 10_000
 LONGEST_WINDOW_US = 3_650 * DAY_US
 
 
@@ -107,6 +108,8 @@ def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, violations: Vi
         )
     total = DurationRule(path=f"{path}.total_timeout", default_us=budget.total_timeout_us, longest_us=30 * DAY_US)
     total.fill(policy.total_timeout, violations, given=policy.HasField("total_timeout"))
+    if not 0 <= policy.maximum_attempts <= MAX_ATTEMPTS:
+        violations.add(f"{path}.maximum_attempts", f"must be from 1 to {MAX_ATTEMPTS}, got {policy.maximum_attempts}")
     if policy.maximum_refusal_count == 0:
         policy.maximum_refusal_count = REFUSAL_COUNT
     elif not 1 <= policy.maximum_refusal_count <= MAX_REFUSALS:

@@ -41,6 +41,9 @@ _BOOL = Shape(form="single", name="bool")
 
 def check_form(step: pb.Step, path: str, violations: ViolationList) -> None:
     """Report fields that do not apply to a step's form, kind or list."""
+    for name in ("compensation", "lookup"):
+        if getattr(step, name).HasField("rejected_if"):
+            violations.add(f"{path}.{name}.rejected_if", "only allowed on an action")
     given = [field.name for field, _ in step.ListFields()]
     for name in given:
         kinds = _ALLOWED_KINDS.get(name, ())
@@ -77,6 +80,8 @@ def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: Viola
     if step.HasField("when") and (shape := _shape(step.when, scope, f"{path}.when", violations)):
         _check_test(step.when, shape, f"{path}.when", violations)
     response = scope.steps[step.name].response
+    if step.action.HasField("rejected_if"):
+        check_response_condition(step.action.rejected_if, response, f"{path}.action.rejected_if", violations)
     if step.HasField("poll"):
         check_response_condition(step.poll.until, response, f"{path}.poll.until", violations)
     if step.signal.HasField("rejected_if"):

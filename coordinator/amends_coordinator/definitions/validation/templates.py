@@ -7,16 +7,18 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, EncodeError
 
+from amends._definition.references import empty_scalar
 from amends_coordinator.definitions.bindings.moves import clearer
 from amends_coordinator.definitions.bindings.sources import mentioned_fields, source_shape
+from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.descriptors import message_class
-from amends_coordinator.definitions.protobuf.fields import PathError, field_shape, find_path, is_repeated, mismatch
+from amends_coordinator.definitions.protobuf.fields import PathError, mismatch
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
-    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+    from google.protobuf.descriptor import Descriptor
 
     from amends.v1 import saga_definition_pb2 as pb
     from amends_coordinator.definitions.bindings.sources import Scope, SourceField
@@ -36,9 +38,9 @@ class Targets:
         default_factory=dict[tuple[tuple[str, ...], str], "dict[str, SourceField | None]"]
     )
 
-    def clash(self, path: Sequence[FieldDescriptor], index: int) -> str | None:
+    def clash(self, target: Target, index: int) -> str | None:
         """Record a target, and describe its overlap with an earlier one, if any."""
-        names = tuple(each.name for each in path)
+        names = target.names()
         if names in self.bound:
             return f"bindings[{self.bound[names]}] has the same target; bind it once"
         if names in self.above:
@@ -50,13 +52,13 @@ class Targets:
         self.bound[names] = index
         return None
 
-    def oneof_clash(self, path: Sequence[FieldDescriptor], source: SourceField | None) -> str | None:
+    def oneof_clash(self, target: Target, source: SourceField | None) -> str | None:
         """Record the oneof members along a target's path, and describe a collision, if any."""
-        names = tuple(each.name for each in path)
+        path = target.fields
         for depth, each in enumerate(path):
             if each.containing_oneof is None:
                 continue
-            members = self.members.setdefault((names[:depth], each.containing_oneof.name), {})
+            members = self.members.setdefault((target.names(depth), each.containing_oneof.name), {})
             mine = source if depth == len(path) - 1 else None
             for name, other in members.items():
                 if name != each.name and not (mine and other and mine.excludes(other)):
@@ -74,16 +76,16 @@ def check_template(
     targets = Targets()
     for index, binding in enumerate(template.bindings):
         place = f"{path}.bindings[{index}]"
-        fields = _target_fields(binding, target, f"{place}.target", violations)
+        found = _target(binding, target, f"{place}.target", violations)
         shape, source = source_shape(binding, scope, place, violations)
-        if not fields:
+        if found is None:
             continue
-        clash = targets.clash(fields, index)
+        clash = targets.clash(found, index)
         if clash is None and not binding.HasField("default_value"):
-            clash = targets.oneof_clash(fields, source)
+            clash = targets.oneof_clash(found, source)
         if clash:
             violations.add(f"{place}.target", f"{quote(binding.target)}: {clash}")
-        misfit = mismatch(shape, field_shape(fields[-1])) if shape else None
+        misfit = mismatch(shape, found.shape) if shape else None
         if misfit:
             where = f"{place}.{binding.WhichOneof('source')}"
             violations.add(where, f"{quote(binding.target)}: {misfit}; bind a field of the target's type")
@@ -117,17 +119,18 @@ def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str,
         template.ClearField("literals")
 
 
-def _target_fields(
-    binding: pb.Binding, target: Descriptor, path: str, violations: ViolationList
-) -> tuple[FieldDescriptor, ...]:
+def _target(binding: pb.Binding, target: Descriptor, path: str, violations: ViolationList) -> Target | None:
     if not binding.target:
         violations.add(path, f"required; name a field of {target.full_name}")
-        return ()
+        return None
     try:
-        return find_path(target, binding.target)
+        found = Target(target, binding.target)
     except PathError as error:
         violations.add(path, str(error))
-        return ()
+        return None
+    if found.has_subscript and binding.HasField("default_value"):
+        violations.add(path, "default_value cannot target part of a list or map; remove the binding")
+    return found
 
 
 def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, violations: ViolationList) -> None:
@@ -136,21 +139,16 @@ def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, 
     built: Any = message_class(target).FromString(template.literals.value)
     wholes: list[str] = []  # A message that is copied whole brings its own required fields.
     for binding in template.bindings:
-        fields = find_path(target, binding.target)
-        *parents, last = fields
+        found = Target(target, binding.target)
         if binding.HasField("default_value"):
-            clearer(fields)(built)
-            continue
-        holder = built
-        for parent in parents:
-            holder = getattr(holder, parent.name)
-        if is_repeated(last):
-            holder.ClearField(last.name)
-        elif last.message_type is not None:
+            clearer(found.fields)(built)
+        elif found.shape.form != "single":
+            found.holder(built).ClearField(found.fields[-1].name)
+        elif found.shape.message is not None:
             wholes.append(f"{binding.target}.")
-            getattr(holder, last.name).SetInParent()
+            found.segments[-1].enter(found.holder(built)).SetInParent()
         else:
-            setattr(holder, last.name, last.default_value)
+            found.writer()(built, empty_scalar(found.segments[-1].value_field))
     for name in built.FindInitializationErrors():
         if not name.startswith(tuple(wholes)):
             violations.add(

@@ -143,6 +143,7 @@ def call_request(
         traceparent=traceparent,
         tracestate=saga.tracestate,
         baggage=saga.baggage,
+        metadata=saga.metadata,
         parses=definition.for_saga(saga).parser(step, direction),
         saga_deadline_time=saga_deadline,
     )

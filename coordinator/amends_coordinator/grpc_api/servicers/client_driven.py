@@ -149,6 +149,7 @@ class ClientDrivenService:
         saga_id = checks.saga_id("saga_id", request.saga_id) if request.saga_id or request.resume else None
         idle_timeout_us = checks.timeout_us("idle_timeout", request.idle_timeout)
         labels = checks.labels("labels", request.labels)
+        checks.metadata("metadata", request.metadata)
         checks.text("name", request.name or DEFAULT_NAME, NAME, example="checkout")
         checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)
         checks.raise_if_any()
@@ -161,6 +162,7 @@ class ClientDrivenService:
             traceparent=trace.traceparent,
             tracestate=trace.tracestate,
             baggage=trace.baggage,
+            metadata=tuple(sorted(request.metadata.items())) if request.metadata else (),
         )
         token = request.request_id or self._sagas.new_token()
         stored = await self._sagas.open(start, token=token, idle_timeout_us=idle_timeout_us)
@@ -168,6 +170,8 @@ class ClientDrivenService:
         session = stored.saga.client
         if session is None or (request.name and stored.saga.plan.name != start.definition.name):
             raise SagaIdInUseError(stored.saga.id, "definition" if session is None else "name")
+        if stored.purged is None and start.metadata not in ((), stored.saga.metadata):
+            raise SagaIdInUseError(stored.saga.id, "set of metadata")
         if request.resume and session.token != token:
             stored = await self._sagas.submit(stored.saga.id, Resume(token))
             session = stored.saga.client or session

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.duration_pb2 import Duration
 
+from amends._metadata import SAGA_ID
 from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.definitions.errors import DescriptorError, Violation
 from amends_coordinator.engine.registry.announcements import Announcement
@@ -17,7 +18,7 @@ from amends_coordinator.engine.registry.errors import (
 from amends_coordinator.grpc_api.mapping import participant_message
 from amends_coordinator.grpc_api.response_size import fitting_page
 from amends_coordinator.grpc_api.servicers.static_requests import parse_static
-from amends_coordinator.grpc_api.validation import NAME, SAGA_ID, Checks, InvalidRequestError, encoded_token
+from amends_coordinator.grpc_api.validation import NAME, Checks, InvalidRequestError, encoded_token
 
 if TYPE_CHECKING:
     from amends_coordinator.engine.registry.announcements import Announced

@@ -84,6 +84,7 @@ class StartHandler:
                 traceparent=trace.traceparent,
                 tracestate=trace.tracestate,
                 baggage=trace.baggage,
+                metadata=tuple(sorted(request.metadata.items())) if request.metadata else (),
             )
         )
         if not started.started:
@@ -99,6 +100,7 @@ class StartHandler:
         checks.version("definition_version", request.definition_version)
         checks.payload("input", request.input, limit_bytes=self._payload_limit_bytes)
         checks.labels("labels", request.labels)
+        checks.metadata("metadata", request.metadata)
         wait_s = checks.wait_seconds("wait_timeout", request.wait_timeout) if request.HasField("wait_timeout") else None
         checks.raise_if_any()
         return wait_s
@@ -114,6 +116,8 @@ class StartHandler:
             equal = False
         if not equal:
             raise SagaIdInUseError(stored.saga.id, "input")
+        if stored.purged is None and dict(request.metadata) != dict(stored.saga.metadata):
+            raise SagaIdInUseError(stored.saga.id, "set of metadata")
         return Started(started=False, stored=stored), compiled
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from amends._metadata import RESERVED_HEADERS, RESERVED_PREFIXES
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.engine.registry.connections import connection_of
 from amends_coordinator.engine.registry.static_participants import StaticRequest
@@ -23,11 +24,6 @@ SERVER_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._:-]{0,251}[A-Za-z0-9])?")
 HEADER_KEY = re.compile(r"[A-Za-z0-9_.-]{1,128}")
 HEADER_VALUE = re.compile(r"[\x20-\x7e]{0,1024}")
 HEADER_COUNT_LIMIT = 16
-RESERVED_PREFIXES = ("amends-", "grpc-", "idempotency-")
-RESERVED_HEADERS = frozenset(
-    ("connection", "content-type", "host", "te", "traceparent", "tracestate", "transfer-encoding", "user-agent")
-)
-"""Headers that HTTP, gRPC or the coordinator sets on every call."""
 
 
 def parse_static(checks: Checks, request: pb.RegisterParticipantRequest, *, limit_bytes: int) -> StaticRequest:

@@ -141,7 +141,7 @@ def _planned(make_plan: Callable[[StoredDefinition], Plan], definition: StoredDe
 
 def purged(record: Record) -> StoredSaga:
     saga = record.stored.saga
-    failure = None if saga.failure is None else replace(saga.failure, message="")
+    failure = None if saga.failure is None else replace(saga.failure, message="", metadata=())
     letters = tuple(replace(letter, last_error="", report=None) for letter in saga.dead_letters)
     plan = saga.plan
     if isinstance(plan, ClientPlan):
@@ -153,6 +153,7 @@ def purged(record: Record) -> StoredSaga:
         output=None,
         labels=MappingProxyType({}),
         baggage="",
+        metadata=(),
         intents=(),
         failure=failure,
         dead_letters=letters,
@@ -179,6 +180,7 @@ def merged(old: Saga, write: Write) -> Saga:
         traceparent=old.traceparent,
         tracestate=old.tracestate,
         baggage=old.baggage,
+        metadata=old.metadata,
         intents=_merged_intents(old, write),
         dead_letters=tuple(letters[letter.id] for letter in new.dead_letters if letter.id in letters),
     )

@@ -22,6 +22,7 @@ from amends_coordinator.core.model.ids import (
     DeadLetterId,
     DefinitionVersion,
     Instant,
+    Metadata,
     NodeId,
     SagaId,
     StepName,
@@ -97,6 +98,7 @@ def stored_saga(
         traceparent=row["traceparent"],
         tracestate=row["tracestate"],
         baggage=row["baggage"],
+        metadata=_metadata(row["call_metadata"]),
         client=None if session is None else msgspec.json.decode(session, type=ClientSession),
     )
     owner = row["owner"]
@@ -124,6 +126,10 @@ def added_step(row: RowMapping, template: Plan) -> AddedStep:
     )
 
 
+def _metadata(text: str) -> Metadata:
+    return tuple(msgspec.json.decode(text, type=dict[str, str]).items()) if text else ()
+
+
 def _failure(row: RowMapping) -> Failure | None:
     if row["failure_time"] is None:
         return None
@@ -133,6 +139,7 @@ def _failure(row: RowMapping) -> Failure | None:
         reason=row["failure_reason"],
         status_code=row["failure_code"],
         message=row["failure_message"],
+        metadata=_metadata(row["failure_metadata"]),
         time=row["failure_time"],
     )
 
@@ -151,6 +158,8 @@ def _intent(row: RowMapping) -> Intent:
         unsettled=row["unsettled"],
         refusals=row["refusals"],
         spent_us=row["spent_us"],
+        spent_attempts=row["spent_attempts"],
+        error_metadata=_metadata(row["error_metadata"]),
         unsent_us=row["unsent_us"],
         request=row["request"],
         response=row["response"],

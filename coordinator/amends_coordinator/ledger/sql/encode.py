@@ -21,7 +21,7 @@ from amends_coordinator.ledger.sql.schema import FORMAT
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from amends_coordinator.core.model.ids import Instant, SagaId
+    from amends_coordinator.core.model.ids import Instant, Metadata, SagaId
     from amends_coordinator.ports.ledger import NewSaga, Write
 
     EncodeInstant = Callable[[Instant | None], object]
@@ -33,7 +33,7 @@ SAGA_CHANGES = (
     "state", "version", "written_by", "due_time", "point_of_no_return_passed", "abort_requested", "unproven",
     "attention_required", "compensations_owed", "output", "failure_step", "failure_reason", "failure_code",
     "failure_message", "failure_time", "updated_time", "progress_time", "ended_time", "deadline_time",
-    "goes_first", "waits_for", "client_session",
+    "goes_first", "waits_for", "client_session", "failure_metadata",
 )  # fmt: skip
 """The saga columns that decisions can change."""
 
@@ -42,14 +42,14 @@ SAGA_PROGRESS = ("version", "written_by", "due_time", "waits_for", "updated_time
 
 SAGA_COLUMNS = (
     *SAGA_CHANGES, "id", "owner", "definition_name", "definition_version", "input", "created_time", "traceparent",
-    "tracestate", "baggage", "start_token", "input_hash", "input_hash_recipe", "format",
+    "tracestate", "baggage", "call_metadata", "start_token", "input_hash", "input_hash_recipe", "format",
 )  # fmt: skip
 
 INTENT_KEY = ("saga_id", "step", "direction")
 INTENT_CHANGES = (
     "participant", "state", "attempt", "attempts", "attempts_left_out", "next_attempt_time", "unsettled", "refusals",
     "spent_us", "unsent_us", "request", "response", "last_error", "last_code", "key_forced", "resolution",
-    "resolved_by", "updated_time",
+    "resolved_by", "error_metadata", "spent_attempts", "updated_time",
 )  # fmt: skip
 INTENT_COLUMNS = (*INTENT_KEY, "position", "method", *INTENT_CHANGES[:-1], "created_time", INTENT_CHANGES[-1])
 
@@ -60,6 +60,7 @@ ANNOUNCED_CONSTANTS = {
     "state": "'PENDING'", "attempt": "1", "attempts_left_out": "'{}'", "next_attempt_time": "NULL",
     "unsettled": "false", "refusals": "0", "spent_us": "0", "unsent_us": "0", "response": "NULL", "last_error": "''",
     "last_code": "''", "key_forced": "false", "resolution": "NULL", "resolved_by": "NULL",
+    "error_metadata": "''", "spent_attempts": "0",
 }  # fmt: skip
 """The SQL literals for the other columns of a new intent."""
 
@@ -143,6 +144,7 @@ def saga_insert(new: NewSaga, written_by: str, instant: EncodeInstant) -> Row:
         clean(saga.traceparent),
         clean(saga.tracestate),
         clean(saga.baggage),
+        _metadata_to_json(saga.metadata),
         new.start_token,
         new.input_hash,
         new.input_hash_recipe,
@@ -176,6 +178,7 @@ def _saga_changes(content: NewSaga | Write, version: int, written_by: str, insta
         saga.state is not SagaState.RUNNING,
         clean(content.waits_for),
         None if saga.client is None else msgspec.json.encode(saga.client).decode(),
+        "" if failure is None else _metadata_to_json(failure.metadata),
     )
 
 
@@ -214,13 +217,15 @@ def intents(
 _non_response_fields = attrgetter(
     "step", "direction", "participant", "attempt", "attempts_left_out", "next_attempt_time", "unsettled", "refusals",
     "unsent_us", "request", "last_error", "key_forced", "resolution", "resolved_by",
+    "error_metadata", "spent_attempts",
 )  # fmt: skip
 _outcome_fields = attrgetter(
     "state", "attempt", "attempts_left_out", "next_attempt_time", "unsettled", "refusals", "spent_us", "unsent_us",
     "response", "last_error", "last_code", "key_forced", "resolution", "resolved_by",
+    "error_metadata", "spent_attempts",
 )  # fmt: skip
 _INITIAL_OUTCOME = (
-    IntentState.PENDING, 1, NONE_LEFT_OUT, None, False, 0, 0, 0, None, "", "", False, None, "",
+    IntentState.PENDING, 1, NONE_LEFT_OUT, None, False, 0, 0, 0, None, "", "", False, None, "", (), 0,
 )  # fmt: skip
 
 
@@ -286,6 +291,8 @@ def _intent(saga_id: SagaId, position: int, intent: Intent, instant: EncodeInsta
         intent.key_forced,
         None if intent.resolution is None else str(intent.resolution),
         clean(intent.resolved_by) or None,
+        _metadata_to_json(intent.error_metadata),
+        intent.spent_attempts,
         instant(intent.created_time),
         instant(intent.updated_time),
     )
@@ -372,3 +379,7 @@ def _attempt(attempt: Attempt) -> str:
 
 def _counts_to_json(counts: Mapping[str, int]) -> str:
     return json.dumps(dict(counts), separators=(",", ":")) if counts else "{}"
+
+
+def _metadata_to_json(metadata: Metadata) -> str:
+    return json.dumps(dict(metadata), separators=(",", ":")) if metadata else ""

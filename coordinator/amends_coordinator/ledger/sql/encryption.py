@@ -28,9 +28,10 @@ if TYPE_CHECKING:
     from amends_coordinator.ledger.sql.encode import Row
 
 ENCRYPTED_COLUMNS = {
-    "saga": ("input", "output", "input_hash", "failure_message"),  # a plain hash would reveal a guessable input
+    # A plain hash would reveal a guessable input.
+    "saga": ("input", "output", "input_hash", "failure_message", "failure_metadata", "call_metadata"),
     "saga_step": ("request", "compensation_request", "lookup_request"),
-    "intent": ("request", "response", "last_error"),
+    "intent": ("request", "response", "last_error", "error_metadata"),
     "dead_letter": ("report", "last_error"),
 }
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0008"
+REVISION = "0009"
 """The newest revision in `migrations`."""
 
 FORMAT = 1
@@ -216,6 +216,8 @@ saga = Table(
     _added("crash_count", Integer(), "0", "How many owners in a row crashed before it made progress."),
     _instant("crash_progress_time", "Its progress_time at the last crash (UTC); null: no crash.", nullable=True),
     Column("client_session", Text(), nullable=True, comment="A client-driven saga's driver and idle timeout, as JSON."),
+    _added("call_metadata", Text(), "", "The headers of every call, as JSON; empty: none."),
+    _added("failure_metadata", Text(), "", "The first cause's ErrorInfo metadata, as JSON; empty: none."),
     ForeignKeyConstraint(
         ["definition_name", "definition_version"], ["saga_definition.name", "saga_definition.version"]
     ),
@@ -313,6 +315,8 @@ intent = Table(
     Column("resolved_by", Text(), nullable=True, comment="Who found it; null: nobody had to look."),
     _instant("created_time", "When it was announced (UTC)."),
     _instant("updated_time", "When it was last written (UTC)."),
+    _added("error_metadata", Text(), "", "The last error's metadata in a client-driven saga, as JSON."),
+    _added("spent_attempts", Integer(), "0", "The attempts charged to maximum_attempts."),
     comment="One row per call that may be made: written before it leaves, and what is known of it since.",
 )
 

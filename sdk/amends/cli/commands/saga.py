@@ -38,9 +38,13 @@ saga_commands = command_group("Start, inspect and control sagas.")
 @saga_commands.command()
 def start(
     definition: Annotated[str, typer.Argument(metavar="DEFINITION", help="Name of a registered definition.")],
+    *,
     payload: Annotated[str, typer.Option("--input", metavar="JSON|@FILE", help="The input. @- reads standard input.")],
     saga_id: Annotated[str | None, typer.Option("--id", help="The saga's id.  [default: a new UUID]")] = None,
     label: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label. Repeatable.")] = None,
+    metadata: Annotated[
+        list[str] | None, typer.Option(metavar="KEY=VALUE", help="A header for every call. Repeatable.")
+    ] = None,
     wait: Annotated[bool, typer.Option("--wait", help="Wait for the outcome. Exit with 0 only on commit.")] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
@@ -59,6 +63,7 @@ def start(
         definition_version=registered.version,
         input=pack_payload(registered, value),
         labels=labels,
+        metadata=read_labels(metadata or [], "--metadata"),
     )
     raise typer.Exit(run_until_interrupted(_start(coordinator, request, wait=wait)))
 

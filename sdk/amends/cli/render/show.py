@@ -143,9 +143,18 @@ def _notes(saga: Saga) -> Iterator[Text]:
         yield Text("past the point of no return")
     if saga.purged:
         yield Text("purged: payloads and ledger rows were removed by retention", QUIET)
-    if saga.labels:
-        pairs = ", ".join(f"{key}={value}" for key, value in sorted(saga.labels.items()))
-        yield Text(f"labels: {cut(pairs)}", QUIET)
+    yield from _key_values(saga)
+
+
+def _key_values(saga: Saga) -> Iterator[Text]:
+    for name, entries in (
+        ("failure metadata", saga.failure.metadata),
+        ("metadata", saga.metadata),
+        ("labels", saga.labels),
+    ):
+        if entries:
+            pairs = ", ".join(f"{key}={value}" for key, value in sorted(entries.items()))
+            yield Text(f"{name}: {cut(pairs)}", QUIET)
 
 
 def _failure_line(failure: Failure) -> Text:

@@ -196,7 +196,9 @@ class CaseRunner:
         )
 
     async def _start(self, world: World) -> SagaHandle[Any]:
-        return await self._environment.client.start(self._matrix.saga, self._matrix.input, saga_id=self._saga_id)
+        return await self._environment.client.start(
+            self._matrix.saga, self._matrix.input, saga_id=self._saga_id, metadata=self._matrix.metadata
+        )
 
     def _unchecked_steps(self) -> frozenset[str]:
         """The steps whose outcome the observed calls do not decide."""

@@ -113,6 +113,8 @@ def _compensated_means_undone(seen: History) -> Iterator[str]:
     for name, step in seen.executions():
         if step.kind is StepKind.READ_ONLY:
             continue
+        if step.options.form.action.HasField("rejected_if") and seen.actions.get(name) == REJECTED:
+            continue  # The rejection was observed as an OK response. The world's check finds any effect.
         undone = any(call.outcome in _SETTLES_AN_UNDO for call in seen.of(name, COMPENSATION))
         if not undone and (not step.has_action or _may_have_happened(seen, name)):
             yield f"the saga is COMPENSATED, but {name} may have happened and was not undone"

@@ -49,6 +49,7 @@ class FaultMatrix(Generic[In, Out]):
         world: Called once per case. Returns an async context manager that yields the `World`.
         forbid: Traits that fail a case even though the saga ended correctly.
         signals: For each `wait_for` step, by name, a signal with which the saga commits.
+        metadata: The saga's metadata, as for `SagaClient.start`.
     """
 
     def __init__(
@@ -59,9 +60,10 @@ class FaultMatrix(Generic[In, Out]):
         world: WorldMaker,
         forbid: Collection[Trait] = (),
         signals: Mapping[str, object] | None = None,
+        metadata: Mapping[str, str] | None = None,
     ) -> None:
         self.saga, self.input, self.world, self.forbid = saga, input, world, frozenset(forbid)
-        self.signals = dict(signals or {})
+        self.signals, self.metadata = dict(signals or {}), metadata
         if self.signals.keys() != (waits := {step.name for step in saga.steps if step.options.signal_class}):
             raise DefinitionError(f"signals= must have exactly the wait_for steps of {saga.name!r}: {sorted(waits)}")
 
@@ -114,7 +116,9 @@ class FaultMatrix(Generic[In, Out]):
         return run_case(self._runner(self.case(case) if isinstance(case, str) else case, seed), self.world, seed=seed)
 
     def _runner(self, case: FaultCase, seed: int) -> CaseRunner:
-        return CaseRunner(MatrixSpec(self.saga, self.input, self.world, self.forbid, self.signals), case, seed=seed)
+        return CaseRunner(
+            MatrixSpec(self.saga, self.input, self.world, self.forbid, self.signals, self.metadata), case, seed=seed
+        )
 
 
 class _ProgramMatrix(FaultMatrix[Any, None]):

@@ -57,3 +57,4 @@ class MatrixSpec:
     world: WorldMaker
     forbid: frozenset[Trait]
     signals: Mapping[str, object] = field(default_factory=dict[str, object])
+    metadata: Mapping[str, str] | None = None

@@ -185,13 +185,14 @@ class Rehearsal:
         *,
         saga_id: str | None = None,
         labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
     ) -> Committed[Out] | Compensated | CompensationFailed:
         """Start a saga and return its result once it has settled. Errors of `SagaClient.start` propagate.
 
         Raises:
             StandsStillError: The saga has not ended and needs an operator.
         """
-        handle = await self.client.start(saga, input, saga_id=saga_id, labels=labels)
+        handle = await self.client.start(saga, input, saga_id=saga_id, labels=labels, metadata=metadata)
         return handle.end(await self.settled(handle.saga_id))
 
     async def settled(self, saga_id: str) -> saga_pb2.Saga:

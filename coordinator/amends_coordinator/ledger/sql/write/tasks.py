@@ -238,6 +238,8 @@ def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
         "output": None,
         "failure_message": "",
         "baggage": "",
+        "call_metadata": "",
+        "failure_metadata": "",
         "version": saga.c.version + 1,
     }
     connection.execute(update(saga).where(saga.c.id.in_(ids)).values(row))

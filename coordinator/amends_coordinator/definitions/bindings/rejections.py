@@ -1,0 +1,76 @@
+"""Reads a rejection from an OK response, and the details of a `google.rpc.Status`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from google.protobuf.message import DecodeError
+from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
+
+from amends._batching import STATUS_CODES
+from amends._metadata import fit_metadata
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.text import TEXT_LIMIT_BYTES, clean_text
+from amends_coordinator.definitions.bindings.flow import response_test
+from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.protobuf.fields import STRING, Shape, field_shape, find_path
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from google.protobuf.descriptor import Descriptor
+
+    from amends.v1 import saga_definition_pb2 as pb
+    from amends_coordinator.core.model.ids import Metadata
+    from amends_coordinator.definitions.bindings.moves import Value
+
+DEFAULT_REASON = "RESPONSE_REJECTED"
+
+
+def rejection_reader(condition: pb.Condition, response: Descriptor) -> Callable[[bytes], Answer | None]:
+    """Compile an action's `rejected_if`."""
+    path, fields = condition.response, find_path(response, condition.response)
+    matches, parse, shape = (
+        response_test(condition, response),
+        message_class(response).FromString,
+        field_shape(fields[-1]),
+    )
+    hidden = shape.form != "single" or any(field.GetOptions().debug_redact for field in fields)
+
+    def read(payload: bytes) -> Answer | None:
+        if not matches(payload):
+            return None
+        reason, message, metadata = ("", "", ()) if hidden else _describe(attrgetter(path)(parse(payload)), shape)
+        return Answer(
+            outcome=Outcome.REJECTED,
+            status_code="OK",
+            reason=reason or DEFAULT_REASON,
+            message=clean_text(message or f"response.{path} matches rejected_if"),
+            metadata=metadata,
+        )
+
+    return read
+
+
+def error_info(status: bytes, redact: Callable[[str], str] = str) -> tuple[str, Metadata]:
+    """Return the reason and metadata of a serialized status, made safe to store and print."""
+    info = error_details_pb2.ErrorInfo()
+    with suppress(DecodeError):
+        for detail in status_pb2.Status.FromString(status).details:
+            if detail.type_url.endswith("/google.rpc.ErrorInfo"):
+                info = error_details_pb2.ErrorInfo.FromString(detail.value)
+    cleaned = {clean_text(redact(key)): clean_text(redact(value)) for key, value in info.metadata.items()}
+    return clean_text(redact(info.reason)), tuple(fit_metadata(cleaned, TEXT_LIMIT_BYTES).items())
+
+
+def _describe(value: Value, shape: Shape) -> tuple[str, str, Metadata]:
+    if shape.name == "google.rpc.Status":
+        reason, metadata = error_info(value.SerializeToString())
+        code = STATUS_CODES.get(value.code) if value.code else None
+        return reason or (code.name if code else ""), value.message, metadata
+    if shape.enum is not None and value in shape.enum.values_by_number:
+        return shape.enum.values_by_number[value].name, "", ()
+    return "", str(value) if shape == STRING else "", ()

@@ -1,0 +1,149 @@
+"""Binding targets: field paths that may select a list element or a map entry, as in `lines[0].notes["gift"]`."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from amends._definition.references import empty_scalar
+from amends_coordinator.definitions.bindings.moves import ABSENT, Move, Value, Write, move, reader, writer
+from amends_coordinator.definitions.errors import quote
+from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.protobuf.fields import LONGEST_PATH, PathError, field_shape, find_path, is_map
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+    from google.protobuf.message import Message
+
+MAX_INDEX = 999
+_SUBSCRIPT = re.compile(r'([\w.]+)\[("(?:[^"\\]|\\.)*"|-?[0-9]{1,20}|true|false)\](?:\.(?=\w)|\Z)')
+
+
+class Segment(NamedTuple):
+    """A field, with the index or map key that follows it."""
+
+    field: FieldDescriptor
+    key: str | int | None = None
+
+    @property
+    def value_field(self) -> FieldDescriptor:
+        """The field that describes one value: for a map, the value field of its entries."""
+        entry = self.field.message_type
+        return entry.fields_by_name["value"] if entry is not None and is_map(self.field) else self.field
+
+    def enter(self, message: Message) -> Value:
+        """Return the selected value. A missing element is created, along with empty elements before it."""
+        value = getattr(message, self.field.name)
+        if self.key is None:
+            return value
+        while not is_map(self.field) and len(value) <= int(self.key):
+            if self.field.message_type is not None:
+                value.add()
+            else:
+                value.append(empty_scalar(self.field))
+        return value[self.key]
+
+
+class Target:
+    """A parsed, non-empty target. The constructor raises `PathError`."""
+
+    def __init__(self, message: Descriptor, path: str) -> None:
+        self.segments = _parse(message, path)
+        self.fields = tuple(each.field for each in self.segments)
+        self.has_subscript = any(each.key is not None for each in self.segments)
+        last = self.segments[-1]
+        self.shape = (
+            field_shape(last.field) if last.key is None else replace(field_shape(last.value_field), form="single")
+        )
+
+    def names(self, depth: int | None = None) -> tuple[str, ...]:
+        """Return the names and keys of the first `depth` segments. Overlapping targets share a prefix."""
+        parts = (part for field, key in self.segments[:depth] for part in (field.name, key))
+        return tuple(str(part) for part in parts if part is not None)
+
+    def holder(self, built: Message) -> Value:
+        """Return the message that has the last field."""
+        for segment in self.segments[:-1]:
+            built = segment.enter(built)
+        return built
+
+    def writer(self) -> Write:
+        """Return a function that overwrites the target."""
+        if not self.has_subscript:
+            return writer(self.fields)
+        last, write_field = self.segments[-1], writer(self.fields[-1:])
+
+        def write(built: Message, value: Value) -> None:
+            holder = self.holder(built)
+            if last.key is None:
+                write_field(holder, value)
+            elif self.shape.message is not None:
+                last.enter(holder).CopyFrom(value)
+            else:
+                last.enter(holder)
+                getattr(holder, last.field.name)[last.key] = value
+
+        return write
+
+    def move(self, source: Sequence[FieldDescriptor]) -> Move:
+        """Return a function that copies `source` to the target."""
+        if not self.has_subscript:
+            return move(source, self.fields)
+        if self.segments[-1].key is None:
+            depth = 1 + max(index for index, each in enumerate(self.segments) if each.key is not None)
+            return _inside(self.segments[:depth], move(source, self.fields[depth:]))
+        read, write = reader(source), self.writer()
+
+        def copy(origin: Message, built: Message) -> None:
+            if (value := read(origin)) is not ABSENT:
+                write(built, value)
+            elif source[-1].has_default_value:
+                write(built, source[-1].default_value)
+
+        return copy
+
+
+def _inside(element: Sequence[Segment], copy: Move) -> Move:
+    def copy_inside(origin: Message, built: Message) -> None:
+        for segment in element:
+            built = segment.enter(built)
+        copy(origin, built)
+
+    return copy_inside
+
+
+def _parse(message: Descriptor, path: str) -> list[Segment]:
+    segments, rest = list[Segment](), path
+    while (found := _SUBSCRIPT.match(rest)) and len(segments) <= LONGEST_PATH:
+        *parents, last = find_path(message, found[1])
+        segments += (*map(Segment, parents), Segment(last, _key(last, found[2])))
+        rest, inner = rest[found.end() :], segments[-1].value_field.message_type
+        if rest and inner is None:
+            raise PathError(f"{quote(path)}: the elements of {last.full_name} have no fields")
+        message = inner or message
+    if len(segments) + rest.count(".") > LONGEST_PATH and segments:
+        raise PathError(f"{quote(path)} has more than {LONGEST_PATH} names; shorten it")
+    if "[" in rest:
+        raise PathError(f'{quote(path)}: write a list element as lines[0] and a map entry as notes["key"]')
+    return [*segments, *map(Segment, find_path(message, rest))]
+
+
+def _key(field: FieldDescriptor, text: str) -> str | int:
+    shape = field_shape(field)
+    if shape.form == "repeated" and text.isdigit() and int(text) <= MAX_INDEX:
+        return int(text)
+    if shape.form == "map" and field.message_type is not None:
+        with suppress(TypeError, ValueError):
+            key: str | int = json.loads(text)
+            message_class(field.message_type)(key=key)  # checks the range
+            if type(key) is {"string": str, "bool": bool}.get(shape.key, int):
+                return key
+    wanted = {"repeated": f"an index from 0 to {MAX_INDEX}", "map": f"a {shape.key} key"}.get(
+        shape.form, "no subscript"
+    )
+    raise PathError(f"{field.full_name} is of type {shape} and takes {wanted}, got {quote(text)}")

@@ -1,0 +1,62 @@
+"""The rules for saga ids, labels and metadata that the SDK and the coordinator share."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+SAGA_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._~-]{0,127}")
+LABEL_KEY = re.compile(r"[a-z][a-z0-9_.-]{0,62}")
+LABEL_COUNT_LIMIT = 16
+LABEL_VALUE_LIMIT = 256
+
+METADATA_COUNT_LIMIT = 16
+METADATA_LIMIT_BYTES = 2048
+"""With baggage and the coordinator's own headers, a call must fit gRPC's default limit of 8 KiB."""
+
+RESERVED_PREFIXES = ("amends-", "grpc-", "idempotency-")
+RESERVED_HEADERS = frozenset(
+    ("connection", "content-type", "host", "te", "traceparent", "tracestate", "transfer-encoding", "user-agent")
+)
+"""Headers that HTTP, gRPC or the coordinator sets on every call."""
+
+_TRANSPORT = re.compile(
+    r"(content|proxy|l5d|ssl|x-ssl|x-envoy|x-forwarded|x-remote)-.*"
+    r"|baggage|expect|forwarded|keep-alive|trailer|upgrade|via|x-real-ip"
+)
+_CREDENTIAL = re.compile(
+    r"\b(auth|authenticated|authentication|authorization"
+    r"|api-?key|cert|cookie|credentials?|jwt|oidc|password|secret|token)\b"
+)
+
+
+def metadata_problems(metadata: Mapping[str, str]) -> Iterator[str]:
+    """Describe what is wrong with a saga's metadata, without quoting its values."""
+    size = sum(len(key) + len(value) for key, value in metadata.items())
+    if len(metadata) > METADATA_COUNT_LIMIT or size > METADATA_LIMIT_BYTES:
+        yield f"has {len(metadata)} headers of {size} bytes; at most {METADATA_COUNT_LIMIT} and {METADATA_LIMIT_BYTES}"
+        return
+    for key, value in sorted(metadata.items()):
+        name = key.replace("_", "-")  # some servers treat the two alike
+        if not LABEL_KEY.fullmatch(key) or key.endswith("-bin"):
+            yield f"key {key[:64]!r} must match {LABEL_KEY.pattern} and not end in -bin"
+        elif _CREDENTIAL.search(name):
+            yield f"key {key!r} names a credential; configure credentials on the participant's connection"
+        elif name.startswith(RESERVED_PREFIXES) or name in RESERVED_HEADERS or _TRANSPORT.fullmatch(name):
+            yield f"key {key!r} is reserved for gRPC, proxies or the coordinator"
+        elif not (value.isascii() and value.isprintable()) or value != value.strip():
+            yield f"key {key!r} needs a printable ASCII value without surrounding spaces"
+
+
+def fit_metadata(metadata: Mapping[str, str], limit_bytes: int) -> dict[str, str]:
+    """Return the entries of an error's metadata that fit, in key order. Each costs 8 bytes of framing."""
+    kept: dict[str, str] = {}
+    for entry in sorted(metadata.items()):
+        key, value = (text.encode("utf-8", "replace") for text in entry)
+        if (size := len(key) + len(value) + 8) <= limit_bytes:
+            kept[key.decode()] = value.decode()
+            limit_bytes -= size
+    return kept

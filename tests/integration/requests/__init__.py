@@ -1,0 +1,1 @@
+"""Nested requests, rejections in responses, metadata and transactional starts."""
