@@ -145,6 +145,7 @@ async def _serve_incarnations(
             if ready is not None and not has_started:
                 ready(target(settings.host, port))
             has_started = True
+            settings = settings.model_copy(update={"start_held": False})  # fencing must not undo a release
             await _first_of(coordinator.run(), stopping.wait())
             return
         except (LedgerLockedError, LedgerUnavailableError, NodeFencedError) as error:

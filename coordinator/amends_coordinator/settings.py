@@ -131,6 +131,9 @@ class Settings(BaseSettings):
     node_name: str = Field(default="", pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]{0,63})?$")
     """The prefix of this process's node ids in the ledger and in logs. Default: the host name."""
 
+    start_held: bool = False
+    """Place a hold on everything before this process runs a saga. Set it for the first start after a restore."""
+
     lease_ttl_s: Seconds = 10.0
     """Seconds for which a node may drive sagas after its last heartbeat."""
 

@@ -64,6 +64,7 @@ async def supervise(settings: Settings, run_node: RunNode, *, ready: Ready, stop
                 if index in starting:
                     stopping.set()
                     return False
+                own = own.model_copy(update={"start_held": False})  # a restart must not undo a release
                 with suppress(TimeoutError):
                     await asyncio.wait_for(stopping.wait(), RESTART_DELAY_S)
             return True

@@ -85,7 +85,7 @@ class UnaryParticipants:
                 return _not_served(service, request.participant)
             except WithdrawnError:
                 return _not_sent(
-                    "the saga began to roll back, or the node to stop, while the call waited for a slot", reason=FULL
+                    "a rollback, a hold or a node shutdown began while the call waited for a slot", reason=FULL
                 )
             if slot is None:
                 reached = self._channels.ready_now(instances) is not None

@@ -28,6 +28,7 @@ from amends_coordinator.core.model.states import Direction, IntentState, Resolut
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.ports.engine import SagaBusyError
 from amends_coordinator.ports.ledger import AuditEntry, LedgerUnavailableError, StoredSaga, SupersededError, Write
+from amends_coordinator.ports.ledger.holds import Hold, HoldKey
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -133,6 +134,37 @@ class CommandRunner:
         request = CommandRequest(method="TerminateSaga", saga_id=saga_id, actor=actor)
         reason = clean_text(actor.reason)
         return await self._execute(request, lambda: Terminate(at=self._context.event_context(), reason=reason))
+
+    async def place_hold(self, key: HoldKey, actor: Actor) -> Hold:
+        audit = self._hold_audit("PlaceHold", key, actor)
+        hold = Hold(
+            key=key,
+            reason=actor.reason,
+            actor=actor.actor,
+            claimed_actor=actor.claimed_actor,
+            created_time=audit.created_time,
+        )
+        await self._context.ledger.place_hold(hold, audit)
+        await self._context.holds.load()
+        return self._context.holds.active.get(key, hold)
+
+    async def release_hold(self, key: HoldKey, actor: Actor) -> bool:
+        released = await self._context.ledger.release_hold(key, self._hold_audit("ReleaseHold", key, actor))
+        await self._context.holds.load()
+        return released
+
+    def _hold_audit(self, method: str, key: HoldKey, actor: Actor) -> AuditEntry:
+        return AuditEntry(
+            id=self._ids.token(),
+            saga_id=None,
+            dead_letter_id=None,
+            verb=method,
+            actor=actor.actor,
+            claimed_actor=actor.claimed_actor,
+            reason=actor.reason,
+            details=json.dumps(key._asdict()),
+            created_time=self._context.clock.now(),
+        )
 
     async def _letter_request(
         self, letter_id: DeadLetterId, method: str, actor: Actor, details: Mapping[str, object]

@@ -74,6 +74,7 @@ class Engine:
             on_unload=self._saga_unloaded,
             on_fenced=self._node_fenced,
         )
+        self._context.holds.on_placed = self._supervisor.withdraw_held_calls
         self._watch_hub = WatchHub(self._context, self._supervisor)
         self._sweeper = Sweeper(self._context, self._supervisor, self._quotas)
         self.membership = Membership(self._context, on_orphans=self._sweeper.on_orphans)
@@ -111,6 +112,7 @@ class Engine:
         self._context.lease.renew(began_s, heartbeat=True)
         try:
             await self.membership.join()
+            await self._context.holds.load()
         except BaseException:
             await self._context.ledger.close()
             raise

@@ -26,6 +26,7 @@ from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.connections import connection_message
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.ports.ledger import FoundLetter, UnreadableDefinitionError
+from amends_coordinator.ports.ledger.holds import Hold, HoldScope
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -61,6 +62,8 @@ _RESOLUTIONS: Mapping[Resolution, saga_pb2.Resolution.ValueType] = {
     resolution: saga_pb2.Resolution.Value(f"RESOLUTION_{resolution.value}") for resolution in Resolution
 }
 RESOLUTIONS_BY_NUMBER: Mapping[int, Resolution] = {number: found for found, number in _RESOLUTIONS.items()}
+_SCOPES = {scope: operator_service_pb2.Hold.Scope.Value(f"SCOPE_{scope.value}") for scope in HoldScope}
+SCOPES_BY_NUMBER: Mapping[int, HoldScope] = {number: scope for scope, number in _SCOPES.items()}
 
 
 def saga_summary(
@@ -269,6 +272,7 @@ def _dead_letter(stored: StoredSaga, letter: DeadLetter) -> saga_pb2.DeadLetter:
             letter=letter,
             method="" if intent is None else intent.method,
             last_code="" if intent is None else intent.last_code,
+            participant="" if intent is None else intent.participant,
         )
     )
 
@@ -287,6 +291,7 @@ def found_letter_message(found: FoundLetter) -> saga_pb2.DeadLetter:
         definition_name=found.definition_name,
         method=found.method,
         last_status_code=found.last_code,
+        participant=found.participant,
     )
 
 
@@ -297,13 +302,16 @@ def letter_group_message(group: LetterGroup) -> operator_service_pb2.DeadLetterG
         last_status_code=group.last_code,
         dead_letter_count=group.count,
         oldest_open_time=_time(group.oldest_time),
+        participant=group.participant,
+        step=group.step,
+        definition_name=group.definition_name,
     )
 
 
 def audit_message(entry: AuditEntry) -> operator_service_pb2.AuditEntry:
     return operator_service_pb2.AuditEntry(
         audit_entry_id=entry.id,
-        saga_id=entry.saga_id,
+        saga_id=entry.saga_id or "",
         verb=entry.verb,
         actor=entry.actor,
         reason=entry.reason,
@@ -311,6 +319,17 @@ def audit_message(entry: AuditEntry) -> operator_service_pb2.AuditEntry:
         dead_letter_id=entry.dead_letter_id or "",
         claimed_actor=entry.claimed_actor,
         details_json=entry.details,
+    )
+
+
+def hold_message(hold: Hold) -> operator_service_pb2.Hold:
+    return operator_service_pb2.Hold(
+        scope=_SCOPES[hold.key.scope],
+        target=hold.key.target,
+        reason=hold.reason,
+        actor=hold.actor,
+        claimed_actor=hold.claimed_actor,
+        create_time=_time(hold.created_time),
     )
 
 

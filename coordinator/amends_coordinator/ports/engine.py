@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.core.model.states import Resolution
     from amends_coordinator.ports.ledger import Started, StoredSaga
+    from amends_coordinator.ports.ledger.holds import Hold, HoldKey
 
 
 class StoppingError(Exception):
@@ -140,8 +141,8 @@ class SagaRunner(Protocol):
 class SagaCommands(Protocol):
     """Operator commands.
 
-    Each method writes its audit entry in the same transaction and returns the saga as written, or None for an unknown
-    saga. Each may raise a ledger error, `CommandRefusedError` or `SagaBusyError`. The last two mean nothing changed.
+    Each method writes its audit entry in the same transaction. A saga command returns the saga as written, or None for
+    an unknown saga. It may raise a ledger error, or else `CommandRefusedError` or `SagaBusyError` if nothing changed.
     """
 
     async def abort(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
@@ -172,4 +173,12 @@ class SagaCommands(Protocol):
 
     async def terminate(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
         """Stop a saga and park its unfinished calls."""
+        ...
+
+    async def place_hold(self, key: HoldKey, actor: Actor) -> Hold:
+        """Pause calls, or return the hold that already does. This node obeys the hold when the method returns."""
+        ...
+
+    async def release_hold(self, key: HoldKey, actor: Actor) -> bool:
+        """Remove a hold and return whether it existed."""
         ...

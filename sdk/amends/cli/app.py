@@ -17,6 +17,7 @@ from amends.cli.commands.deadletter import deadletter_commands
 from amends.cli.commands.definition import definition_commands
 from amends.cli.commands.export import export
 from amends.cli.commands.generate import generate
+from amends.cli.commands.hold import hold_commands
 from amends.cli.commands.key import key_commands
 from amends.cli.commands.node import dev, migrate, serve
 from amends.cli.commands.participant import participant_commands
@@ -46,6 +47,7 @@ app.add_typer(definition_commands, name="definition")
 app.add_typer(participant_commands, name="participant")
 app.add_typer(node_commands, name="node")
 app.add_typer(deadletter_commands, name="deadletter")
+app.add_typer(hold_commands, name="hold")
 app.add_typer(key_commands, name="key")
 app.add_typer(token_commands, name="token")
 app.command()(whoami)

@@ -13,7 +13,8 @@ from google.protobuf.descriptor import EnumDescriptor
 
 from amends._formats import cut, parse_enum
 from amends.cli.errors import USAGE, CommandError
-from amends.v1.saga_pb2 import Saga
+from amends.v1.operator_service_pb2 import ListDeadLettersRequest
+from amends.v1.saga_pb2 import DeadLetter, Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest
 
 DEFAULT_LIMIT = 50
@@ -85,14 +86,47 @@ def _filters(  # noqa: PLR0913, PLR0917 - one argument per option
     return request
 
 
+def _letter_filters(
+    *,
+    saga: Annotated[str | None, typer.Option(metavar="ID", help="Of this saga.")] = None,
+    participant: Annotated[str | None, typer.Option(metavar="NAME", help="Of calls to this participant.")] = None,
+    step: Annotated[str | None, typer.Option(metavar="NAME", help="Of this step.")] = None,
+    definition: Annotated[str | None, typer.Option(metavar="NAME", help="Of sagas with this definition.")] = None,
+    method: Annotated[str | None, typer.Option(metavar="NAME", help="Of calls to package.Service/Method.")] = None,
+    cause: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="With this reason, such as budget-spent. Repeatable.")
+    ] = None,
+    status: Annotated[str | None, typer.Option(metavar="CODE", help="With this last gRPC status code.")] = None,
+) -> ListDeadLettersRequest:
+    return ListDeadLettersRequest(
+        saga_id=saga or "",
+        participant=participant,
+        step=step,
+        definition_name=definition,
+        method=method or "",
+        reasons=[read_enum("--cause", DeadLetter.Reason.DESCRIPTOR, name) for name in cause or []],
+        last_status_code=status and status.upper().replace("-", "_"),
+        detailed_groups=True,
+    )
+
+
+def with_letter_filters(command: Callable[..., None]) -> Callable[..., None]:
+    """Like `with_filters`, but for a `ListDeadLettersRequest`."""
+    return _with_options(_letter_filters, command)
+
+
 def with_filters(command: Callable[..., None]) -> Callable[..., None]:
     """Add the saga filter options to a command, which receives a `ListSagasRequest` as its first argument."""
-    options = inspect.signature(_filters).parameters
+    return _with_options(_filters, command)
+
+
+def _with_options(build: Callable[..., object], command: Callable[..., None]) -> Callable[..., None]:
+    options = inspect.signature(build).parameters
     own = list(inspect.signature(command).parameters.values())[1:]
 
     @functools.wraps(command)
     def run(**values: Any) -> None:
-        request = _filters(**{name: values.pop(name) for name in options})
+        request = build(**{name: values.pop(name) for name in options})
         command(request, **values)
 
     # typer builds the options from the signature and the annotations.

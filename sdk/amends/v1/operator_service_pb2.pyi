@@ -10,6 +10,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -33,6 +34,11 @@ class ListDeadLettersRequest(_message.Message):
     REASONS_FIELD_NUMBER: _builtins.int
     METHOD_FIELD_NUMBER: _builtins.int
     CLOSED_TOO_FIELD_NUMBER: _builtins.int
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    DEFINITION_NAME_FIELD_NUMBER: _builtins.int
+    LAST_STATUS_CODE_FIELD_NUMBER: _builtins.int
+    DETAILED_GROUPS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """Filter by saga id. Optional."""
     page_size: _builtins.int
@@ -43,6 +49,16 @@ class ListDeadLettersRequest(_message.Message):
     """Filter by method, "package.Service/Method". Optional."""
     closed_too: _builtins.bool
     """Whether to include closed dead letters."""
+    participant: _builtins.str
+    """Filter by the parked call's participant. If set to "", it matches dead letters that have none."""
+    step: _builtins.str
+    """Filter by step name; a `for_each` step includes its items. If set to "", it matches saga-level dead letters."""
+    definition_name: _builtins.str
+    """Filter by definition name."""
+    last_status_code: _builtins.str
+    """Filter by the name of the last gRPC status code. If set to "", it matches dead letters that have none."""
+    detailed_groups: _builtins.bool
+    """Whether to split `groups` by participant, step and definition too."""
     @_builtins.property
     def reasons(self) -> _containers.RepeatedScalarFieldContainer[_saga_pb2.DeadLetter.Reason.ValueType]:
         """Filter by any of these reasons. Optional."""
@@ -56,12 +72,32 @@ class ListDeadLettersRequest(_message.Message):
         reasons: _abc.Iterable[_saga_pb2.DeadLetter.Reason.ValueType] | None = ...,
         method: _builtins.str = ...,
         closed_too: _builtins.bool = ...,
+        participant: _builtins.str | None = ...,
+        step: _builtins.str | None = ...,
+        definition_name: _builtins.str | None = ...,
+        last_status_code: _builtins.str | None = ...,
+        detailed_groups: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name", "_last_status_code", b"_last_status_code", "_participant", b"_participant", "_step", b"_step", "definition_name", b"definition_name", "last_status_code", b"last_status_code", "participant", b"participant", "step", b"step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_too", b"closed_too", "method", b"method", "page_size", b"page_size", "page_token", b"page_token", "reasons", b"reasons", "saga_id", b"saga_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name", "_last_status_code", b"_last_status_code", "_participant", b"_participant", "_step", b"_step", "closed_too", b"closed_too", "definition_name", b"definition_name", "detailed_groups", b"detailed_groups", "last_status_code", b"last_status_code", "method", b"method", "page_size", b"page_size", "page_token", b"page_token", "participant", b"participant", "reasons", b"reasons", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__definition_name: _TypeAlias = _typing.Literal["definition_name"]  # noqa: Y015
+    _WhichOneofArgType__definition_name: _TypeAlias = _typing.Literal["_definition_name", b"_definition_name"]  # noqa: Y015
+    _WhichOneofReturnType__last_status_code: _TypeAlias = _typing.Literal["last_status_code"]  # noqa: Y015
+    _WhichOneofArgType__last_status_code: _TypeAlias = _typing.Literal["_last_status_code", b"_last_status_code"]  # noqa: Y015
+    _WhichOneofReturnType__participant: _TypeAlias = _typing.Literal["participant"]  # noqa: Y015
+    _WhichOneofArgType__participant: _TypeAlias = _typing.Literal["_participant", b"_participant"]  # noqa: Y015
+    _WhichOneofReturnType__step: _TypeAlias = _typing.Literal["step"]  # noqa: Y015
+    _WhichOneofArgType__step: _TypeAlias = _typing.Literal["_step", b"_step"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__definition_name) -> _WhichOneofReturnType__definition_name | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_status_code) -> _WhichOneofReturnType__last_status_code | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__participant) -> _WhichOneofReturnType__participant | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__step) -> _WhichOneofReturnType__step | None: ...
 
 Global___ListDeadLettersRequest: _TypeAlias = ListDeadLettersRequest  # noqa: Y015
 
@@ -110,6 +146,9 @@ class DeadLetterGroup(_message.Message):
     LAST_STATUS_CODE_FIELD_NUMBER: _builtins.int
     DEAD_LETTER_COUNT_FIELD_NUMBER: _builtins.int
     OLDEST_OPEN_TIME_FIELD_NUMBER: _builtins.int
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    DEFINITION_NAME_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """The parked call's method, "package.Service/Method". Empty for saga-level dead letters."""
     reason: _saga_pb2.DeadLetter.Reason.ValueType
@@ -118,6 +157,12 @@ class DeadLetterGroup(_message.Message):
     """Name of the call's last gRPC status code. Empty if there was no response, and for saga-level dead letters."""
     dead_letter_count: _builtins.int
     """The number of dead letters in the group."""
+    participant: _builtins.str
+    """The parked call's participant, if any. Set only with `detailed_groups`."""
+    step: _builtins.str
+    """The step's name, without the index of a `for_each` item. Set only with `detailed_groups`."""
+    definition_name: _builtins.str
+    """Name of the sagas' definition. Set only with `detailed_groups`."""
     @_builtins.property
     def oldest_open_time(self) -> _timestamp_pb2.Timestamp:
         """When the oldest of them was opened."""
@@ -130,10 +175,13 @@ class DeadLetterGroup(_message.Message):
         last_status_code: _builtins.str = ...,
         dead_letter_count: _builtins.int = ...,
         oldest_open_time: _timestamp_pb2.Timestamp | None = ...,
+        participant: _builtins.str = ...,
+        step: _builtins.str = ...,
+        definition_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["oldest_open_time", b"oldest_open_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letter_count", b"dead_letter_count", "last_status_code", b"last_status_code", "method", b"method", "oldest_open_time", b"oldest_open_time", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letter_count", b"dead_letter_count", "definition_name", b"definition_name", "last_status_code", b"last_status_code", "method", b"method", "oldest_open_time", b"oldest_open_time", "participant", b"participant", "reason", b"reason", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -376,6 +424,234 @@ class TerminateSagaResponse(_message.Message):
 Global___TerminateSagaResponse: _TypeAlias = TerminateSagaResponse  # noqa: Y015
 
 @_typing.final
+class Hold(_message.Message):
+    """A pause of actions, compensations and lookups, identified by its scope and target. A held call spends no retry
+    budget, and its intent's `last_error` starts with "on hold". Saga timeouts keep running.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Scope:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Hold._Scope.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        SCOPE_UNSPECIFIED: Hold._Scope.ValueType  # 0
+        """Never sent."""
+        SCOPE_PARTICIPANT: Hold._Scope.ValueType  # 1
+        """Calls to one participant."""
+        SCOPE_DEFINITION: Hold._Scope.ValueType  # 2
+        """Calls of the sagas of one definition, in any version."""
+        SCOPE_EVERYTHING: Hold._Scope.ValueType  # 3
+        """All calls."""
+
+    class Scope(_Scope, metaclass=_ScopeEnumTypeWrapper):
+        """Which calls a hold pauses."""
+
+    SCOPE_UNSPECIFIED: Hold.Scope.ValueType  # 0
+    """Never sent."""
+    SCOPE_PARTICIPANT: Hold.Scope.ValueType  # 1
+    """Calls to one participant."""
+    SCOPE_DEFINITION: Hold.Scope.ValueType  # 2
+    """Calls of the sagas of one definition, in any version."""
+    SCOPE_EVERYTHING: Hold.Scope.ValueType  # 3
+    """All calls."""
+
+    SCOPE_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    CREATE_TIME_FIELD_NUMBER: _builtins.int
+    scope: Global___Hold.Scope.ValueType
+    """Which calls are paused."""
+    target: _builtins.str
+    """The participant's or definition's name. Empty for `SCOPE_EVERYTHING`."""
+    reason: _builtins.str
+    """The reason that the operator gave."""
+    actor: _builtins.str
+    """Who placed the hold. See `AuditEntry.actor`."""
+    claimed_actor: _builtins.str
+    """The operator's self-reported, unverified name. May be empty."""
+    @_builtins.property
+    def create_time(self) -> _timestamp_pb2.Timestamp:
+        """When the hold was placed."""
+
+    def __init__(
+        self,
+        *,
+        scope: Global___Hold.Scope.ValueType = ...,
+        target: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        claimed_actor: _builtins.str = ...,
+        create_time: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "claimed_actor", b"claimed_actor", "create_time", b"create_time", "reason", b"reason", "scope", b"scope", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Hold: _TypeAlias = Hold  # noqa: Y015
+
+@_typing.final
+class PlaceHoldRequest(_message.Message):
+    """Request of `PlaceHold`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SCOPE_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    scope: Global___Hold.Scope.ValueType
+    """Which calls to pause. Required."""
+    target: _builtins.str
+    """See `Hold.target`. It need not be registered yet. At most 1,000 holds can have a target."""
+    reason: _builtins.str
+    """The reason, at most 512 bytes. The audit log and every held saga show it. Required."""
+    claimed_actor: _builtins.str
+    """See `RetryDeadLetterRequest.claimed_actor`."""
+    def __init__(
+        self,
+        *,
+        scope: Global___Hold.Scope.ValueType = ...,
+        target: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        claimed_actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "reason", b"reason", "scope", b"scope", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlaceHoldRequest: _TypeAlias = PlaceHoldRequest  # noqa: Y015
+
+@_typing.final
+class PlaceHoldResponse(_message.Message):
+    """Response of `PlaceHold`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOLD_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def hold(self) -> Global___Hold:
+        """The active hold."""
+
+    def __init__(
+        self,
+        *,
+        hold: Global___Hold | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlaceHoldResponse: _TypeAlias = PlaceHoldResponse  # noqa: Y015
+
+@_typing.final
+class ReleaseHoldRequest(_message.Message):
+    """Request of `ReleaseHold`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SCOPE_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    scope: Global___Hold.Scope.ValueType
+    """The hold's scope. Required."""
+    target: _builtins.str
+    """See `Hold.target`."""
+    reason: _builtins.str
+    """The reason for the audit log, at most 512 bytes."""
+    claimed_actor: _builtins.str
+    """See `RetryDeadLetterRequest.claimed_actor`."""
+    def __init__(
+        self,
+        *,
+        scope: Global___Hold.Scope.ValueType = ...,
+        target: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        claimed_actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "reason", b"reason", "scope", b"scope", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseHoldRequest: _TypeAlias = ReleaseHoldRequest  # noqa: Y015
+
+@_typing.final
+class ReleaseHoldResponse(_message.Message):
+    """Response of `ReleaseHold`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RELEASED_FIELD_NUMBER: _builtins.int
+    released: _builtins.bool
+    """False if there was no such hold."""
+    def __init__(
+        self,
+        *,
+        released: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["released", b"released"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseHoldResponse: _TypeAlias = ReleaseHoldResponse  # noqa: Y015
+
+@_typing.final
+class ListHoldsRequest(_message.Message):
+    """Request of `ListHolds`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListHoldsRequest: _TypeAlias = ListHoldsRequest  # noqa: Y015
+
+@_typing.final
+class ListHoldsResponse(_message.Message):
+    """Response of `ListHolds`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOLDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hold]:
+        """All active holds, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        holds: _abc.Iterable[Global___Hold] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holds", b"holds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListHoldsResponse: _TypeAlias = ListHoldsResponse  # noqa: Y015
+
+@_typing.final
 class ListAuditEntriesRequest(_message.Message):
     """Request of `ListAuditEntries`."""
 
@@ -423,7 +699,7 @@ class AuditEntry(_message.Message):
     audit_entry_id: _builtins.str
     """The entry's id."""
     saga_id: _builtins.str
-    """The saga's id."""
+    """The saga's id. Empty for `PlaceHold` and `ReleaseHold`."""
     verb: _builtins.str
     """The method called, for example "RetryDeadLetter"."""
     actor: _builtins.str

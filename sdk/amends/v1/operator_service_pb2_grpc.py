@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class OperatorServiceStub(object):
-    """Manages dead letters and exposes the audit log and coordinator nodes.
+    """Manages dead letters and holds, and exposes the audit log and coordinator nodes.
 
-    Each mutating method applies to the saga's current state, writes an audit entry in the same transaction, and returns
+    Each saga command applies to the saga's current state, writes an audit entry in the same transaction, and returns
     the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A refused
     request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already closed
     returns `DEAD_LETTER_CLOSED`.
@@ -65,6 +65,21 @@ class OperatorServiceStub(object):
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.TerminateSagaRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_operator__service__pb2.TerminateSagaResponse.FromString,
                 _registered_method=True)
+        self.PlaceHold = channel.unary_unary(
+                '/amends.v1.OperatorService/PlaceHold',
+                request_serializer=amends_dot_v1_dot_operator__service__pb2.PlaceHoldRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_operator__service__pb2.PlaceHoldResponse.FromString,
+                _registered_method=True)
+        self.ReleaseHold = channel.unary_unary(
+                '/amends.v1.OperatorService/ReleaseHold',
+                request_serializer=amends_dot_v1_dot_operator__service__pb2.ReleaseHoldRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_operator__service__pb2.ReleaseHoldResponse.FromString,
+                _registered_method=True)
+        self.ListHolds = channel.unary_unary(
+                '/amends.v1.OperatorService/ListHolds',
+                request_serializer=amends_dot_v1_dot_operator__service__pb2.ListHoldsRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_operator__service__pb2.ListHoldsResponse.FromString,
+                _registered_method=True)
         self.ListAuditEntries = channel.unary_unary(
                 '/amends.v1.OperatorService/ListAuditEntries',
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.ListAuditEntriesRequest.SerializeToString,
@@ -83,9 +98,9 @@ class OperatorServiceStub(object):
 
 
 class OperatorServiceServicer(object):
-    """Manages dead letters and exposes the audit log and coordinator nodes.
+    """Manages dead letters and holds, and exposes the audit log and coordinator nodes.
 
-    Each mutating method applies to the saga's current state, writes an audit entry in the same transaction, and returns
+    Each saga command applies to the saga's current state, writes an audit entry in the same transaction, and returns
     the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A refused
     request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already closed
     returns `DEAD_LETTER_CLOSED`.
@@ -133,6 +148,28 @@ class OperatorServiceServicer(object):
         `TERMINATED` dead letter opens for each unsettled call, each owed compensation and, past the point of no return,
         each remaining step. Before the point of no return the saga ends `COMPENSATION_FAILED`, or `COMPENSATED` if nothing
         is owed. Past it the saga stays `RUNNING`. Fails with `SAGA_NOT_RUNNING` in `COMMITTED` and `COMPENSATED`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PlaceHold(self, request, context):
+        """Pauses calls to a participant, calls of a definition, or all calls. Other nodes follow within about one sweep
+        interval. Calls in flight finish. If the hold exists, it is returned unchanged. Safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseHold(self, request, context):
+        """Removes a hold. Its calls resume unless another hold covers them. Safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListHolds(self, request, context):
+        """Lists the active holds, oldest first. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -187,6 +224,21 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     request_deserializer=amends_dot_v1_dot_operator__service__pb2.TerminateSagaRequest.FromString,
                     response_serializer=amends_dot_v1_dot_operator__service__pb2.TerminateSagaResponse.SerializeToString,
             ),
+            'PlaceHold': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlaceHold,
+                    request_deserializer=amends_dot_v1_dot_operator__service__pb2.PlaceHoldRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_operator__service__pb2.PlaceHoldResponse.SerializeToString,
+            ),
+            'ReleaseHold': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseHold,
+                    request_deserializer=amends_dot_v1_dot_operator__service__pb2.ReleaseHoldRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_operator__service__pb2.ReleaseHoldResponse.SerializeToString,
+            ),
+            'ListHolds': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListHolds,
+                    request_deserializer=amends_dot_v1_dot_operator__service__pb2.ListHoldsRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_operator__service__pb2.ListHoldsResponse.SerializeToString,
+            ),
             'ListAuditEntries': grpc.unary_unary_rpc_method_handler(
                     servicer.ListAuditEntries,
                     request_deserializer=amends_dot_v1_dot_operator__service__pb2.ListAuditEntriesRequest.FromString,
@@ -211,9 +263,9 @@ def add_OperatorServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class OperatorService(object):
-    """Manages dead letters and exposes the audit log and coordinator nodes.
+    """Manages dead letters and holds, and exposes the audit log and coordinator nodes.
 
-    Each mutating method applies to the saga's current state, writes an audit entry in the same transaction, and returns
+    Each saga command applies to the saga's current state, writes an audit entry in the same transaction, and returns
     the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A refused
     request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already closed
     returns `DEAD_LETTER_CLOSED`.
@@ -344,6 +396,87 @@ class OperatorService(object):
             '/amends.v1.OperatorService/TerminateSaga',
             amends_dot_v1_dot_operator__service__pb2.TerminateSagaRequest.SerializeToString,
             amends_dot_v1_dot_operator__service__pb2.TerminateSagaResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlaceHold(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.OperatorService/PlaceHold',
+            amends_dot_v1_dot_operator__service__pb2.PlaceHoldRequest.SerializeToString,
+            amends_dot_v1_dot_operator__service__pb2.PlaceHoldResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseHold(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.OperatorService/ReleaseHold',
+            amends_dot_v1_dot_operator__service__pb2.ReleaseHoldRequest.SerializeToString,
+            amends_dot_v1_dot_operator__service__pb2.ReleaseHoldResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListHolds(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.OperatorService/ListHolds',
+            amends_dot_v1_dot_operator__service__pb2.ListHoldsRequest.SerializeToString,
+            amends_dot_v1_dot_operator__service__pb2.ListHoldsResponse.FromString,
             options,
             channel_credentials,
             insecure,

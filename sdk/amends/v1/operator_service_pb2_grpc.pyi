@@ -13,9 +13,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class OperatorServiceStub:
-    """Manages dead letters and exposes the audit log and coordinator nodes.
+    """Manages dead letters and holds, and exposes the audit log and coordinator nodes.
 
-    Each mutating method applies to the saga's current state, writes an audit entry in the same transaction, and returns
+    Each saga command applies to the saga's current state, writes an audit entry in the same transaction, and returns
     the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A refused
     request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already closed
     returns `DEAD_LETTER_CLOSED`.
@@ -48,6 +48,14 @@ class OperatorServiceStub:
     each remaining step. Before the point of no return the saga ends `COMPENSATION_FAILED`, or `COMPENSATED` if nothing
     is owed. Past it the saga stays `RUNNING`. Fails with `SAGA_NOT_RUNNING` in `COMMITTED` and `COMPENSATED`.
     """
+    PlaceHold: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.PlaceHoldRequest, _operator_service_pb2.PlaceHoldResponse]
+    """Pauses calls to a participant, calls of a definition, or all calls. Other nodes follow within about one sweep
+    interval. Calls in flight finish. If the hold exists, it is returned unchanged. Safe to retry.
+    """
+    ReleaseHold: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.ReleaseHoldRequest, _operator_service_pb2.ReleaseHoldResponse]
+    """Removes a hold. Its calls resume unless another hold covers them. Safe to retry."""
+    ListHolds: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.ListHoldsRequest, _operator_service_pb2.ListHoldsResponse]
+    """Lists the active holds, oldest first. Safe to retry."""
     ListAuditEntries: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.ListAuditEntriesRequest, _operator_service_pb2.ListAuditEntriesResponse]
     """Lists audit entries, newest first. Safe to retry."""
     ListNodes: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.ListNodesRequest, _operator_service_pb2.ListNodesResponse]
@@ -56,9 +64,9 @@ class OperatorServiceStub:
     """Returns the caller's name and roles. Any role may call it. Safe to retry."""
 
 class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Manages dead letters and exposes the audit log and coordinator nodes.
+    """Manages dead letters and holds, and exposes the audit log and coordinator nodes.
 
-    Each mutating method applies to the saga's current state, writes an audit entry in the same transaction, and returns
+    Each saga command applies to the saga's current state, writes an audit entry in the same transaction, and returns
     the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A refused
     request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already closed
     returns `DEAD_LETTER_CLOSED`.
@@ -119,6 +127,32 @@ class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
         each remaining step. Before the point of no return the saga ends `COMPENSATION_FAILED`, or `COMPENSATED` if nothing
         is owed. Past it the saga stays `RUNNING`. Fails with `SAGA_NOT_RUNNING` in `COMMITTED` and `COMPENSATED`.
         """
+
+    @_abc_1.abstractmethod
+    def PlaceHold(
+        self,
+        request: _operator_service_pb2.PlaceHoldRequest,
+        context: _aio.ServicerContext[_operator_service_pb2.PlaceHoldRequest, _abc.Awaitable[_operator_service_pb2.PlaceHoldResponse]],
+    ) -> _abc.Awaitable[_operator_service_pb2.PlaceHoldResponse]:
+        """Pauses calls to a participant, calls of a definition, or all calls. Other nodes follow within about one sweep
+        interval. Calls in flight finish. If the hold exists, it is returned unchanged. Safe to retry.
+        """
+
+    @_abc_1.abstractmethod
+    def ReleaseHold(
+        self,
+        request: _operator_service_pb2.ReleaseHoldRequest,
+        context: _aio.ServicerContext[_operator_service_pb2.ReleaseHoldRequest, _abc.Awaitable[_operator_service_pb2.ReleaseHoldResponse]],
+    ) -> _abc.Awaitable[_operator_service_pb2.ReleaseHoldResponse]:
+        """Removes a hold. Its calls resume unless another hold covers them. Safe to retry."""
+
+    @_abc_1.abstractmethod
+    def ListHolds(
+        self,
+        request: _operator_service_pb2.ListHoldsRequest,
+        context: _aio.ServicerContext[_operator_service_pb2.ListHoldsRequest, _abc.Awaitable[_operator_service_pb2.ListHoldsResponse]],
+    ) -> _abc.Awaitable[_operator_service_pb2.ListHoldsResponse]:
+        """Lists the active holds, oldest first. Safe to retry."""
 
     @_abc_1.abstractmethod
     def ListAuditEntries(

@@ -804,6 +804,7 @@ class DeadLetter(_message.Message):
     METHOD_FIELD_NUMBER: _builtins.int
     LAST_STATUS_CODE_FIELD_NUMBER: _builtins.int
     COMPENSATION_REQUEST_FIELD_NUMBER: _builtins.int
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
     dead_letter_id: _builtins.str
     """The dead letter's id."""
     saga_id: _builtins.str
@@ -822,6 +823,8 @@ class DeadLetter(_message.Message):
     """The parked call's method, "package.Service/Method". Empty for a saga-level dead letter."""
     last_status_code: _builtins.str
     """Name of the call's last gRPC status code. Empty if there was no response, and for a saga-level dead letter."""
+    participant: _builtins.str
+    """The parked call's participant, if any."""
     @_builtins.property
     def open_time(self) -> _timestamp_pb2.Timestamp:
         """When it was opened."""
@@ -849,10 +852,11 @@ class DeadLetter(_message.Message):
         method: _builtins.str = ...,
         last_status_code: _builtins.str = ...,
         compensation_request: _any_pb2.Any | None = ...,
+        participant: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "open_time", b"open_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "dead_letter_id", b"dead_letter_id", "definition_name", b"definition_name", "direction", b"direction", "last_error", b"last_error", "last_status_code", b"last_status_code", "method", b"method", "open_time", b"open_time", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "dead_letter_id", b"dead_letter_id", "definition_name", b"definition_name", "direction", b"direction", "last_error", b"last_error", "last_status_code", b"last_status_code", "method", b"method", "open_time", b"open_time", "participant", b"participant", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

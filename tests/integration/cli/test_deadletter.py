@@ -65,7 +65,7 @@ def test_dead_letters_are_counted_by_kind_and_listed(api: SagaApi, runner: CliRu
     assert lines[4].split()[:5] == [LETTER, "order-1043", "authorize", "compensation", "BUDGET_SPENT"]
     assert lines[4].endswith("UNAVAILABLE connection refused")
     assert done.stderr.startswith("these are the oldest 1; --limit shows more\nnext: `amends ")
-    assert api.operator_requests == [ListDeadLettersRequest(page_size=1)]
+    assert api.operator_requests == [ListDeadLettersRequest(page_size=1, detailed_groups=True)]
 
 
 def test_closed_dead_letters_get_no_advice(api: SagaApi, runner: CliRunner) -> None:
@@ -79,7 +79,9 @@ def test_closed_dead_letters_get_no_advice(api: SagaApi, runner: CliRunner) -> N
 def test_no_dead_letters(api: SagaApi, runner: CliRunner) -> None:
     done = runner.invoke(app, ["deadletter", "list", "--saga", "order-7", "--closed", "--coordinator", api.address])
     assert (done.exit_code, done.stdout, done.stderr) == (0, "", "no dead letters\n")
-    assert api.operator_requests == [ListDeadLettersRequest(saga_id="order-7", closed_too=True, page_size=50)]
+    assert api.operator_requests == [
+        ListDeadLettersRequest(saga_id="order-7", closed_too=True, page_size=50, detailed_groups=True)
+    ]
 
 
 @pytest.mark.parametrize(

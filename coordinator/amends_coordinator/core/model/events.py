@@ -27,7 +27,7 @@ class EventContext(Struct, frozen=True):
     Attributes:
         fraction: A random number in [0, 1) for jitter.
         abort_grace_us: How long calls in flight may continue once a rollback starts.
-        interrupted: The coordinator was paused or delayed during the attempt that this event ends.
+        interrupted: The attempt that this event ends was held, or the coordinator was paused or delayed during it.
         static_participants: The static ones among the participants whose calls may be retried.
         ledger_uptime: None means that the ledger was always reachable.
     """

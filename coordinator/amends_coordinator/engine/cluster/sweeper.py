@@ -120,6 +120,7 @@ class Sweeper:
 
     async def _sweep(self) -> None:
         while not self.stopped:
+            await self._context.holds.refresh()
             limit = min(self._free_slots(), CLAIM_BATCH_SIZE)
             if limit <= 0:
                 self.backlogged = True
@@ -138,7 +139,7 @@ class Sweeper:
             now=self._context.clock.now(),
             limit=limit,
             held=self._supervisor.held,
-            room=self._supervisor.probation.restrict(room.room),
+            room=self._context.holds.restrict(self._supervisor.probation.restrict(room.room)),
         )
         taken: Counter[str] = Counter()
         for stored in claimed:

@@ -28,6 +28,7 @@ from amends_coordinator.core.model.events import AttemptEnded, ClientRequested, 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
+from amends_coordinator.engine.execution.holds import ActiveHolds
 from amends_coordinator.engine.execution.pauses import PAUSE_US, PauseDetector
 from amends_coordinator.engine.execution.quotas import pending_quota_names, quota_name
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
@@ -86,6 +87,11 @@ class DriverContext:
     @cached_property
     def uptime(self) -> UptimeTracker:
         return UptimeTracker(self.clock.now(), sweep_interval_s=self.settings.sweep_interval_s)
+
+    @cached_property
+    def holds(self) -> ActiveHolds:
+        # Half an interval makes every regular sweep reload, but not every early one.
+        return ActiveHolds(self.ledger, self.clock, self.directory, max_age_s=self.settings.sweep_interval_s / 2)
 
     def event_context(self, *, interrupted: bool = False) -> EventContext:
         """Return the context for an event that happens now."""
@@ -217,6 +223,12 @@ class Driver:
         if not self._deciding:
             self._exit_if_idle()
 
+    def withdraw_held_calls(self) -> None:
+        """End the calls that a new hold covers and that still wait for a slot."""
+        for intent in self._saga.pending:
+            if intent.key in self._calls and self._context.holds.covering(self._saga.plan.name, intent.participant):
+                self._context.participants.withdraw(idempotency_key(self._saga.id, *intent.key))
+
     def nudge(self) -> None:
         """Reload the saga after a command. If the driver is already exiting, the sweeper takes over."""
         self._events.append(None)
@@ -315,7 +327,7 @@ class Driver:
             return False
         if self._wake_time is None or self._draining:
             return True
-        if self._reservation.blocks_others:
+        if self._reservation.blocks_others or (self._context.holds.active and self._context.holds.queue_of(self._saga)):
             return True
         return self._wake_time - self._context.clock.now() > self._context.settings.idle_unload_s * 1e6
 
@@ -372,13 +384,14 @@ class Driver:
     async def _append(self, decision: Decision) -> int:
         """Retry the write through an outage, so that a received answer is never lost."""
         records, names = decision.records, pending_quota_names(decision.saga)
+        hold_queue = self._context.holds.queue_of(decision.saga) if self._context.holds.active else ""
         write = Write(
             saga=decision.saga,
             seen_version=self._version,
             intents=records.intents,
             dead_letters=records.dead_letters,
             steps=records.steps,
-            waits_for=self._reservation.waits_for(names),
+            waits_for=hold_queue or self._reservation.waits_for(names),
         )
         while True:
             began_s = self._context.clock.elapsed_s()
@@ -481,7 +494,9 @@ class Driver:
             assert intent is not None
             interrupted = now - intent.attempt_start_time > PAUSE_US  # held up by the lease or a slow insert
             request = call_request(self._saga, intent, effect, self._definition, context.settings, now)
-            answer = await self._send(request)
+            held = context.holds.answer(self._saga, request) if context.holds.active else None
+            answer = held or await self._send(request)
+            interrupted |= held is not None  # time under a hold is not charged
         except asyncio.CancelledError:
             if call.absorb_cancellation():
                 return

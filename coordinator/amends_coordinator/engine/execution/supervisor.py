@@ -184,6 +184,10 @@ class Supervisor:
         if driver is not None and driver.stored.version < version:
             self.nudge(saga_id)
 
+    def withdraw_held_calls(self) -> None:
+        for driver in self._in_memory.values():
+            driver.withdraw_held_calls()
+
     def begin_insert(self, saga_id: SagaId) -> None:
         """Buffer nudges until `end_insert`.
 

@@ -1,12 +1,13 @@
-"""`amends.v1.OperatorService`: dead letters, operator commands and the audit log."""
+"""`amends.v1.OperatorService`: dead letters, operator commands, holds and the audit log."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from amends.v1 import operator_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.principals import Role
+from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import DeadLetterId
 from amends_coordinator.core.model.states import Direction, Resolution
 from amends_coordinator.definitions.errors import quote
@@ -14,8 +15,10 @@ from amends_coordinator.grpc_api.errors import DeadLetterNotFoundError, SagaNotF
 from amends_coordinator.grpc_api.mapping import (
     REASONS_BY_NUMBER,
     RESOLUTIONS_BY_NUMBER,
+    SCOPES_BY_NUMBER,
     audit_message,
     found_letter_message,
+    hold_message,
     letter_group_message,
     node_message,
     saga_with_dead_letters,
@@ -24,6 +27,7 @@ from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_b
 from amends_coordinator.grpc_api.response_size import fitting_page
 from amends_coordinator.grpc_api.validation import (
     CLAIM_LIMIT_BYTES,
+    NAME,
     REASON_LIMIT_BYTES,
     Checks,
     page_token,
@@ -31,6 +35,7 @@ from amends_coordinator.grpc_api.validation import (
 )
 from amends_coordinator.ports.engine import Actor
 from amends_coordinator.ports.ledger import LetterFilter
+from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 
 if TYPE_CHECKING:
     from google.protobuf.any_pb2 import Any as AnyMessage
@@ -45,6 +50,7 @@ if TYPE_CHECKING:
 
 
 CLAIM_KEY = "amends-actor"
+HOLD_LIMIT = 1_000
 
 
 class OperatorService:
@@ -65,13 +71,19 @@ class OperatorService:
             reasons=checks.enums("reasons", request.reasons, REASONS_BY_NUMBER),
             method=checks.without_nul("method", request.method).removeprefix("/"),
             closed_too=request.closed_too,
+            participant=_optional_filter(checks, request, "participant"),
+            step=_optional_filter(checks, request, "step"),
+            definition_name=_optional_filter(checks, request, "definition_name"),
+            last_code=_optional_filter(checks, request, "last_status_code"),
         )
         size = checks.page_size("page_size", request.page_size)
         position = checks.text_page_token("page_token", request.page_token)
         checks.raise_if_any()
         after = None if position is None else (position[0], DeadLetterId(position[1]))
         page = await self._ledger.list_dead_letters(wanted, limit=size, after=after)
-        groups = await self._ledger.group_dead_letters(wanted) if after is None else ()
+        groups = (
+            await self._ledger.group_dead_letters(wanted, detailed=request.detailed_groups) if after is None else ()
+        )
         letters = fitting_page(map(found_letter_message, page.letters))
         following = page.next
         if len(letters) < len(page.letters):
@@ -126,6 +138,25 @@ class OperatorService:
         checks.raise_if_any()
         stored = await self._commands.terminate(saga_id, actor)
         return pb.TerminateSagaResponse(saga=await self._found(saga_id, stored))
+
+    async def PlaceHold(self, request: pb.PlaceHoldRequest, context: Context) -> pb.PlaceHoldResponse:
+        checks = Checks()
+        key, actor = _hold_key(checks, request), command_actor(checks, request, context)
+        checks.raise_if_any()
+        others = [hold for hold in await self._ledger.list_holds() if hold.key.target and hold.key != key]
+        if key.target and len(others) >= HOLD_LIMIT:
+            checks.fault("target", f"{HOLD_LIMIT} holds are active; release one, or hold everything")
+            checks.raise_if_any()
+        return pb.PlaceHoldResponse(hold=hold_message(await self._commands.place_hold(key, actor)))
+
+    async def ReleaseHold(self, request: pb.ReleaseHoldRequest, context: Context) -> pb.ReleaseHoldResponse:
+        checks = Checks()
+        key, actor = _hold_key(checks, request), command_actor(checks, request, context, reason_required=False)
+        checks.raise_if_any()
+        return pb.ReleaseHoldResponse(released=await self._commands.release_hold(key, actor))
+
+    async def ListHolds(self, _request: pb.ListHoldsRequest, _: Context) -> pb.ListHoldsResponse:
+        return pb.ListHoldsResponse(holds=map(hold_message, await self._ledger.list_holds()))
 
     async def ListAuditEntries(self, request: pb.ListAuditEntriesRequest, _: Context) -> pb.ListAuditEntriesResponse:
         checks = Checks()
@@ -199,6 +230,27 @@ class OperatorService:
     async def _message(self, stored: StoredSaga) -> saga_pb2.Saga:
         definition = await self._definitions.of(stored)
         return show_as_bytes(saga_with_dead_letters(stored, definition), definition)
+
+
+def _optional_filter(
+    checks: Checks,
+    request: pb.ListDeadLettersRequest,
+    name: Literal["participant", "step", "definition_name", "last_status_code"],
+) -> str | None:
+    return checks.without_nul(name, getattr(request, name)) if request.HasField(name) else None
+
+
+def _hold_key(checks: Checks, request: pb.PlaceHoldRequest | pb.ReleaseHoldRequest) -> HoldKey:
+    scope = SCOPES_BY_NUMBER.get(request.scope)
+    if scope is None:
+        checks.fault("scope", f"{request.scope} is not a valid scope; use for example SCOPE_PARTICIPANT")
+    elif scope is HoldScope.PARTICIPANT:
+        checks.text("target", request.target, NAME, example="payments")
+    elif scope is HoldScope.DEFINITION:
+        checks.text("target", request.target.removeprefix(CLIENT_PREFIX), NAME, example="order")
+    elif request.target:
+        checks.fault("target", "must be empty for a hold on everything")
+    return HoldKey(scope or HoldScope.EVERYTHING, request.target)
 
 
 class _Command(Protocol):

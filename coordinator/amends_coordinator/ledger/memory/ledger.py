@@ -33,6 +33,7 @@ from amends_coordinator.ports.ledger import (
     WriteRefusedError,
 )
 from amends_coordinator.ports.ledger.cluster import CRASH_LOOP
+from amends_coordinator.ports.ledger.holds import ON_HOLD
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -295,7 +296,8 @@ def measures_of(records: Sequence[Record], now: Instant) -> Measures:
     stored = [record.stored for record in records]
     sagas = [each.saga for each in stored]
     letters = [letter.opened_time for saga in sagas for letter in saga.dead_letters if letter.closed_time is None]
-    due_times = [each.saga.due_time for each in stored if each.owner is None and each.saga.due_time is not None]
+    unheld = [record.stored for record in records if not record.waits_for.startswith(ON_HOLD)]
+    due_times = [each.saga.due_time for each in unheld if each.owner is None and each.saga.due_time is not None]
     compensating = (saga for saga in sagas if saga.state is SagaState.COMPENSATING)
     return Measures(
         unfinished={state: sum(saga.state is state for saga in sagas) for state in SagaState if not state.ended},

@@ -1,15 +1,15 @@
-"""The in-memory implementation of `OperatorStore`."""
+"""The in-memory implementation of `OperatorStore` and `HoldStore`."""
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId
+from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, declared_name
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, DeadLetter
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.memory.store import MemoryAccess, goes_first, merged
 from amends_coordinator.ports.ledger import (
     AbortResult,
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.states import DeadLetterReason
     from amends_coordinator.ledger.memory.store import Record
     from amends_coordinator.ports.ledger import AuditEntry, Write
+    from amends_coordinator.ports.ledger.holds import Hold, HoldKey
 
 
 class MemoryOperatorStore(MemoryAccess):
@@ -104,16 +105,9 @@ class MemoryOperatorStore(MemoryAccess):
         shown = following[:limit]
         return LetterPage(letters=tuple(shown), next=_position(shown[-1]) if len(following) > limit else None)
 
-    async def group_dead_letters(self, wanted: LetterFilter) -> Sequence[LetterGroup]:
+    async def group_dead_letters(self, wanted: LetterFilter, *, detailed: bool = False) -> Sequence[LetterGroup]:
         await self._reading()
-        found = sorted(self._letters(wanted), key=_position, reverse=True)
-        counts = Counter(_kind(each) for each in found)
-        oldest = {_kind(each): each.letter.opened_time for each in found}
-        groups = (
-            LetterGroup(method=kind[0], reason=kind[1], last_code=kind[2], count=count, oldest_time=oldest[kind])
-            for kind, count in counts.items()
-        )
-        return sorted(groups, key=lambda group: (-group.count, group.method, group.reason, group.last_code))
+        return merge_groups(map(_group_of_one, self._letters(wanted)), detailed=detailed)
 
     async def list_audit_entries(
         self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
@@ -133,6 +127,21 @@ class MemoryOperatorStore(MemoryAccess):
         )
         return sorted(rows, key=lambda row: (row.started_time, row.node_id), reverse=True)
 
+    async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
+        await self._writing()
+        if audit.id not in self.store.audit and hold.key not in self.store.holds:
+            self.store.holds[hold.key], self.store.audit[audit.id] = hold, audit
+
+    async def release_hold(self, key: HoldKey, audit: AuditEntry) -> bool:
+        await self._writing()
+        if audit.id not in self.store.audit and self.store.holds.pop(key, None):
+            self.store.audit[audit.id] = audit
+        return audit.id in self.store.audit
+
+    async def list_holds(self) -> Sequence[Hold]:
+        await self._reading()
+        return sorted(self.store.holds.values(), key=lambda hold: (hold.created_time, hold.key))
+
     def _letters(self, wanted: LetterFilter) -> Iterator[FoundLetter]:
         for record in self.store.records.values():
             saga = record.stored.saga
@@ -151,14 +160,20 @@ def _found(saga: Saga, letter: DeadLetter) -> FoundLetter:
         letter=letter,
         method="" if intent is None else intent.method,
         last_code="" if intent is None else intent.last_code,
+        participant="" if intent is None else intent.participant,
     )
 
 
 def _is_wanted(found: FoundLetter, wanted: LetterFilter) -> bool:
+    step = found.letter.step or ""
     return (
         (wanted.closed_too or found.letter.closed_time is None)
         and (not wanted.reasons or found.letter.reason in wanted.reasons)
         and wanted.method in ("", found.method)
+        and wanted.participant in (None, found.participant)
+        and wanted.step in (None, step, declared_name(step))
+        and wanted.definition_name in (None, found.definition_name)
+        and wanted.last_code in (None, found.last_code)
     )
 
 
@@ -190,8 +205,17 @@ def _aborted(saga: Saga, failure: Failure) -> Saga:
     )
 
 
-def _kind(found: FoundLetter) -> tuple[str, DeadLetterReason, str]:
-    return (found.method, found.letter.reason, found.last_code)
+def _group_of_one(found: FoundLetter) -> LetterGroup:
+    return LetterGroup(
+        method=found.method,
+        reason=found.letter.reason,
+        last_code=found.last_code,
+        count=1,
+        oldest_time=found.letter.opened_time,
+        participant=found.participant,
+        step=found.letter.step or "",
+        definition_name=found.definition_name,
+    )
 
 
 def _position(found: FoundLetter) -> tuple[Instant, DeadLetterId]:

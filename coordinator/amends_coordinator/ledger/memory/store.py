@@ -26,6 +26,7 @@ from amends_coordinator.ports.ledger import (
     Write,
 )
 from amends_coordinator.ports.ledger.cluster import CRASH_QUEUES, SlotClaim
+from amends_coordinator.ports.ledger.holds import Hold, HoldKey
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -76,6 +77,7 @@ class MemoryStore:
     instances: dict[tuple[str, str], InstanceRow] = field(default_factory=dict[tuple[str, str], InstanceRow])
     nodes: dict[NodeId, Node] = field(default_factory=dict[NodeId, Node])
     audit: dict[str, AuditEntry] = field(default_factory=dict[str, AuditEntry])
+    holds: dict[HoldKey, Hold] = field(default_factory=dict[HoldKey, Hold])
     holder: NodeId | None = None
     shared: bool = False
     """Whether several nodes may use the store at once, as on PostgreSQL."""

@@ -13,7 +13,8 @@ import structlog
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
-from amends_coordinator.ledger.sql import membership, migrate
+from amends_coordinator.ledger.letter_groups import merge_groups
+from amends_coordinator.ledger.sql import holds, membership, migrate
 from amends_coordinator.ledger.sql.key_rotation import register_key
 from amends_coordinator.ledger.sql.read import dead_letters, reads
 from amends_coordinator.ledger.sql.read.pool import ReadPool
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
     )
     from amends_coordinator.ports.ledger.cluster import ClusterView, Member, RegistryChanges, SlotClaim
     from amends_coordinator.ports.ledger.filters import SagaFilter
+    from amends_coordinator.ports.ledger.holds import Hold, HoldKey
 
 UNREADABLE_PAUSE_US = 60_000_000
 """How long an unreadable saga is postponed."""
@@ -372,8 +374,9 @@ class SqlLedger:
             lambda connection: dead_letters.page(connection, wanted, limit=limit, after=after)
         )
 
-    async def group_dead_letters(self, wanted: LetterFilter) -> Sequence[LetterGroup]:
-        return await self._opened().pool.run(lambda connection: dead_letters.groups(connection, wanted))
+    async def group_dead_letters(self, wanted: LetterFilter, *, detailed: bool = False) -> Sequence[LetterGroup]:
+        parts = await self._opened().pool.run(lambda connection: dead_letters.groups(connection, wanted))
+        return merge_groups(parts, detailed=detailed)
 
     async def list_audit_entries(
         self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
@@ -384,6 +387,15 @@ class SqlLedger:
 
     async def list_nodes(self) -> Sequence[NodeRow]:
         return await self._opened().pool.run(dead_letters.nodes)
+
+    async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
+        await self._opened().writer.run(lambda connection: holds.place(connection, self._dialect, hold, audit))
+
+    async def release_hold(self, key: HoldKey, audit: AuditEntry) -> bool:
+        return await self._opened().writer.run(lambda connection: holds.release(connection, key, audit))
+
+    async def list_holds(self) -> Sequence[Hold]:
+        return await self._opened().pool.run(holds.active)
 
     def _notify_opened(self, reason: DeadLetterReason, opened: set[DeadLetterId]) -> None:
         if opened and self._letters_opened is not None:

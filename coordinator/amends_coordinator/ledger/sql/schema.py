@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0009"
+REVISION = "0010"
 """The newest revision in `migrations`."""
 
 FORMAT = 1
@@ -108,13 +108,13 @@ def _id_of_saga() -> String:
     return String(128).with_variant(String(128, collation="C"), "postgresql")
 
 
-def _saga_id(*, primary_key: bool = False) -> Column[Any]:
+def _saga_id(*, primary_key: bool = False, nullable: bool = False) -> Column[Any]:
     return Column(
         "saga_id",
         _id_of_saga(),
         ForeignKey("saga.id"),
         primary_key=primary_key,
-        nullable=False,
+        nullable=nullable,
         comment="The saga's id.",
     )
 
@@ -344,7 +344,7 @@ audit_entry = Table(
     "audit_entry",
     metadata,
     Column("id", String(64), primary_key=True, comment="Deduplicates a retried command."),
-    _saga_id(),
+    _saga_id(nullable=True),
     Column("dead_letter_id", String(256), nullable=True, comment="The dead letter that it settled; null: none."),
     Column("verb", String(64), nullable=False, comment="What was done, for example RetryDeadLetter."),
     _text("actor", "Who did it, as authenticated; or unauthenticated: and the peer."),
@@ -399,4 +399,16 @@ encryption_key = Table(
     Column("key_id", String(32), nullable=False, comment="The key that it encrypts with; none: plaintext."),
     Column("fingerprint", String(64), nullable=False, comment="An HMAC that identifies the key."),
     comment="The encryption keys that stored payloads may need.",
+)
+
+hold = Table(
+    "amends_hold",
+    metadata,
+    Column("scope", String(16), primary_key=True, comment="PARTICIPANT, DEFINITION or EVERYTHING."),
+    Column("target", String(128), primary_key=True, comment="The participant or definition; empty: everything."),
+    _text("reason", "The reason that the operator gave."),
+    _text("actor", "The authenticated caller that placed the hold."),
+    _text("claimed_actor", "The caller's self-reported name."),
+    _instant("created_time", "When the hold was placed (UTC)."),
+    comment="The active holds, which pause calls to participants.",
 )

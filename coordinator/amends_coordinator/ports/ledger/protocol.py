@@ -24,6 +24,7 @@ from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger.cluster import ClusterStore
 from amends_coordinator.ports.ledger.filters import SagaFilter
+from amends_coordinator.ports.ledger.holds import HoldStore
 from amends_coordinator.ports.ledger.records import (
     UNLIMITED_QUOTA,
     AbortResult,
@@ -98,7 +99,7 @@ class OperatorStore(Protocol):
         """List dead letters, oldest first. Unreadable ones are logged and omitted."""
         ...
 
-    async def group_dead_letters(self, wanted: LetterFilter) -> Sequence[LetterGroup]:
+    async def group_dead_letters(self, wanted: LetterFilter, *, detailed: bool = False) -> Sequence[LetterGroup]:
         """Count dead letters by group, largest first."""
         ...
 
@@ -113,7 +114,7 @@ class OperatorStore(Protocol):
         ...
 
 
-class Ledger(ClusterStore, OperatorStore, Protocol):
+class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
     """Durable storage of sagas, definitions, participants and nodes."""
 
     async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan], lease_s: float = 10.0) -> None:

@@ -1,40 +1,49 @@
 """The `amends deadletter` commands."""
 
-from __future__ import annotations
-
+import asyncio
+import sys
 from typing import Annotated
 
 import typer
 from google.protobuf.any_pb2 import Any
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.text import Text
 
+from amends._bulk import DEFAULT_RATE_PER_S, RESOLVE_TIMEOUT_S, BulkProgress, BulkRun, Command, OutdatedCoordinatorError
 from amends._formats import LONGEST_NAME, cut, enum_word, instant
-from amends.cli.connection import ADVICE, DEFAULT_COORDINATOR, Coordinator, call
-from amends.cli.errors import CommandError
-from amends.cli.options import DEFAULT_LIMIT, Reason, command_group, login_name, read_enum
+from amends.cli.connection import ADVICE, DEFAULT_COORDINATOR, Coordinator, call, connect
+from amends.cli.errors import USAGE, CommandError
+from amends.cli.options import DEFAULT_LIMIT, Reason, command_group, login_name, read_enum, with_letter_filters
 from amends.cli.payloads import pack_payload, read_payload, step_definitions
-from amends.cli.render.show import BAD, QUIET, columns, print_lines, saga_state
+from amends.cli.render.show import BAD, QUIET, columns, console, print_lines, saga_state
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DeadLetter, Direction, Resolution, Saga
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, GetSagaRequest
 
-RESOLVE_TIMEOUT_S = 120.0  # the coordinator may call the participant's lookup first
+REFUSALS_SHOWN = 20
 NEXT_STEP = "next: `amends deadletter retry ID` or `amends deadletter resolve ID RESOLUTION` (see --help)"
 
 Letter = Annotated[str, typer.Argument(metavar="ID", help="The dead letter's id.", show_default=False)]
+Finding = Annotated[str, typer.Argument(metavar="RESOLUTION", help="happened, did-not-happen or undone-by-hand.")]
+Force = Annotated[
+    bool, typer.Option("--force", help="Retry even if the idempotency key has expired. The call may run twice.")
+]
+Rate = Annotated[float, typer.Option(metavar="N", help="Maximum number of dead letters per second.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Count the matching dead letters and change nothing.")]
 
 deadletter_commands = command_group("List, retry and resolve dead letters.")
 
 
 @deadletter_commands.command("list")
+@with_letter_filters
 def list_dead_letters(
-    saga: Annotated[str, typer.Option("--saga", metavar="ID", help="Only dead letters of this saga.")] = "",
+    request: pb.ListDeadLettersRequest,
     closed: Annotated[bool, typer.Option("--closed", help="Include closed dead letters.")] = False,
     limit: Annotated[int, typer.Option(min=1, max=1_000, help="Maximum number of dead letters.")] = DEFAULT_LIMIT,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """List open dead letters, oldest first. A count per cause precedes the list."""
-    request = pb.ListDeadLettersRequest(saga_id=saga, closed_too=closed, page_size=limit)
+    request.closed_too, request.page_size = closed, limit
     page = call(coordinator, lambda api: api.operator.ListDeadLetters, request)
     if not page.dead_letters:
         typer.echo("no dead letters" if closed else "no open dead letters", err=True)
@@ -51,9 +60,7 @@ def list_dead_letters(
 def retry(
     letter: Letter,
     reason: Reason,
-    force: Annotated[
-        bool, typer.Option("--force", help="Retry even if the idempotency key has expired. The call may run twice.")
-    ] = False,
+    force: Force = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Retry a parked call with a fresh retry budget."""
@@ -64,9 +71,7 @@ def retry(
 @deadletter_commands.command()
 def resolve(
     letter: Letter,
-    resolution: Annotated[
-        str, typer.Argument(metavar="RESOLUTION", help="happened, did-not-happen or undone-by-hand.")
-    ],
+    resolution: Finding,
     reason: Reason,
     response: Annotated[
         str, typer.Option(metavar="JSON|@FILE", help="The response of an action that happened, if the saga uses it.")
@@ -83,6 +88,88 @@ def resolve(
     )
     saga = call(coordinator, lambda api: api.operator.ResolveDeadLetter, request, timeout_s=RESOLVE_TIMEOUT_S).saga
     _report(letter, enum_word(Resolution.DESCRIPTOR, request.resolution).lower().replace("_", " "), saga)
+
+
+@deadletter_commands.command()
+@with_letter_filters
+def retry_all(
+    filters: pb.ListDeadLettersRequest,
+    *,
+    context: typer.Context,
+    reason: Reason,
+    force: Force = False,
+    rate: Rate = DEFAULT_RATE_PER_S,
+    dry_run: DryRun = False,
+    coordinator: Coordinator = DEFAULT_COORDINATOR,
+) -> None:
+    """Retry every open dead letter that matches. Safe to interrupt and repeat."""
+    _reject_empty_filters(context)
+    command = pb.RetryDeadLetterRequest(reason=reason, forced=force, claimed_actor=login_name())
+    asyncio.run(_run_bulk(coordinator, filters, command, rate=rate, dry_run=dry_run))
+
+
+@deadletter_commands.command()
+@with_letter_filters
+def resolve_all(
+    filters: pb.ListDeadLettersRequest,
+    *,
+    context: typer.Context,
+    resolution: Finding,
+    reason: Reason,
+    yes: Annotated[bool, typer.Option("--yes", help="Confirm. Without it, the command changes nothing.")] = False,
+    rate: Rate = DEFAULT_RATE_PER_S,
+    dry_run: DryRun = False,
+    coordinator: Coordinator = DEFAULT_COORDINATOR,
+) -> None:
+    """Record the same outcome for every open dead letter that matches. Safe to interrupt and repeat."""
+    _reject_empty_filters(context)
+    found = read_enum("RESOLUTION", Resolution.DESCRIPTOR, resolution)
+    command = pb.ResolveDeadLetterRequest(resolution=found, reason=reason, claimed_actor=login_name())
+    asyncio.run(_run_bulk(coordinator, filters, command, rate=rate, dry_run=dry_run or not yes))
+    if not (yes or dry_run):
+        raise CommandError("A resolution cannot be undone. Check the counts, then add --yes.", exit_code=USAGE)
+
+
+def _reject_empty_filters(context: typer.Context) -> None:
+    """These filters match everything when empty, which an unset shell variable must not cause."""
+    for name in ("saga", "method"):
+        if context.params[name] == "":
+            raise CommandError(f"Invalid --{name}: the value is empty.", exit_code=USAGE)
+
+
+async def _run_bulk(
+    coordinator: str, filters: pb.ListDeadLettersRequest, command: Command, *, rate: float, dry_run: bool
+) -> None:
+    verb = "retried" if isinstance(command, pb.RetryDeadLetterRequest) else "resolved"
+    async with connect(coordinator) as api:
+        try:
+            run = BulkRun(api, command, rate_per_s=rate)
+            print_lines(map(_group_line, await run.select(filters)))
+        except (ValueError, OutdatedCoordinatorError) as error:
+            raise CommandError(f"Cannot start: {error}.", exit_code=USAGE) from error
+        if dry_run:
+            typer.echo(f"dry run: {run.progress.total} dead letters match; nothing was changed")
+            return
+        parts = (BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+        try:
+            with Progress(*parts, console=console(sys.stderr), disable=not sys.stderr.isatty()) as bar:
+                task = bar.add_task(verb, total=run.progress.total)
+                await run.apply(lambda progress: bar.update(task, completed=progress.done))
+        finally:
+            _report_bulk(run.progress, verb)
+    if run.progress.refused:
+        raise typer.Exit(1)
+
+
+def _report_bulk(progress: BulkProgress, verb: str) -> None:
+    counts = f"{progress.applied} {verb}, {progress.skipped} already closed, {len(progress.refused)} refused"
+    typer.echo(f"{progress.total} dead letters: {counts}")
+    for letter_id, error in list(progress.refused.items())[:REFUSALS_SHOWN]:
+        typer.echo(f"  {cut(letter_id, 256)}: {cut(error.message, 512)} ({cut(error.reason)})", err=True)
+    for reason in sorted({error.reason for error in progress.refused.values()} & ADVICE.keys()):
+        typer.echo(f"{reason}: {ADVICE[reason]}", err=True)
+    if progress.done < progress.total:
+        typer.echo("stopped early; run the same command again to continue", err=True)
 
 
 def _response(coordinator: str, letter_id: str, argument: str) -> Any:
@@ -122,7 +209,9 @@ def _group_line(group: pb.DeadLetterGroup) -> Text:
     if group.last_status_code:
         line.append(f", {cut(group.last_status_code, LONGEST_NAME)}")
     line.append(f"  {enum_word(DeadLetter.Reason.DESCRIPTOR, group.reason)}", QUIET)
-    return line.append(f"  since {instant(group.oldest_open_time)}", QUIET)
+    line.append(f"  since {instant(group.oldest_open_time)}", QUIET)
+    names = {"participant": group.participant, "step": group.step, "definition": group.definition_name}
+    return line.append("".join(f"  {title} {cut(name)}" for title, name in names.items() if name))
 
 
 def _cells(letter: DeadLetter) -> list[Text]:

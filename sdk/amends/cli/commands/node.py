@@ -34,6 +34,9 @@ def serve(
     insecure: Annotated[
         bool | None, typer.Option("--insecure", help="Allow a non-loopback host without TLS or authentication.")
     ] = None,
+    start_held: Annotated[
+        bool | None, typer.Option("--start-held", help="Place a hold on everything first, as after a restore.")
+    ] = None,
     log_level: Annotated[str | None, typer.Option(metavar="LEVEL", help="debug, info, warning or error.")] = None,
     log_format: Annotated[str | None, typer.Option(metavar="FORMAT", help="console or json.")] = None,
 ) -> None:
@@ -50,6 +53,7 @@ def serve(
             ledger_url=ledger_url,
             workers=workers,
             insecure=insecure,
+            start_held=start_held,
             log_level=log_level,
             log_format=log_format,
         )

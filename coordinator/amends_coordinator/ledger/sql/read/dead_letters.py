@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import structlog
-from sqlalchemy import ColumnElement, Select, and_, func, literal, select, tuple_
+from sqlalchemy import ColumnElement, Select, and_, func, literal, or_, select, tuple_
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import DeadLetterReason
@@ -44,8 +44,14 @@ _WITH_CALL = _LETTER.join(schema.saga, schema.saga.c.id == _LETTER.c.saga_id).ou
 )
 _called_method = func.coalesce(schema.intent.c.method, "")
 _called_code = func.coalesce(schema.intent.c.last_code, "")
+_participant = func.coalesce(schema.intent.c.participant, "")
+_step = func.coalesce(_LETTER.c.step, "")
 _FOUND = select(
-    _LETTER, schema.saga.c.definition_name, _called_method.label("method"), _called_code.label("last_code")
+    _LETTER,
+    schema.saga.c.definition_name,
+    _called_method.label("method"),
+    _called_code.label("last_code"),
+    _participant.label("participant"),
 ).select_from(_WITH_CALL)
 
 
@@ -97,18 +103,28 @@ def groups(connection: Connection, wanted: LetterFilter) -> Sequence[LetterGroup
 
 
 def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Sequence[LetterGroup]:
-    kinds = (_called_method.label("method"), _LETTER.c.reason, _called_code.label("last_code"))
+    call = schema.intent.c
+    kinds = (
+        call.method,
+        call.last_code,
+        call.participant,
+        _LETTER.c.reason,
+        _LETTER.c.step,
+        schema.saga.c.definition_name,
+    )
     count, oldest = func.count().label("letters"), func.min(_LETTER.c.opened_time).label("oldest_time")
     columns: list[ColumnElement[Any]] = [*kinds, count, oldest]
     statement = _wanted(select(*columns).select_from(_WITH_CALL), wanted, time_check)
-    statement = statement.group_by(_called_method, _LETTER.c.reason, _called_code)
-    rows = connection.execute(statement.order_by(count.desc(), *kinds)).mappings()
+    rows = connection.execute(statement.group_by(*kinds)).mappings()
     known = set(DeadLetterReason)
     return [
         LetterGroup(
-            method=clean(row["method"]),
+            method=clean(row["method"] or ""),
             reason=DeadLetterReason(row["reason"]),
-            last_code=clean(row["last_code"]),
+            last_code=clean(row["last_code"] or ""),
+            participant=clean(row["participant"] or ""),
+            step=clean(row["step"] or ""),
+            definition_name=clean(row["definition_name"]),
             count=row["letters"],
             oldest_time=row["oldest_time"],
         )
@@ -181,6 +197,15 @@ def _wanted(statement: Select[Any], wanted: LetterFilter, time_check: str) -> Se
         statement = statement.where(_LETTER.c.reason.in_(sorted(wanted.reasons)))
     if wanted.method:
         statement = statement.where(_called_method == wanted.method)
+    if wanted.participant is not None:
+        statement = statement.where(_participant == wanted.participant)
+    if wanted.step is not None:
+        is_item = func.substr(_step, 1, len(wanted.step) + 1) == f"{wanted.step}."
+        statement = statement.where(or_(_step == wanted.step, is_item))
+    if wanted.definition_name is not None:
+        statement = statement.where(schema.saga.c.definition_name == wanted.definition_name)
+    if wanted.last_code is not None:
+        statement = statement.where(_called_code == wanted.last_code)
     return statement
 
 
@@ -192,6 +217,7 @@ def _found(connection: Connection, row: RowMapping) -> FoundLetter:
         letter=decode.dead_letter(keyring_of(connection).decrypt_row(_LETTER, row)),
         method=clean(row["method"]),
         last_code=clean(row["last_code"]),
+        participant=clean(row["participant"]),
     )
 
 
@@ -207,7 +233,7 @@ def _entry(row: RowMapping) -> AuditEntry:
     letter_id = row["dead_letter_id"]
     return AuditEntry(
         id=row["id"],
-        saga_id=SagaId(row["saga_id"]),
+        saga_id=row["saga_id"],
         dead_letter_id=None if letter_id is None else DeadLetterId(letter_id),
         verb=row["verb"],
         actor=row["actor"],

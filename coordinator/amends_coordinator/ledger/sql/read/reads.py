@@ -31,6 +31,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
 )
 from amends_coordinator.ports.ledger.cluster import RegistryChanges
+from amends_coordinator.ports.ledger.holds import ON_HOLD
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -403,6 +404,7 @@ def _oldest_due_time(connection: Connection, now: Instant) -> Instant | None:
         connection.execute(
             select(saga.c.due_time)
             .where(text(schema.ACTIVE), saga.c.goes_first == first, saga.c.due_time <= now, saga.c.owner.is_(None))
+            .where(~saga.c.waits_for.startswith(ON_HOLD))
             .order_by(saga.c.due_time)
             .limit(1)
         ).scalar()

@@ -42,13 +42,13 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
     if row is None:
         return None
     version: int = row["version"]
-    if _is_audited(connection, audit):
+    if is_audited(connection, audit):
         return version
     if version != write.seen_version:
         is_running = row["state"] == SagaState.RUNNING and not row["abort_requested"]
         if not (write.is_signal and is_running and _merge_signal(connection, dialect, write)):
             return None
-        _put_audit(connection, audit)
+        put_audit(connection, audit)
         return version + 1
     encrypt = dialect.keyring.encrypt
     *changes, _ = encrypt(schema.saga, (*encode.SAGA_CHANGES, "id"), [encode.saga_update(write, "", _identity)])[0]
@@ -64,7 +64,7 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
     if letters:
         put = dialect.insert_or_update(schema.dead_letter, key=("id",), changed=encode.DEAD_LETTER_CHANGES)
         connection.execute(put, _named(encode.DEAD_LETTER_COLUMNS, letters))
-    _put_audit(connection, audit)
+    put_audit(connection, audit)
     return version + 1
 
 
@@ -115,7 +115,7 @@ def request_abort(connection: Connection, saga_id: SagaId, failure: Failure, aud
             "failure_time": failure.time,
         }
     _change_saga(connection, saga_id, changes)
-    _put_audit(connection, audit)
+    put_audit(connection, audit)
     return True
 
 
@@ -178,12 +178,12 @@ def _change_saga(connection: Connection, saga_id: SagaId, changes: dict[str, obj
     connection.execute(update(saga).where(saga.c.id == saga_id).values(version=saga.c.version + 1, **changes))
 
 
-def _is_audited(connection: Connection, audit: AuditEntry) -> bool:
+def is_audited(connection: Connection, audit: AuditEntry) -> bool:
     entries = schema.audit_entry
     return bool(connection.execute(select(func.count()).where(entries.c.id == audit.id)).scalar())
 
 
-def _put_audit(connection: Connection, audit: AuditEntry) -> None:
+def put_audit(connection: Connection, audit: AuditEntry) -> None:
     row = {
         "id": audit.id,
         "saga_id": audit.saga_id,

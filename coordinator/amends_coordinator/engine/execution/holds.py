@@ -1,0 +1,94 @@
+"""A node's copy of the active holds.
+
+A driver checks each attempt just before it sends it. A held attempt ends as not sent and costs no time, so it spends no
+budget, never counts as stalled and does not fail a best-effort step. If one hold covers all that a saga waits for, the
+saga leaves memory and joins that hold's queue. Claims skip the queue while the hold is active, so the saga is not
+written again until the release, a command or its timeout. Any other held call is checked again after its backoff.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.text import clean_text
+from amends_coordinator.engine.execution.requests import service_of
+from amends_coordinator.ports.ledger.holds import ON_HOLD, Hold, HoldKey, HoldScope
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.ledger import ClaimQuota
+    from amends_coordinator.ports.ledger.holds import HoldStore
+    from amends_coordinator.ports.participants import CallRequest, Directory
+
+
+class ActiveHolds:
+    """Caches the holds for `max_age_s`. Callers on the hot path test `active` before they call a method."""
+
+    def __init__(self, store: HoldStore, clock: Clock, directory: Directory, *, max_age_s: float) -> None:
+        self._store = store
+        self._clock = clock
+        self._directory = directory
+        self._max_age_s = max_age_s
+        self._fresh_until_s = -math.inf
+        self._loading = asyncio.Lock()  # keeps an older read from replacing a newer one
+        self.active: dict[HoldKey, Hold] = {}
+        self.on_placed: Callable[[], None] = lambda: None
+
+    async def load(self) -> None:
+        """Read the holds from the ledger."""
+        async with self._loading:
+            began_s, before = self._clock.elapsed_s(), self.active
+            self.active = {hold.key: hold for hold in await self._store.list_holds()}
+            self._fresh_until_s = began_s + self._max_age_s
+        if self.active.keys() - before.keys():
+            self.on_placed()
+
+    async def refresh(self) -> None:
+        """Read the holds if the copy is too old."""
+        if self._clock.elapsed_s() >= self._fresh_until_s:
+            await self.load()
+
+    def covering(self, definition: str, participant: str) -> Hold | None:
+        """Return the widest hold on a call."""
+        return (
+            self.active.get(HoldKey(HoldScope.EVERYTHING))
+            or self.active.get(HoldKey(HoldScope.DEFINITION, definition))
+            or self.active.get(HoldKey(HoldScope.PARTICIPANT, participant))
+        )
+
+    def answer(self, saga: Saga, request: CallRequest) -> Answer | None:
+        """Return the result of an attempt that is held, or None if it may be sent."""
+        hold = self.covering(saga.plan.name, request.participant or self._stopped_participant(request.method))
+        if hold is None:
+            return None
+        return Answer(outcome=Outcome.NOT_SENT, message=clean_text(f"{hold.key.queue}: {hold.reason}"))
+
+    def _stopped_participant(self, method: str) -> str:
+        """Find the held participant that last served a method. An attempt names none while all instances are down."""
+        may_serve = self._directory.may_serve
+        names = (key.target for key in self.active if key.scope is HoldScope.PARTICIPANT)
+        known = (name for name in names if not may_serve(name, ""))  # an unknown participant may serve anything
+        return next((name for name in known if may_serve(name, service_of(method))), "")
+
+    def queue_of(self, saga: Saga) -> str:
+        """Return the queue of the hold that alone blocks a saga, or "" if there is none."""
+        queues: set[str] = set()
+        for intent in saga.intents:
+            if intent.in_flight or intent.next_attempt_time is not None:
+                hold = self.covering(saga.plan.name, intent.participant)
+                if hold is None or not (intent.waiting and intent.last_error.startswith(ON_HOLD)):
+                    return ""
+                queues.add(hold.key.queue)
+        return queues.pop() if len(queues) == 1 else ""
+
+    def restrict(self, room: ClaimQuota) -> ClaimQuota:
+        """Exclude the queues of active holds from a claim."""
+        return replace(room, left={**room.left, **{key.queue: 0 for key in self.active}})

@@ -1,0 +1,27 @@
+"""Adds up dead-letter counts in the same way for every adapter."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core.model.ids import declared_name
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from amends_coordinator.ports.ledger import LetterGroup
+
+
+def merge_groups(parts: Iterable[LetterGroup], *, detailed: bool) -> list[LetterGroup]:
+    """Merge partial counts into groups, largest first. The items of a fan-out count under its step."""
+    groups: dict[tuple[str, ...], LetterGroup] = {}
+    for part in parts:
+        group = replace(part, step=declared_name(part.step))
+        if not detailed:
+            group = replace(part, participant="", step="", definition_name="")
+        key = (group.method, group.reason, group.last_code, group.participant, group.step, group.definition_name)
+        if seen := groups.get(key):
+            group = replace(group, count=seen.count + group.count, oldest_time=min(seen.oldest_time, group.oldest_time))
+        groups[key] = group
+    return [groups[key] for key in sorted(groups, key=lambda key: (-groups[key].count, key))]

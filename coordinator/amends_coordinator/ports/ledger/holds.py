@@ -1,0 +1,62 @@
+"""The part of the ledger port that stores holds. `engine.execution.holds` describes how they pause calls."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.ports.ledger.records import AuditEntry
+
+ON_HOLD = "on hold"
+
+
+class HoldScope(StrEnum):
+    """Which calls a hold pauses."""
+
+    PARTICIPANT = "PARTICIPANT"
+    DEFINITION = "DEFINITION"
+    EVERYTHING = "EVERYTHING"
+
+
+class HoldKey(NamedTuple):
+    """Identifies a hold. `target` is a participant or definition name, or empty for `EVERYTHING`."""
+
+    scope: HoldScope
+    target: str = ""
+
+    @property
+    def queue(self) -> str:
+        """The `waits_for` of the sagas that wait for this hold's release. No participant can have this name."""
+        return f"{ON_HOLD} ({self.scope.lower()} {self.target})" if self.target else f"{ON_HOLD} (everything)"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hold:
+    """An active hold. See `AuditEntry` for the actor fields."""
+
+    key: HoldKey
+    reason: str
+    actor: str
+    claimed_actor: str
+    created_time: Instant
+
+
+class HoldStore(Protocol):
+    """Storage for holds. A change commits with its audit entry, and a resend of that entry changes nothing."""
+
+    async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
+        """Store a hold, unless one with its key exists."""
+        ...
+
+    async def release_hold(self, key: HoldKey, audit: AuditEntry) -> bool:
+        """Remove a hold and return whether it existed."""
+        ...
+
+    async def list_holds(self) -> Sequence[Hold]:
+        """Return the active holds, oldest first. Nodes poll this, so it must be cheap."""
+        ...

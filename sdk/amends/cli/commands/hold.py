@@ -1,0 +1,89 @@
+"""The `amends hold` commands."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Annotated
+
+import typer
+from google.protobuf.json_format import MessageToJson
+from rich.text import Text
+
+from amends._formats import cut, enum_word, instant
+from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
+from amends.cli.errors import CommandError
+from amends.cli.options import Reason, command_group, login_name, read_enum
+from amends.cli.render.show import columns, print_lines
+from amends.v1.operator_service_pb2 import Hold, ListHoldsRequest, PlaceHoldRequest, ReleaseHoldRequest
+from amends.v1.registry_service_pb2 import ListParticipantsRequest
+from amends.v1.saga_service_pb2 import ListSagasRequest
+
+Scope = Annotated[str, typer.Argument(metavar="SCOPE", help="participant, definition or everything.")]
+Target = Annotated[str, typer.Argument(metavar="[NAME]", help="The participant's or definition's name.")]
+
+hold_commands = command_group("Pause and resume calls to participants.")
+
+
+@hold_commands.command()
+def place(scope: Scope, name: Target = "", *, reason: Reason, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
+    """Pause calls on every node. Held calls spend no retry budget, but saga timeouts keep running."""
+    request = PlaceHoldRequest(
+        scope=read_enum("SCOPE", Hold.Scope.DESCRIPTOR, scope), target=name, reason=reason, claimed_actor=login_name()
+    )
+    hold = call(coordinator, lambda api: api.operator.PlaceHold, request).hold
+    typer.echo(f"{_subject(hold)} is on hold since {instant(hold.create_time)}: {cut(hold.reason, 512)}")
+    if name and not asyncio.run(_is_in_use(coordinator, hold)):
+        typer.echo(f"warning: {_subject(hold)} is not in use; check the name", err=True)
+    typer.echo(f"next: `amends hold release {_subject(hold)}`", err=True)
+
+
+@hold_commands.command()
+def release(
+    scope: Scope, name: Target = "", reason: Reason = "", coordinator: Coordinator = DEFAULT_COORDINATOR
+) -> None:
+    """Remove a hold. Its calls resume unless another hold covers them."""
+    request = ReleaseHoldRequest(
+        scope=read_enum("SCOPE", Hold.Scope.DESCRIPTOR, scope), target=name, reason=reason, claimed_actor=login_name()
+    )
+    if not call(coordinator, lambda api: api.operator.ReleaseHold, request).released:
+        raise CommandError(f"There is no hold on {_subject(request)}.", "List holds with `amends hold list`.")
+    typer.echo(f"released the hold on {_subject(request)}")
+
+
+@hold_commands.command("list")
+def list_holds(
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    coordinator: Coordinator = DEFAULT_COORDINATOR,
+) -> None:
+    """List the active holds, oldest first."""
+    response = call(coordinator, lambda api: api.operator.ListHolds, ListHoldsRequest())
+    if as_json:
+        typer.echo(MessageToJson(response, always_print_fields_with_no_presence=True))
+    elif response.holds:
+        print_lines(columns(["HOLD", "SINCE", "BY", "REASON"], [*map(_cells, response.holds)]))
+    else:
+        typer.echo("no holds", err=True)
+
+
+async def _is_in_use(coordinator: str, hold: Hold) -> bool:
+    """A hold on a misspelt name is valid but pauses nothing."""
+    async with connect(coordinator) as api:
+        if hold.scope == Hold.SCOPE_DEFINITION:
+            page = await api.call(api.sagas.ListSagas, ListSagasRequest(definition_name=hold.target, page_size=1))
+            return bool(page.sagas)
+        pages = api.pages(api.registry.ListParticipants, ListParticipantsRequest())
+        return hold.target in [each.name async for found in pages for each in found.participants]
+
+
+def _subject(hold: Hold | ReleaseHoldRequest) -> str:
+    return f"{enum_word(Hold.Scope.DESCRIPTOR, hold.scope).lower()} {cut(hold.target)}".rstrip()
+
+
+def _cells(hold: Hold) -> list[Text]:
+    actor = f"{hold.actor} ({hold.claimed_actor})" if hold.claimed_actor else hold.actor
+    return [
+        Text(_subject(hold), "bold"),
+        Text(instant(hold.create_time)),
+        Text(cut(actor)),
+        Text(cut(hold.reason, 512)),
+    ]
