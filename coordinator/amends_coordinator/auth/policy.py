@@ -153,6 +153,7 @@ _BY_SERVICE = {
         "ListHolds": VIEW,
         "ListAuditEntries": VIEW,
         "ListNodes": VIEW,
+        "GetSagaStatistics": VIEW,
         "GetCaller": ANY_ROLE,
     },
     "amends.internal.v1alpha1.StartService": {"OpenStarts": START},

@@ -25,6 +25,7 @@ from amends_coordinator.grpc_api.mapping import (
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.response_size import fitting_page
+from amends_coordinator.grpc_api.servicers.statistics import saga_statistics
 from amends_coordinator.grpc_api.validation import (
     CLAIM_LIMIT_BYTES,
     NAME,
@@ -184,6 +185,9 @@ class OperatorService:
             nodes=map(node_message, rows[:size]),
             next_page_token="" if last is None else page_token((last.started_time, last.node_id)),
         )
+
+    async def GetSagaStatistics(self, request: pb.GetSagaStatisticsRequest, _: Context) -> pb.GetSagaStatisticsResponse:
+        return await saga_statistics(self._ledger, request)
 
     async def GetCaller(self, _request: pb.GetCallerRequest, _: Context) -> pb.GetCallerResponse:
         principal = current_caller.get().principal

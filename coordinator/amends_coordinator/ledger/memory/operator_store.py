@@ -24,7 +24,7 @@ from amends_coordinator.ports.ledger import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from amends_coordinator.core.model.saga import Failure, Saga
     from amends_coordinator.core.model.states import DeadLetterReason
@@ -118,6 +118,21 @@ class MemoryOperatorStore(MemoryAccess):
         following = [entry for entry in found if before is None or _audit_position(entry) < before]
         shown = following[:limit]
         return AuditPage(entries=tuple(shown), next=_audit_position(shown[-1]) if len(following) > limit else None)
+
+    async def count_outcomes(self, edges: Sequence[Instant]) -> Mapping[str, Outcomes]:
+        await self._reading()
+        found: dict[str, Outcomes] = {}
+        sagas = (record.stored.saga for record in self.store.records.values())
+        for saga in sorted(sagas, key=lambda each: (each.created_time, each.id), reverse=True):
+            if saga.state not in (SagaState.COMMITTED, SagaState.COMPENSATED):
+                found.setdefault(saga.plan.name, Outcomes()).unfinished[saga.state] += 1
+            elif edges[0] <= saga.created_time < edges[-1]:
+                outcomes = found.setdefault(saga.plan.name, Outcomes())
+                outcomes.final[saga.state, bisect_right(edges, saga.created_time) - 1] += 1
+                sampled = saga.state is SagaState.COMPENSATED and len(outcomes.compensation_us) < COMPENSATION_SAMPLE
+                if sampled and saga.failure is not None and saga.ended_time is not None:
+                    outcomes.compensation_us.append(saga.ended_time - saga.failure.time)
+        return found
 
     async def list_nodes(self) -> Sequence[NodeRow]:
         await self._reading()

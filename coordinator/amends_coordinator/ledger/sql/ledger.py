@@ -17,6 +17,7 @@ from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.sql import holds, membership, migrate
 from amends_coordinator.ledger.sql.key_rotation import register_key
 from amends_coordinator.ledger.sql.read import dead_letters, reads
+from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
 from amends_coordinator.ledger.sql.read.pool import ReadPool
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import commands, tasks
@@ -67,6 +68,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger.cluster import ClusterView, Member, RegistryChanges, SlotClaim
     from amends_coordinator.ports.ledger.filters import SagaFilter
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
+    from amends_coordinator.ports.ledger.outcomes import Outcomes
 
 UNREADABLE_PAUSE_US = 60_000_000
 """How long an unreadable saga is postponed."""
@@ -384,6 +386,9 @@ class SqlLedger:
         return await self._opened().pool.run(
             lambda connection: dead_letters.audit_page(connection, saga_id, limit=limit, before=before)
         )
+
+    async def count_outcomes(self, edges: Sequence[Instant]) -> Mapping[str, Outcomes]:
+        return await self._opened().pool.run(partial(count_outcomes, edges=edges))
 
     async def list_nodes(self) -> Sequence[NodeRow]:
         return await self._opened().pool.run(dead_letters.nodes)

@@ -48,9 +48,10 @@ from amends_coordinator.ports.ledger.records import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.ports.ledger.outcomes import Outcomes
 
 
 class OperatorStore(Protocol):
@@ -107,6 +108,10 @@ class OperatorStore(Protocol):
         self, saga_id: SagaId | None, *, limit: int, before: tuple[Instant, str] | None
     ) -> AuditPage:
         """List the audit entries of one saga or of all, newest first."""
+        ...
+
+    async def count_outcomes(self, edges: Sequence[Instant]) -> Mapping[str, Outcomes]:
+        """Count sagas by definition name. Bucket n starts at `edges[n]` and ends before `edges[n + 1]`."""
         ...
 
     async def list_nodes(self) -> Sequence[NodeRow]:

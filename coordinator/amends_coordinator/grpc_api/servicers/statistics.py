@@ -1,0 +1,41 @@
+"""Builds the response of `GetSagaStatistics`."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from amends.v1 import operator_service_pb2 as pb
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.grpc_api.validation import Checks
+
+if TYPE_CHECKING:
+    from amends_coordinator.ports.ledger import Ledger
+
+MAX_BUCKETS = 100
+
+
+async def saga_statistics(ledger: Ledger, request: pb.GetSagaStatisticsRequest) -> pb.GetSagaStatisticsResponse:
+    checks, count = Checks(), request.bucket_count or 1
+    start, end = checks.instant("start_time", request.start_time), checks.instant("end_time", request.end_time)
+    if end <= start:
+        checks.fault("end_time", "must be later than start_time")
+    if not 1 <= count <= MAX_BUCKETS:
+        checks.fault("bucket_count", f"must be from 1 to {MAX_BUCKETS}, got {count}")
+    checks.raise_if_any()
+    found = await ledger.count_outcomes([Instant(start + (end - start) * n // count) for n in range(count + 1)])
+    response = pb.GetSagaStatisticsResponse()
+    for name, outcomes in sorted(found.items()):
+        row = response.definitions.add(
+            definition_name=name,
+            committed_counts=[outcomes.final[SagaState.COMMITTED, n] for n in range(count)],
+            compensated_counts=[outcomes.final[SagaState.COMPENSATED, n] for n in range(count)],
+            running_count=outcomes.unfinished[SagaState.RUNNING],
+            compensating_count=outcomes.unfinished[SagaState.COMPENSATING],
+            compensation_failed_count=outcomes.unfinished[SagaState.COMPENSATION_FAILED],
+        )
+        if times := sorted(outcomes.compensation_us):
+            for field, share in ((row.median_compensation_duration, 0.5), (row.p95_compensation_duration, 0.95)):
+                field.FromMicroseconds(max(0, times[math.ceil(len(times) * share) - 1]))  # nodes' clocks may differ
+    return response

@@ -1,0 +1,81 @@
+"""Counts saga outcomes. Each bucket is one range of `ix_saga_definition`, so counting reads no finished saga's row."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import Integer, bindparam, func, literal_column, select, text, true, union_all
+
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt_times
+from amends_coordinator.ledger.sql.instants import InstantType
+from amends_coordinator.ports.ledger.outcomes import COMPENSATION_SAMPLE, Outcomes
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from sqlalchemy import Connection, Select
+
+    from amends_coordinator.core.model.ids import Instant
+
+_saga = schema.saga.c
+_FINAL = (SagaState.COMMITTED, SagaState.COMPENSATED)
+_UNFINISHED = (
+    select(_saga.definition_name, _saga.state, func.count())
+    .where(text("state IN ('RUNNING', 'COMPENSATING', 'COMPENSATION_FAILED')"))  # literals keep the plan on the index
+    .with_hint(schema.saga, "INDEXED BY ix_saga_state", "sqlite")
+    .group_by(_saga.definition_name, _saga.state)
+)
+
+
+def count_outcomes(connection: Connection, edges: Sequence[Instant]) -> Mapping[str, Outcomes]:
+    found: defaultdict[str, Outcomes] = defaultdict(Outcomes)
+    values = {f"edge_{index}": edge for index, edge in enumerate(edges)}
+    for name, bucket, *counts in connection.execute(_bucket_counts(len(edges) - 1), values):
+        for state, count in zip(_FINAL, counts, strict=True):
+            if count:
+                found[name].final[state, bucket] = count
+    for name, outcomes in found.items():
+        read = partial(_compensation_us, connection, name, edges)
+        outcomes.compensation_us.extend(skipping_corrupt_times(connection, "sagas", read))
+    for name, word, count in connection.execute(_UNFINISHED):
+        found[name].unfinished[SagaState(word)] = count
+    return dict(found)
+
+
+def _in_range(name: object, state: SagaState, start: object, end: object, *columns: Any) -> Select[*tuple[Any, ...]]:
+    return (
+        select(*columns)
+        .select_from(schema.saga)
+        .where(text(schema.SETTLED), _saga.definition_name == name, _saga.state == state.value)
+        .where(_saga.created_time >= start, _saga.created_time < end)
+        .with_hint(schema.saga, "INDEXED BY ix_saga_definition", "sqlite")
+    )
+
+
+@lru_cache(8)
+def _bucket_counts(bucket_count: int) -> Select[*tuple[Any, ...]]:
+    edges = [bindparam(f"edge_{index}", type_=InstantType()) for index in range(bucket_count + 1)]
+    rows = (
+        select(literal_column(str(n), Integer()).label("n"), edges[n].label("since"), edges[n + 1].label("until"))
+        for n in range(bucket_count)
+    )
+    buckets, names = union_all(*rows).subquery(), select(schema.saga_definition.c.name).distinct().subquery()
+    counts = (
+        _in_range(names.c.name, state, buckets.c.since, buckets.c.until, func.count()).scalar_subquery()
+        for state in _FINAL
+    )
+    columns: list[Any] = [names.c.name, buckets.c.n, *counts]
+    return select(*columns).select_from(names.join(buckets, true()))
+
+
+def _compensation_us(connection: Connection, name: str, edges: Sequence[Instant], time_check: str) -> list[int]:
+    times = (_saga.failure_time, _saga.ended_time)
+    statement = _in_range(name, SagaState.COMPENSATED, edges[0], edges[-1], *times)
+    if time_check:
+        statement = statement.where(*(is_valid_time(time, time_check) for time in times))
+    rows = connection.execute(statement.order_by(_saga.created_time.desc(), _saga.id.desc()).limit(COMPENSATION_SAMPLE))
+    return [ended - failed for failed, ended in rows if failed is not None and ended is not None]
