@@ -7,6 +7,7 @@ from amends.v1 import saga_pb2 as _saga_pb2
 from collections import abc as _abc
 from google.protobuf import any_pb2 as _any_pb2
 from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
@@ -856,6 +857,122 @@ class ListNodesResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListNodesResponse: _TypeAlias = ListNodesResponse  # noqa: Y015
+
+@_typing.final
+class GetSagaStatisticsRequest(_message.Message):
+    """Request of `GetSagaStatistics`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_TIME_FIELD_NUMBER: _builtins.int
+    END_TIME_FIELD_NUMBER: _builtins.int
+    BUCKET_COUNT_FIELD_NUMBER: _builtins.int
+    bucket_count: _builtins.int
+    """The number of equal buckets in the period. Default 1, at most 100."""
+    @_builtins.property
+    def start_time(self) -> _timestamp_pb2.Timestamp:
+        """The start of the period, inclusive. Unset: 1970."""
+
+    @_builtins.property
+    def end_time(self) -> _timestamp_pb2.Timestamp:
+        """The end of the period, exclusive. Required."""
+
+    def __init__(
+        self,
+        *,
+        start_time: _timestamp_pb2.Timestamp | None = ...,
+        end_time: _timestamp_pb2.Timestamp | None = ...,
+        bucket_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bucket_count", b"bucket_count", "end_time", b"end_time", "start_time", b"start_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSagaStatisticsRequest: _TypeAlias = GetSagaStatisticsRequest  # noqa: Y015
+
+@_typing.final
+class GetSagaStatisticsResponse(_message.Message):
+    """Response of `GetSagaStatistics`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEFINITIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def definitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___DefinitionStatistics]:
+        """The definitions with a count above zero, by name."""
+
+    def __init__(
+        self,
+        *,
+        definitions: _abc.Iterable[Global___DefinitionStatistics] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["definitions", b"definitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSagaStatisticsResponse: _TypeAlias = GetSagaStatisticsResponse  # noqa: Y015
+
+@_typing.final
+class DefinitionStatistics(_message.Message):
+    """Counts for all versions of one definition, including purged sagas."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEFINITION_NAME_FIELD_NUMBER: _builtins.int
+    COMMITTED_COUNTS_FIELD_NUMBER: _builtins.int
+    COMPENSATED_COUNTS_FIELD_NUMBER: _builtins.int
+    RUNNING_COUNT_FIELD_NUMBER: _builtins.int
+    COMPENSATING_COUNT_FIELD_NUMBER: _builtins.int
+    COMPENSATION_FAILED_COUNT_FIELD_NUMBER: _builtins.int
+    MEDIAN_COMPENSATION_DURATION_FIELD_NUMBER: _builtins.int
+    P95_COMPENSATION_DURATION_FIELD_NUMBER: _builtins.int
+    definition_name: _builtins.str
+    """The definition's name."""
+    running_count: _builtins.int
+    """Sagas now `RUNNING`, whenever they started."""
+    compensating_count: _builtins.int
+    """Sagas now `COMPENSATING`, whenever they started."""
+    compensation_failed_count: _builtins.int
+    """Sagas now `COMPENSATION_FAILED`, whenever they started."""
+    @_builtins.property
+    def committed_counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Committed sagas by the bucket in which they started, oldest first."""
+
+    @_builtins.property
+    def compensated_counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Compensated sagas by the bucket in which they started, oldest first."""
+
+    @_builtins.property
+    def median_compensation_duration(self) -> _duration_pb2.Duration:
+        """The median time from failure to end, over the period's newest 200 compensated sagas. Unset if it has none."""
+
+    @_builtins.property
+    def p95_compensation_duration(self) -> _duration_pb2.Duration:
+        """The 95th percentile of the same times."""
+
+    def __init__(
+        self,
+        *,
+        definition_name: _builtins.str = ...,
+        committed_counts: _abc.Iterable[_builtins.int] | None = ...,
+        compensated_counts: _abc.Iterable[_builtins.int] | None = ...,
+        running_count: _builtins.int = ...,
+        compensating_count: _builtins.int = ...,
+        compensation_failed_count: _builtins.int = ...,
+        median_compensation_duration: _duration_pb2.Duration | None = ...,
+        p95_compensation_duration: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["median_compensation_duration", b"median_compensation_duration", "p95_compensation_duration", b"p95_compensation_duration"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed_counts", b"committed_counts", "compensated_counts", b"compensated_counts", "compensating_count", b"compensating_count", "compensation_failed_count", b"compensation_failed_count", "definition_name", b"definition_name", "median_compensation_duration", b"median_compensation_duration", "p95_compensation_duration", b"p95_compensation_duration", "running_count", b"running_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DefinitionStatistics: _TypeAlias = DefinitionStatistics  # noqa: Y015
 
 @_typing.final
 class GetCallerRequest(_message.Message):

@@ -90,6 +90,11 @@ class OperatorServiceStub(object):
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.ListNodesRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_operator__service__pb2.ListNodesResponse.FromString,
                 _registered_method=True)
+        self.GetSagaStatistics = channel.unary_unary(
+                '/amends.v1.OperatorService/GetSagaStatistics',
+                request_serializer=amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsResponse.FromString,
+                _registered_method=True)
         self.GetCaller = channel.unary_unary(
                 '/amends.v1.OperatorService/GetCaller',
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.GetCallerRequest.SerializeToString,
@@ -189,6 +194,13 @@ class OperatorServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetSagaStatistics(self, request, context):
+        """Counts sagas by definition, state and start time. The cost grows with the number of sagas counted. Safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetCaller(self, request, context):
         """Returns the caller's name and roles. Any role may call it. Safe to retry.
         """
@@ -248,6 +260,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     servicer.ListNodes,
                     request_deserializer=amends_dot_v1_dot_operator__service__pb2.ListNodesRequest.FromString,
                     response_serializer=amends_dot_v1_dot_operator__service__pb2.ListNodesResponse.SerializeToString,
+            ),
+            'GetSagaStatistics': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSagaStatistics,
+                    request_deserializer=amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsResponse.SerializeToString,
             ),
             'GetCaller': grpc.unary_unary_rpc_method_handler(
                     servicer.GetCaller,
@@ -531,6 +548,33 @@ class OperatorService(object):
             '/amends.v1.OperatorService/ListNodes',
             amends_dot_v1_dot_operator__service__pb2.ListNodesRequest.SerializeToString,
             amends_dot_v1_dot_operator__service__pb2.ListNodesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSagaStatistics(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.OperatorService/GetSagaStatistics',
+            amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsRequest.SerializeToString,
+            amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -60,6 +60,8 @@ class OperatorServiceStub:
     """Lists audit entries, newest first. Safe to retry."""
     ListNodes: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.ListNodesRequest, _operator_service_pb2.ListNodesResponse]
     """Lists the coordinator nodes that have used this ledger, newest first. Safe to retry."""
+    GetSagaStatistics: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.GetSagaStatisticsRequest, _operator_service_pb2.GetSagaStatisticsResponse]
+    """Counts sagas by definition, state and start time. The cost grows with the number of sagas counted. Safe to retry."""
     GetCaller: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.GetCallerRequest, _operator_service_pb2.GetCallerResponse]
     """Returns the caller's name and roles. Any role may call it. Safe to retry."""
 
@@ -169,6 +171,14 @@ class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_operator_service_pb2.ListNodesRequest, _abc.Awaitable[_operator_service_pb2.ListNodesResponse]],
     ) -> _abc.Awaitable[_operator_service_pb2.ListNodesResponse]:
         """Lists the coordinator nodes that have used this ledger, newest first. Safe to retry."""
+
+    @_abc_1.abstractmethod
+    def GetSagaStatistics(
+        self,
+        request: _operator_service_pb2.GetSagaStatisticsRequest,
+        context: _aio.ServicerContext[_operator_service_pb2.GetSagaStatisticsRequest, _abc.Awaitable[_operator_service_pb2.GetSagaStatisticsResponse]],
+    ) -> _abc.Awaitable[_operator_service_pb2.GetSagaStatisticsResponse]:
+        """Counts sagas by definition, state and start time. The cost grows with the number of sagas counted. Safe to retry."""
 
     @_abc_1.abstractmethod
     def GetCaller(

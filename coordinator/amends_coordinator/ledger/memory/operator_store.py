@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -22,6 +23,7 @@ from amends_coordinator.ports.ledger import (
     SupersededError,
     WriteRefusedError,
 )
+from amends_coordinator.ports.ledger.outcomes import COMPENSATION_SAMPLE, Outcomes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
