@@ -141,6 +141,11 @@ fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example 
 fuzz: $(VENV)/.ready ## Send 20,000 seeded, mutated requests to a coordinator on both databases
 	@$(RUN)/python -m tests.fuzz $(ARGS)
 
+.PHONY: drain
+drain: $(VENV)/.ready ## Drain COUNT=5000 dead letters with one command at RATE=50 per second
+	@DRAIN_COUNT=$(or $(COUNT),5000) DRAIN_RATE=$(or $(RATE),50) $(RUN)/python -m pytest -q --show-capture=no \
+		tests/integration/cli/test_outage_recovery.py -k drains
+
 .PHONY: bench
 bench: $(VENV)/.ready ## Measure throughput and latency; QUICK=1 takes about three minutes instead of nine
 	@$(RUN)/python -m benchmarks.bench $(if $(filter 1,$(QUICK)),--starts 1) $(ARGS)

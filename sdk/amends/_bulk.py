@@ -153,11 +153,12 @@ class BulkRun:
                 error = await self._send(letter_id)
                 if error is None:
                     self.progress.applied += 1
-                    wait_until_s = loop.time() + ORDER_WAIT_S
                 elif error.reason == "DEAD_LETTER_CLOSED":
                     self.progress.skipped += 1
                 else:
                     (blocked if error.reason == "RETRY_OUT_OF_ORDER" else self.progress.refused)[letter_id] = error
+                    continue
+                wait_until_s = loop.time() + ORDER_WAIT_S
             if not blocked or loop.time() >= wait_until_s:
                 self.progress.refused.update(blocked)
                 return

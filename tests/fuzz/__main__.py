@@ -12,11 +12,14 @@ import random
 import sys
 import tempfile
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
 
 from amends import ParticipantServer, SagaClient
+from amends.v1.operator_service_pb2 import ListHoldsRequest, ReleaseHoldRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends_coordinator.ledger.factory import upgrade
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.fuzz.requests import SAGAS, Requests
@@ -40,6 +43,14 @@ async def send(channel, method, data):
     return "OK"
 
 
+async def release_holds(channel):
+    """A hold that stayed would keep every later saga at its first step."""
+    operator = OperatorServiceStub(channel)
+    with suppress(grpc.aio.AioRpcError):  # the caller counts a crash
+        for hold in (await operator.ListHolds(ListHoldsRequest())).holds:
+            await operator.ReleaseHold(ReleaseHoldRequest(scope=hold.scope, target=hold.target))
+
+
 async def fuzz(url, folder, count, seed):
     """Send `count` mutated requests and return the totals."""
     totals, statuses = Counter(), Counter()
@@ -50,6 +61,8 @@ async def fuzz(url, folder, count, seed):
             method, data, mutated = requests.next()
             totals["requests"] += mutated
             statuses[status := await send(channel, method, data)] += 1
+            if method.name == "PlaceHold":
+                await release_holds(channel)
             if status in INTERNAL:
                 totals["internal_errors"] += 1
                 print(f"{method.name}: {status} for {data[:200]!r}")

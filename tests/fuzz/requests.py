@@ -72,6 +72,7 @@ class Requests:
         saga, epoch = rng.choice(SAGAS), self._count // 300
         opened = kind in {"OpenSaga", "ReportStep"} or "driver" in descriptor.fields_by_name
         opened ^= rng.random() < (0.05 if opened or kind == "StartSaga" else 0.2)
+        scope = rng.choice(("SCOPE_PARTICIPANT", "SCOPE_DEFINITION", "SCOPE_EVERYTHING"))
         values = {
             "saga_id": f"{'open' if opened else saga.name}-{epoch}",
             "dead_letter_id": f"{SAGAS[2].name}-{epoch}/stuck/compensation/1",
@@ -84,6 +85,8 @@ class Requests:
             "idle_timeout": timedelta(seconds=5),
             "reason": "fuzzing",
             "resolution": "RESOLUTION_UNDONE_BY_HAND",
+            "scope": scope,
+            "target": {"SCOPE_PARTICIPANT": "steps", "SCOPE_DEFINITION": saga.name}.get(scope, ""),
             "driver": 1,
             "step": rng.choice("abc"),
             "steps": [commit_step("last", "PIVOT")],

@@ -63,6 +63,29 @@ async def test_dead_letters_are_filtered_and_grouped(ledger: Ledger) -> None:
         assert sum(each.count for each in await ledger.group_dead_letters(wanted)) == len(expected)
 
 
+async def test_filters_and_groups_by_participant_step_and_definition(ledger: Ledger) -> None:
+    for number, (step, participant) in enumerate([("ship.0", "post"), ("ship.1", "post"), ("shipping", "")]):
+        found = parked(f"order-{number}", replace(letter(f"order-{number}"), step=step))
+        await put(ledger, replace(found, intents=(replace(found.intents[0], step=step, participant=participant),)))
+    assert [each.count for each in await ledger.group_dead_letters(LetterFilter())] == [3]
+    groups = await ledger.group_dead_letters(LetterFilter(), detailed=True)
+    assert [(each.participant, each.step, each.definition_name, each.count) for each in groups] == [
+        ("post", "ship", "order", 2),
+        ("", "shipping", "order", 1),
+    ]
+    for wanted, participants in (
+        (LetterFilter(participant="post"), ["post", "post"]),
+        (LetterFilter(participant=""), [""]),
+        (LetterFilter(step="ship"), ["post", "post"]),
+        (LetterFilter(step="ship.1", definition_name="order", last_code="UNAVAILABLE"), ["post"]),
+        (LetterFilter(step=""), []),
+        (LetterFilter(definition_name="other"), []),
+        (LetterFilter(last_code=""), []),
+    ):
+        page = await ledger.list_dead_letters(wanted, limit=9, after=None)
+        assert [each.participant for each in page.letters] == participants
+
+
 async def test_put_dead_letter_without_decision(ledger: Ledger) -> None:
     """L1: a saga gets one open dead letter per reason."""
     await ledger.start(new(saga("order-1")))

@@ -76,6 +76,9 @@ def fold_statements(statements: Iterable[str]) -> Iterable[str]:
         if words[6:8] == ["DROP", "DEFAULT"]:
             table = f"CREATE TABLE {words[2]}"
             made[table] = re.sub(rf"( {words[5]} \S+) DEFAULT \S+", r"\1", made[table])
+        elif words[6:9] == ["DROP", "NOT", "NULL"]:
+            table = f"CREATE TABLE {words[2]}"
+            made[table] = re.sub(rf"( {words[5]} [^,]+) NOT NULL", r"\1", made[table])
         elif words[:2] == ["ALTER", "TABLE"]:
             table = f"CREATE TABLE {words[2]}"
             column = statement.rstrip(" (").partition(" ADD COLUMN ")[2]
