@@ -56,6 +56,7 @@ nav:
       - guides/running-sagas.md
       - guides/function-steps.md
       - guides/control-flow.md
+      - guides/requests.md
       - guides/client-driven.md
       - guides/web-frameworks.md
       - guides/agents.md

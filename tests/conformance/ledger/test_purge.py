@@ -25,6 +25,7 @@ def ended(saga_id: str, *, time: Instant, state: SagaState = SagaState.COMMITTED
         state=state,
         labels=MappingProxyType({"team": "shop"}),
         baggage="tenant=acme",
+        metadata=(("x-tenant", "acme"),),
         output=b"\x00output",
         intents=(succeeded(begun.intents[0], time=time),),
         due_time=None,
@@ -34,7 +35,7 @@ def ended(saga_id: str, *, time: Instant, state: SagaState = SagaState.COMMITTED
 
 
 async def put(ledger: Ledger, value: Saga) -> None:
-    begun = replace(saga(value.id), labels=value.labels, baggage=value.baggage)
+    begun = replace(saga(value.id), labels=value.labels, baggage=value.baggage, metadata=value.metadata)
     await ledger.start(replace(new(begun), participants=("carrier",)))
     await ledger.append(replace(write(value, 1), dead_letters=value.dead_letters))
 
@@ -62,10 +63,11 @@ async def test_purged_saga_keeps_its_row(rig: Rig) -> None:
         whole,
         input=b"",
         baggage="",
+        metadata=(),
         output=None,
         labels=MappingProxyType({}),
         intents=(),
-        failure=replace(failure, message=""),
+        failure=replace(failure, message="", metadata=()),
         dead_letters=tuple(replace(letter, last_error="") for letter in settled),
     )
     stub = replace(stored(left, 3), purged=HASH)

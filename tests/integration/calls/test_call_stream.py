@@ -89,6 +89,13 @@ async def test_handler_sees_the_same_headers_on_both_transports(frames):
     assert streamed == unary
 
 
+async def test_saga_metadata_stays_with_its_call(frames):
+    async with streaming(frames) as (call, handler, _):
+        await asyncio.gather(call(**sku("a"), metadata=(("x-tenant", "acme"),)), call(**sku("b")))
+    assert frames == [2]
+    assert [dict(headers).get("x-tenant") for headers in handler.headers[-2:]] == ["acme", None]
+
+
 async def test_each_call_has_its_own_deadline_and_cancellation(frames):
     async with streaming(frames) as (call, handler, _):
         kept, dropped = (asyncio.create_task(call(**sku(name))) for name in ("hold-kept", "hold-dropped"))

@@ -64,7 +64,9 @@ async def test_canary_never_reaches_the_database(store, tmp_path):
         server = ParticipantServer("steps", coordinator=node.address)
         server.add(NamedSteps())
         async with server:
-            await node.client.run(steps("a", "rejected"), ScenarioInput(note=CANARY), saga_id="declared")
+            await node.client.run(
+                steps("a", "rejected"), ScenarioInput(note=CANARY), saga_id="declared", metadata={"x-tenant": CANARY}
+            )
             driver = await RawClient(node.channel).open()
             await driver.execute("a", request=packed(DoRequest(name=CANARY)))
             await driver.announce("b")
@@ -75,6 +77,7 @@ async def test_canary_never_reaches_the_database(store, tmp_path):
             assert letter.last_error.isprintable()
             await operator.TerminateSaga(operator_pb2.TerminateSagaRequest(saga_id="s", reason="test"))
             assert CANARY in str(await driver.get())
+            assert (await node.client.get("declared")).metadata["x-tenant"] == CANARY
             assert "out of stock" in str(await node.client.get("declared"))
     assert CANARY not in store.dump()
     assert "out of stock" not in store.dump()
@@ -93,6 +96,7 @@ async def test_rotation_keeps_every_row_readable(store):
     assert "needs only the first key" in store.reencrypt(NEW, OLD)
     assert "Rewrote 0 rows" in store.reencrypt(NEW)
     assert "«carrier»" not in store.dump()
+    assert "private-" not in store.dump()
     ledger = await store.open("d", NEW)
     loaded = [(await ledger.load(name)).saga for name in "abc"]
     await ledger.close()

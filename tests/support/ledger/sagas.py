@@ -107,6 +107,7 @@ def full(saga_id: str) -> Saga:
         reason="NO_CARRIER",
         status_code="FAILED_PRECONDITION",
         message="no «carrier»",
+        metadata=(("tried", "private-failure"),),
         time=after(5),
     )
     attempts = (
@@ -124,6 +125,8 @@ def full(saga_id: str) -> Saga:
         unsettled=True,
         refusals=3,
         spent_us=2**40,
+        spent_attempts=2,
+        error_metadata=(("code", "private-error"),),
         unsent_us=2**41,
         response=b"",
         last_error="no answer\nat all",
