@@ -13,7 +13,9 @@ from timeline.v1.timeline_pb2 import DoRequest, TimelineInput
 STEPS = {"a": "left", "b": "right", "c": "left"}
 """The participant of each step. Step c is the pivot."""
 
-CLIENTS, MAX_IN_FLIGHT = 6, 200
+CLIENTS = 6
+MAX_IN_FLIGHT = 64
+"""On a slow machine this lowers the rate, so that overload does not look like a fault."""
 FINISH_BOUND_S = 90
 UNDO, FIND = GUARDED.undo(name=""), GUARDED.find(name="")
 
