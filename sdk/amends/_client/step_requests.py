@@ -259,7 +259,7 @@ def _method(given: object, step: str) -> Method[..., Any, Any]:
 
 
 def _as_call(given: object, step: str) -> Call[Any, Any]:
-    return cast("Call[Any, Any]", given) if isinstance(given, Call) else _unbound(_method(given, step))
+    return cast("Call[Any, Any]", given) if issubclass(type(given), Call) else _unbound(_method(given, step))
 
 
 def _unbound(method: Method[..., Any, Any]) -> Call[Any, Any]:

@@ -88,7 +88,7 @@ def _opening(
         with loop.enter(loop.call(lambda: method(self._async, *args, **kwargs))) as saga:
             yield SyncOpenSaga(loop, saga)
 
-    return cast("Any", call)
+    return cast("Callable[..., AbstractContextManager[SyncOpenSaga, None]]", call)
 
 
 class SyncSagaClient:

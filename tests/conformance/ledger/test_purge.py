@@ -49,7 +49,14 @@ async def is_purged(ledger: Ledger, saga_id: str) -> bool:
 async def test_purged_saga_keeps_its_row(rig: Rig) -> None:
     """S8, S9: the outcome and times remain, and all payload data is removed."""
     ledger = await opened(rig)
-    failure = Failure(step=None, reason="TIMED_OUT", status_code="", message="card 4111 declined", time=after(4))
+    failure = Failure(
+        step=None,
+        reason="TIMED_OUT",
+        status_code="",
+        message="card 4111 declined",
+        time=after(4),
+        metadata=(("card", "4111"),),
+    )
     settled = tuple(replace(letter, closed_time=after(8)) for letter in full("order-1").dead_letters)
     whole = replace(
         ended("order-1", time=after(9), state=SagaState.COMPENSATED),
