@@ -1,4 +1,4 @@
-"""`make bench-list`: median `ListSagas` latency over gRPC with a million sagas, on both databases.
+"""`make bench-list`: median times of `ListSagas` and console pages with a million sagas, on both databases.
 
 Each filter runs alone and combined with state and time. The SQLite file is cached in `.bench`; PostgreSQL is temporary.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import re
 import statistics
 import sys
 import time
@@ -14,7 +15,10 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 import grpc
+import httpx
 
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagasRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from benchmarks import list_queries
@@ -22,7 +26,20 @@ from benchmarks.fill import cached_sqlite, create_ledger, served
 from benchmarks.measuring import progress
 from tests.support.postgres import NOT_TESTED, PostgresServer, find_package
 
-BOUND_MS = 50.0
+PAGES = {
+    "overview": "/",
+    "overview_7d": "/?period=7d",
+    "overview_30d": "/?period=30d",
+    "sagas": "/sagas",
+    "sagas_running": "/sagas?state=running",
+    "sagas_filtered": "/sagas?state=compensated&definition=order&label=tenant=t7&since=7d",
+    "dead_letters": "/dead-letters",
+    **{name: f"/{name}" for name in ("holds", "definitions", "participants", "nodes", "audit")},
+}
+Figures = tuple[dict[str, float], dict[str, float]]
+"""Median milliseconds by query, and by console page."""
+
+BOUND_MS, PAGE_BOUND_MS = 50.0, 300.0
 SLACK = 5
 """Timing is noisy, so a run fails only far above the bound."""
 
@@ -39,6 +56,20 @@ async def time_queries(address: str, queries: dict[str, ListSagasRequest], repea
                 await sagas.ListSagas(query)
                 times.append((time.perf_counter() - began_s) * 1_000)
             found[name] = statistics.median(times)
+    return found
+
+
+async def time_pages(address: str, repeats: int) -> dict[str, float]:
+    """Return the median time to fetch each console page's HTML, in milliseconds, after one warm-up request."""
+    found: dict[str, float] = {}
+    async with (
+        serve_console(Config(coordinator=address, port=0)) as url,
+        httpx.AsyncClient(base_url=url, trust_env=False, timeout=60) as client,
+    ):
+        newest = re.findall(r"/sagas/[\w-]+", (await client.get("/sagas")).text)[0]
+        for name, path in (PAGES | {"saga": newest}).items():
+            responses = [(await client.get(path)).raise_for_status() for _ in range(repeats + 1)]
+            found[name] = statistics.median(each.elapsed.total_seconds() * 1_000 for each in responses[1:])
     return found
 
 
@@ -68,24 +99,24 @@ def server() -> Generator[str | None]:
         running.stop()
 
 
-async def measure(url: str, repeats: int) -> dict[str, float]:
+async def measure(url: str, repeats: int) -> Figures:
     """Measure one ledger."""
     async with served(url) as address:
         requests = await queries(address)
         await time_queries(address, requests, 1)  # warm the page cache, as on a running ledger
-        return await time_queries(address, requests, repeats)
+        return await time_queries(address, requests, repeats), await time_pages(address, repeats)
 
 
-async def measure_sqlite(count: int, repeats: int) -> dict[str, float]:
+async def measure_sqlite(count: int, repeats: int) -> Figures:
     """Measure the cached SQLite ledger."""
     return await measure(f"sqlite:///{await cached_sqlite(count)}", repeats)
 
 
-async def measure_postgresql(count: int, repeats: int) -> dict[str, float]:
+async def measure_postgresql(count: int, repeats: int) -> Figures:
     """Measure PostgreSQL, if available."""
     with server() as url:
         if url is None:
-            return {}
+            return {}, {}
         await create_ledger(url, count)
         return await measure(url, repeats)
 
@@ -100,14 +131,18 @@ def main() -> int:
     parser.add_argument("--repeats", type=int, default=7, help="requests per query (default 7)")
     parser.add_argument("--databases", nargs="+", choices=ON, default=list(ON), help="which (default both)")
     options = parser.parse_args()
-    worst, filters = 0.0, 0
+    worst, worst_page, filters = 0.0, 0.0, 0
     for database in options.databases:
-        figures = asyncio.run(ON[database](options.sagas, options.repeats))
+        figures, pages = asyncio.run(ON[database](options.sagas, options.repeats))
         for name, median_ms in figures.items():
             print(f"list_{name}_{database}_ms={median_ms:.1f}")
+        for name, median_ms in pages.items():
+            print(f"console_{name}_{database}_ms={median_ms:.1f}")
+        worst_page = max([worst_page, *pages.values()])
         worst, filters = max(worst, *figures.values(), 0.0), max(filters, len(figures))
+    print(f"console: worst_median_ms={worst_page:.1f}")
     print(f"list: filters={filters} worst_median_ms={worst:.1f}")
-    return int(worst > BOUND_MS * SLACK)
+    return int(worst > BOUND_MS * SLACK or worst_page > PAGE_BOUND_MS * SLACK)
 
 
 if __name__ == "__main__":

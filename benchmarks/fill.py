@@ -99,6 +99,7 @@ def _statements(sql: type[_Sqlite | _Postgresql], count: int, *, intents: bool) 
         compensations_owed="CASE WHEN active AND state <> 'RUNNING' THEN 1 ELSE 0 END",
         input=sql.blob("'\x12\x1f' || id"),
         failure_reason=if_failed("'NO_CARD'"), failure_code=if_failed("'FAILED_PRECONDITION'"), failure_message="''",
+        failure_time="CASE WHEN state LIKE 'COMPENSAT%' THEN created END",
         created_time="created", updated_time="updated", progress_time="updated",
         ended_time="CASE WHEN NOT active THEN updated END", deadline_time=never, traceparent="''", tracestate="''",
         start_token="id", input_hash=sql.blob("id"), input_hash_recipe="'sha256-v1'", format=1,

@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import signal
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from amends import AmendsError, SagaClient
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 INTERRUPTED = 130
 
 
-async def run(console: Console, *, secure: bool = False) -> int:
+async def run(console: Console, *, secure: bool = False, web_console: bool = False) -> int:
     """Run the demo and return the exit code."""
     _end_on_signals()
     async with fresh_stage() as stage:
@@ -47,6 +48,11 @@ async def run(console: Console, *, secure: bool = False) -> int:
         findings = audit(claims, books) + unmet_expectations(STORIES, claims, books)
         _report(console, claims, books, findings)
         _show_ledger(console, stage, claims[-1].saga_id)
+        if web_console:
+            from shop.demo.showcase import show_console  # slow to import
+
+            with suppress(asyncio.CancelledError):  # Ctrl-C is the normal way to end it
+                await show_console(stage)
     print(last_line(claims, findings), flush=True)
     return 1 if findings else 0
 
@@ -78,11 +84,13 @@ def _show_ledger(console: Console, stage: Stage, saga_id: str) -> None:
 def main() -> int:
     """Runs the demo in the terminal."""
     parser = argparse.ArgumentParser(prog="python -m shop.demo", description=__doc__)
-    parser.add_argument("--secure", action="store_true", help="use mutual TLS, tokens and least-privilege grants")
+    modes = parser.add_mutually_exclusive_group()
+    modes.add_argument("--console", action="store_true", help="leave the shop running, with the web console")
+    modes.add_argument("--secure", action="store_true", help="use mutual TLS, tokens and least-privilege grants")
     options = parser.parse_args()
     console = show.console()
     try:
-        return asyncio.run(run(console, secure=options.secure))
+        return asyncio.run(run(console, secure=options.secure, web_console=options.console))
     except (asyncio.CancelledError, KeyboardInterrupt):
         console.print("demo: stopped before its end; every process was ended")
         return INTERRUPTED

@@ -39,7 +39,7 @@ class Story:
     crashes: bool = False
 
 
-def _order(customer: str, *, sku: str, country: str) -> PlaceOrder:
+def order_of(customer: str, *, sku: str, country: str) -> PlaceOrder:
     return PlaceOrder(
         customer_id=customer,
         sku=sku,
@@ -54,26 +54,26 @@ STORIES = (
     Story(
         saga_id="order-1",
         what_happens="Ada orders a teapot, and everything goes through.",
-        wanted=_order("ada", sku="teapot", country="Portugal"),
+        wanted=order_of("ada", sku="teapot", country="Portugal"),
         ends=COMMITTED,
     ),
     Story(
         saga_id="order-2",
         what_happens="Bob lives in Atlantis: the carrier will refuse, and what was done is undone, newest first.",
-        wanted=_order("bob", sku="teapot", country="Atlantis"),
+        wanted=order_of("bob", sku="teapot", country="Atlantis"),
         ends=COMPENSATED,
     ),
     Story(
         saga_id="order-3",
         what_happens="Carol's card is authorised, but the reply is late: the call is retried with the same key.",
-        wanted=_order("carol", sku="kettle", country="Norway"),
+        wanted=order_of("carol", sku="kettle", country="Norway"),
         ends=COMMITTED,
         repeats_authorize=True,
     ),
     Story(
         saga_id="order-4",
         what_happens="Dave's card is authorised, and the coordinator is killed before it records the reply.",
-        wanted=_order("dave", sku="kettle", country="Chile"),
+        wanted=order_of("dave", sku="kettle", country="Chile"),
         ends=COMMITTED,
         repeats_authorize=True,
         crashes=True,

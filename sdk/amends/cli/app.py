@@ -13,6 +13,7 @@ import typer
 
 from amends.cli.commands.check import check
 from amends.cli.commands.cluster import node_commands
+from amends.cli.commands.console import console
 from amends.cli.commands.deadletter import deadletter_commands
 from amends.cli.commands.definition import definition_commands
 from amends.cli.commands.export import export
@@ -38,6 +39,7 @@ app = typer.Typer(
 )
 app.command()(dev)
 app.command()(serve)
+app.command()(console)
 app.command()(migrate)
 app.command(short_help="Generate Python modules and stubs from your protos.")(generate)
 app.command(short_help="Write the .proto files of function steps.")(export)

@@ -66,8 +66,8 @@ ADVICE = {
 class Connection(Transport):
     """A transport to all public services. Calls fail fast, but waits and established watches survive outages."""
 
-    def __init__(self, address: str) -> None:
-        credentials = Credentials.from_env(**credential_options.get({}))
+    def __init__(self, address: str, credentials: Credentials | None = None) -> None:
+        credentials = credentials or Credentials.from_env(**credential_options.get({}))
         super().__init__(address, Timeouts(call_s=CALL_TIMEOUT_S, unavailable_s=0), credentials=credentials)
         self.operator, self.registry = OperatorServiceStub(self.channel), RegistryServiceStub(self.channel)
         self.notices.warn = partial(typer.echo, err=True)

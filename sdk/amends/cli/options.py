@@ -45,7 +45,7 @@ def login_name() -> str:
         return ""
 
 
-def _filters(  # noqa: PLR0913, PLR0917 - one argument per option
+def saga_filters(  # noqa: PLR0913, PLR0917 - one argument per option
     state: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help=f"In this state: {STATES}. Repeatable.")
     ] = None,
@@ -117,7 +117,7 @@ def with_letter_filters(command: Callable[..., None]) -> Callable[..., None]:
 
 def with_filters(command: Callable[..., None]) -> Callable[..., None]:
     """Add the saga filter options to a command, which receives a `ListSagasRequest` as its first argument."""
-    return _with_options(_filters, command)
+    return _with_options(saga_filters, command)
 
 
 def _with_options(build: Callable[..., object], command: Callable[..., None]) -> Callable[..., None]:

@@ -28,7 +28,7 @@ from amends.cli.errors import CommandError
 from amends.cli.json_input import load_json, parse_json
 from amends.errors import CoordinatorError
 from amends.v1.saga_definition_pb2 import SagaDefinition
-from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_pb2 import DIRECTION_ACTION, DeadLetter, Saga
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
 UNPRINTABLE = re.compile(r"[\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
@@ -112,6 +112,20 @@ def pack_payload(
     return payload
 
 
+async def pack_response(api: Transport, saga: Saga, letter: DeadLetter, value: Json) -> Any:
+    """Convert decoded JSON to the response of a parked action."""
+    if letter.direction != DIRECTION_ACTION:
+        raise CommandError("--response applies only to the dead letter of an action. Leave it out.")
+    if not letter.method and not saga.client_driven:
+        raise CommandError("This step makes no call.", "Leave --response out, or use `amends saga signal` for a wait.")
+    name, version = step_definitions(saga).get(letter.step, (saga.definition_name, saga.definition_version))
+    request = GetSagaDefinitionRequest(name=name, version=version)
+    definition = (await api.call(api.sagas.GetSagaDefinition, request)).definition
+    if saga.client_driven and not letter.method:  # an effect's response is the request of its compensation
+        return pack_payload(definition, value, request_of=definition.steps[0].compensation.method)
+    return pack_payload(definition, value, response_of=letter.method)
+
+
 def dump_json(value: Json, *, indent: int | None = 2) -> str:
     """Encode JSON that is safe to print. All non-ASCII text is escaped if standard output is not UTF-8."""
     is_utf8 = (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
@@ -127,6 +141,9 @@ class SagaEncoder:
         self._pools: dict[tuple[str, str], DescriptorPool] = {}
 
     async def encode(self, saga: Saga, *, indent: int | None = None) -> str:
+        return dump_json(await self.to_dict(saga), indent=indent)
+
+    async def to_dict(self, saga: Saga) -> dict[str, Json]:
         pool, bare = await self._pool(saga.definition_name, saga.definition_version), Saga()
         bare.CopyFrom(saga)
         own = _pop_payloads(bare, ("input", "output"), pool)
@@ -142,7 +159,7 @@ class SagaEncoder:
             row.update(payloads)
         if saga.labels:
             result["labels"] = dict(sorted(saga.labels.items()))
-        return dump_json(result, indent=indent)
+        return result
 
     async def _pool(self, name: str, version: str) -> DescriptorPool:
         if (name, version) not in self._pools:

@@ -14,11 +14,11 @@ from amends._formats import LONGEST_NAME, cut, enum_word, instant
 from amends.cli.connection import ADVICE, DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.errors import USAGE, CommandError
 from amends.cli.options import DEFAULT_LIMIT, Reason, command_group, login_name, read_enum, with_letter_filters
-from amends.cli.payloads import pack_payload, read_payload, step_definitions
+from amends.cli.payloads import pack_response, read_payload
 from amends.cli.render.show import BAD, QUIET, columns, console, print_lines, saga_state
 from amends.v1 import operator_service_pb2 as pb
-from amends.v1.saga_pb2 import DIRECTION_ACTION, DeadLetter, Direction, Resolution, Saga
-from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, GetSagaRequest
+from amends.v1.saga_pb2 import DeadLetter, Direction, Resolution, Saga
+from amends.v1.saga_service_pb2 import GetSagaRequest
 
 REFUSALS_SHOWN = 20
 NEXT_STEP = "next: `amends deadletter retry ID` or `amends deadletter resolve ID RESOLUTION` (see --help)"
@@ -179,16 +179,12 @@ def _response(coordinator: str, letter_id: str, argument: str) -> Any:
     letter = next((each for each in saga.dead_letters if each.dead_letter_id == letter_id), None)
     if letter is None:
         raise CommandError(f"saga {saga_id} has no dead letter {cut(letter_id, 256)}.", ADVICE["DEAD_LETTER_NOT_FOUND"])
-    if letter.direction != DIRECTION_ACTION:
-        raise CommandError("--response applies only to the dead letter of an action. Leave it out.")
-    if not letter.method and not saga.client_driven:
-        raise CommandError("This step makes no call.", "Leave --response out, or use `amends saga signal` for a wait.")
-    name, version = step_definitions(saga).get(letter.step, (saga.definition_name, saga.definition_version))
-    request = GetSagaDefinitionRequest(name=name, version=version)
-    definition = call(coordinator, lambda api: api.sagas.GetSagaDefinition, request).definition
-    if saga.client_driven and not letter.method:  # an effect's response is the request of its compensation
-        return pack_payload(definition, value, request_of=definition.steps[0].compensation.method)
-    return pack_payload(definition, value, response_of=letter.method)
+
+    async def pack() -> Any:
+        async with connect(coordinator) as api:
+            return await pack_response(api, saga, letter, value)
+
+    return asyncio.run(pack())
 
 
 def _report(letter_id: str, result: str, saga: Saga) -> None:

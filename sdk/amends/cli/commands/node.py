@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import tempfile
 from collections.abc import Generator
@@ -12,6 +13,8 @@ from uuid import uuid4
 
 import typer
 
+from amends.cli.commands.console import has_console_extra, serve_dev_console
+from amends.cli.console.config import DEFAULT_PORT
 from amends.cli.errors import CommandError
 from amends.cli.render.events import EventPrinter
 
@@ -74,6 +77,7 @@ def dev(
     port: Port = None,
     keep: Annotated[bool, typer.Option("--keep", help=f"Keep the ledger in {DEV_LEDGER} between runs.")] = False,
     ledger_url: Annotated[str, typer.Option(metavar="URL", help="Use this ledger instead of a temporary one.")] = "",
+    console: Annotated[bool, typer.Option(help="Serve the web console, if its extra is installed.")] = True,
 ) -> None:
     """Run a development coordinator that prints saga events.
 
@@ -86,8 +90,16 @@ def dev(
             from amends_coordinator import bootstrap
         with dev_ledger(keep=keep, url=ledger_url) as ledger:
             printer = EventPrinter(ledger=ledger.description)
+            tasks: list[asyncio.Task[None]] = []  # the coordinator's event loop cancels them when it closes
+
+            def ready(address: str) -> None:
+                printer.ready(address)
+                if console and has_console_extra():
+                    serving = serve_dev_console(address, 0 if port == 0 else DEFAULT_PORT)
+                    tasks.append(asyncio.create_task(serving, name="development console"))
+
             code = bootstrap.main(
-                ready=printer.ready,
+                ready=ready,
                 on_event=printer.print_event,
                 port=port,
                 workers=1,

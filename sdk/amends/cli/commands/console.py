@@ -1,0 +1,76 @@
+"""`amends console`, and the console of `amends dev`. Both import the web server only when they run."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from importlib.util import find_spec
+from typing import Annotated
+
+import typer
+
+from amends._channel import check_target
+from amends.cli.connection import DEFAULT_COORDINATOR, SET_ADDRESS, Coordinator
+from amends.cli.console.config import DEFAULT_PORT, Config
+from amends.cli.errors import CommandError
+from amends.errors import CredentialsError, InvalidAddressError
+
+TRACE_URL = "AMENDS_CONSOLE_TRACE_URL"
+
+
+def has_console_extra() -> bool:
+    return all(map(find_spec, ("cachetools", "jinja2", "starlette", "uvicorn")))
+
+
+def console(
+    *,
+    host: Annotated[str, typer.Option(help="The address to listen on.")] = "127.0.0.1",
+    port: Annotated[int, typer.Option(min=0, max=65_535, help="The port. 0 picks a free one.")] = DEFAULT_PORT,
+    public_url: Annotated[str, typer.Option(metavar="URL", help="The URL of the console's TLS proxy.")] = "",
+    trace_url: Annotated[
+        str, typer.Option(envvar=TRACE_URL, metavar="URL", help="Link to traces. {trace_id} is replaced.")
+    ] = "",
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Serve other machines without HTTPS or authentication.")
+    ] = False,
+    coordinator: Coordinator = DEFAULT_COORDINATOR,
+) -> None:
+    """Serve the web console until Ctrl-C or SIGTERM.
+
+    If the coordinator requires authentication, each user signs in with their own token.
+    """
+    if not has_console_extra():
+        raise CommandError('This command needs the console extra. In a checkout, run: pip install ".[console]"')
+    try:
+        check_target(coordinator)
+    except InvalidAddressError as error:
+        raise CommandError(str(error), SET_ADDRESS) from error
+    config = Config(
+        coordinator=coordinator, host=host, port=port, public_url=public_url, trace_url=trace_url, insecure=insecure
+    )
+    asyncio.run(_serve_until_signal(config))
+
+
+async def _serve_until_signal(config: Config) -> None:
+    from amends.cli.console.server import serve_console
+
+    stopping = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+    async with serve_console(config) as url:
+        typer.echo(f"listening on {url}")
+        await stopping.wait()
+
+
+async def serve_dev_console(coordinator: str, port: int) -> None:
+    """Serve the console until cancelled. If it cannot start, the coordinator runs without it."""
+    from amends.cli.console.server import serve_console
+
+    try:
+        config = Config(coordinator=coordinator, port=port, trace_url=os.environ.get(TRACE_URL, ""))
+        async with serve_console(config, any_port=True) as url:
+            typer.echo(f"console at {url}")
+            await asyncio.Event().wait()
+    except (CommandError, CredentialsError) as error:
+        typer.echo(f"The console did not start: {error}", err=True)

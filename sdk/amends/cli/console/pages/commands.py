@@ -1,0 +1,88 @@
+"""Commands on one saga. Each is sent once, so that the user sees when its outcome is unknown."""
+
+from __future__ import annotations
+
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message_factory import GetMessageClass
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from amends._bulk import RESOLVE_TIMEOUT_S
+from amends.cli.console.forms import ACTOR, confirm
+from amends.cli.console.visit import Visit
+from amends.cli.json_input import load_json
+from amends.cli.options import read_enum
+from amends.cli.payloads import pack_payload, pack_response, pool_of
+from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest, RetryDeadLetterRequest
+from amends.v1.saga_pb2 import DeadLetter, Resolution
+from amends.v1.saga_service_pb2 import AbortSagaRequest, SignalSagaRequest
+
+
+async def abort(visit: Visit) -> Response:
+    saga = await visit.api.get(visit.request.path_params["id"])
+
+    async def apply(reason: str) -> None:
+        request = AbortSagaRequest(saga_id=saga.saga_id, reason=reason, claimed_actor=ACTOR)
+        await visit.api.call_once(visit.api.sagas.AbortSaga, request)
+
+    return await confirm(visit, "abort", apply, back=f"/sagas/{saga.saga_id}", saga=saga)
+
+
+async def signal(visit: Visit) -> Response:
+    saga, step = await visit.api.get(visit.request.path_params["id"]), visit.query.get("step", "")
+    definition = await visit.definition(saga.definition_name, saga.definition_version)
+    kind = next((each.signal.message_type for each in definition.steps if each.name == step), "")
+    if not kind:
+        raise HTTPException(404, "The saga has no such signal.")
+    empty = GetMessageClass(pool_of(definition).FindMessageTypeByName(kind))()
+    for field in empty.DESCRIPTOR.fields:
+        if field.has_presence and field.message_type is None:  # dataclass fields would be missing from the example
+            setattr(empty, field.name, field.default_value)
+    example = MessageToDict(empty, always_print_fields_with_no_presence=True)
+
+    async def apply(reason: str) -> None:
+        payload = pack_payload(definition, load_json(visit.form.get("payload", ""), "The payload"), signal=step)
+        request = SignalSagaRequest(
+            saga_id=saga.saga_id, step=step, payload=payload, reason=reason, claimed_actor=ACTOR
+        )
+        await visit.api.call_once(visit.api.sagas.SignalSaga, request)
+
+    back = f"/sagas/{saga.saga_id}"
+    return await confirm(visit, "signal", apply, back=back, saga=saga, kind=empty.DESCRIPTOR, example=example)
+
+
+async def retry(visit: Visit) -> Response:
+    letter = await _open_letter(visit)
+
+    async def apply(reason: str) -> None:
+        request = RetryDeadLetterRequest(
+            dead_letter_id=letter.dead_letter_id, reason=reason, forced="force" in visit.form, claimed_actor=ACTOR
+        )
+        await visit.api.call_once(visit.api.operator.RetryDeadLetter, request)
+
+    return await confirm(visit, "retry", apply, back=f"/sagas/{letter.saga_id}", letter=letter)
+
+
+async def resolve(visit: Visit) -> Response:
+    letter = await _open_letter(visit)
+
+    async def apply(reason: str) -> None:
+        # No claimed actor: it would replace the signed-in user as the call's `resolved_by`.
+        request = ResolveDeadLetterRequest(dead_letter_id=letter.dead_letter_id, reason=reason)
+        request.resolution = read_enum("resolution", Resolution.DESCRIPTOR, visit.form.get("resolution", ""))
+        if text := visit.form.get("response", "").strip():
+            saga = await visit.api.get(letter.saga_id)
+            request.response.CopyFrom(await pack_response(visit.api, saga, letter, load_json(text, "The response")))
+        await visit.api.call_once(visit.api.operator.ResolveDeadLetter, request, timeout_s=RESOLVE_TIMEOUT_S)
+
+    return await confirm(visit, "resolve", apply, back=f"/sagas/{letter.saga_id}", letter=letter)
+
+
+async def _open_letter(visit: Visit) -> DeadLetter:
+    """Find the dead letter without reading its saga, which may be unreadable."""
+    request = ListDeadLettersRequest(saga_id=visit.request.path_params["id"], page_size=1_000)
+    pages = visit.api.pages(visit.api.operator.ListDeadLetters, request)
+    letters = {each.dead_letter_id: each async for page in pages for each in page.dead_letters}
+    if (letter := letters.get(visit.query.get("letter", ""))) is None:
+        raise HTTPException(404, "This dead letter is not open. Another operator may have closed it.")
+    return letter

@@ -1,0 +1,93 @@
+"""Dead letters by group, and bulk retry and resolve."""
+
+from __future__ import annotations
+
+import secrets
+
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from amends._bulk import DEFAULT_RATE_PER_S, BulkRun, Command, OutdatedCoordinatorError
+from amends.cli.console.forms import ACTOR, confirm
+from amends.cli.console.jobs import Job
+from amends.cli.console.visit import Visit
+from amends.cli.errors import CommandError
+from amends.cli.options import read_enum
+from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest, RetryDeadLetterRequest
+from amends.v1.saga_pb2 import DeadLetter, Resolution
+
+KEPT_JOBS = 20
+FILTERS = {
+    "participant": "participant",
+    "step": "step",
+    "definition": "definition_name",
+    "method": "method",
+    "code": "last_status_code",
+}
+"""Request fields by URL parameter. The value "-" selects dead letters that lack the field."""
+
+
+async def dead_letter_list(visit: Visit) -> Response:
+    request = _filters(visit)
+    request.page_token = visit.query.get("page", "")
+    return visit.render("dead_letters", page=await visit.api.call(visit.api.operator.ListDeadLetters, request))
+
+
+async def bulk(visit: Visit, *, verb: str) -> Response:
+    """The form is the dry run: it shows what the filters select."""
+    filters, jobs = _filters(visit), visit.backend.jobs
+    groups = (await visit.api.call(visit.api.operator.ListDeadLetters, filters)).groups
+
+    async def apply(reason: str) -> str:
+        command: Command = RetryDeadLetterRequest(reason=reason, forced="force" in visit.form, claimed_actor=ACTOR)
+        if verb == "resolve":
+            resolution = read_enum("resolution", Resolution.DESCRIPTOR, visit.form.get("resolution", ""))
+            command = ResolveDeadLetterRequest(reason=reason, resolution=resolution)
+        try:
+            run = BulkRun(visit.api, command, rate_per_s=float(visit.form.get("rate", "")))
+            await run.select(filters)
+        except ValueError as error:
+            raise CommandError("The rate must be a positive number.") from error
+        except OutdatedCoordinatorError as error:
+            raise CommandError(str(error)) from error
+        if verb == "resolve" and str(run.progress.total) != visit.form.get("total"):
+            raise CommandError("The number of matching dead letters has changed. Review them and confirm again.")
+        for old in [key for key, job in jobs.items() if job.state != "RUNNING"][:-KEPT_JOBS]:
+            del jobs[old]
+        job_id = secrets.token_hex(8)
+        jobs[job_id] = Job(run, verb=verb, reason=reason)
+        return f"/jobs/{job_id}"
+
+    back, total = visit.url("/dead-letters"), sum(group.dead_letter_count for group in groups)
+    return await confirm(
+        visit, "bulk", apply, back=back, verb=verb, groups=groups, total=total, rate=DEFAULT_RATE_PER_S
+    )
+
+
+async def job_progress(visit: Visit) -> Response:
+    return visit.render("job", job=_job(visit))
+
+
+async def stop_job(visit: Visit) -> Response:
+    if visit.submitted:
+        await _job(visit).stop()
+    return visit.redirect(visit.request.url.path.removesuffix("/stop"))
+
+
+def _job(visit: Visit) -> Job:
+    if (job := visit.backend.jobs.get(visit.request.path_params["id"])) is None:
+        raise HTTPException(404, "The console no longer has this run. The audit log shows what it did.")
+    return job
+
+
+def _filters(visit: Visit) -> ListDeadLettersRequest:
+    """An unknown parameter is an error, because ignoring it would widen a bulk command."""
+    request = ListDeadLettersRequest(page_size=50, detailed_groups=True)
+    for name, value in visit.query.multi_items():
+        if name not in (*FILTERS, "cause", "page"):
+            raise CommandError(f"Unknown filter {name!r}. The filters are {', '.join(FILTERS)} and cause.")
+        if value and name == "cause":
+            request.reasons.append(read_enum(name, DeadLetter.Reason.DESCRIPTOR, value))
+        elif value and name in FILTERS:
+            setattr(request, FILTERS[name], "" if value == "-" else value)
+    return request

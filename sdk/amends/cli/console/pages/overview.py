@@ -1,0 +1,51 @@
+"""The overview: outcomes over time, and what needs attention."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
+from starlette.responses import Response
+
+from amends.cli.console.pages.holds import active_holds
+from amends.cli.console.pages.registry import offline_participants
+from amends.cli.console.visit import Visit
+from amends.cli.errors import CommandError
+from amends.v1.operator_service_pb2 import GetSagaStatisticsRequest, ListDeadLettersRequest
+from amends.v1.saga_service_pb2 import ListSagasRequest
+
+PERIODS = {"5m": (30, 10), "1h": (30, 120), "24h": (24, 3_600), "7d": (28, 21_600), "30d": (30, 86_400)}
+"""The number of buckets in each period, and their length in seconds."""
+
+
+async def overview(visit: Visit) -> Response:
+    api, period = visit.api, visit.query.get("period", "24h")
+    if period not in PERIODS:
+        raise CommandError(f"The period must be one of {', '.join(PERIODS)}.")
+    count, length_s = PERIODS[period]
+    last = int(time.time()) // length_s + 1  # aligned buckets keep their counts between refreshes
+    edges = [Timestamp(seconds=n * length_s) for n in range(last - count, last + 1)]
+    request = GetSagaStatisticsRequest(start_time=edges[0], end_time=edges[-1], bucket_count=count)
+    statistics, letters, stalled, offline, holds = await asyncio.gather(
+        api.call(api.operator.GetSagaStatistics, request),
+        api.call(api.operator.ListDeadLetters, ListDeadLettersRequest(page_size=1, detailed_groups=True)),
+        api.call(api.sagas.ListSagas, ListSagasRequest(stalled_for=Duration(seconds=300), page_size=20)),
+        offline_participants(visit),
+        active_holds(visit),
+    )
+    rows = sorted(statistics.definitions, key=lambda row: -sum(row.committed_counts) - sum(row.compensated_counts))
+    return visit.render(
+        "overview",
+        periods=PERIODS,
+        period=period,
+        edges=edges,
+        rows=rows,
+        committed=[sum(row.committed_counts[n] for row in rows) for n in range(count)],
+        compensated=[sum(row.compensated_counts[n] for row in rows) for n in range(count)],
+        groups=letters.groups,
+        stalled=stalled,
+        offline=offline,
+        holds=holds,
+    )

@@ -1,0 +1,51 @@
+"""Read-only pages: definitions, participants, nodes and the audit log."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from starlette.responses import Response
+
+from amends.cli.console.graph import layout
+from amends.cli.console.visit import Visit
+from amends.v1.operator_service_pb2 import ListAuditEntriesRequest, ListNodesRequest
+from amends.v1.registry_service_pb2 import ListParticipantsRequest
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import ListSagaDefinitionsRequest
+
+
+async def definitions(visit: Visit) -> Response:
+    return await _page(visit, "definitions", visit.api.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest())
+
+
+async def definition(visit: Visit) -> Response:
+    found = await visit.definition(visit.request.path_params["name"], visit.query.get("version", ""))
+    return visit.render("definition", definition=found, nodes=layout(found, Saga()))
+
+
+async def participants(visit: Visit) -> Response:
+    return await _page(visit, "participants", visit.api.registry.ListParticipants, ListParticipantsRequest())
+
+
+async def nodes(visit: Visit) -> Response:
+    return await _page(visit, "nodes", visit.api.operator.ListNodes, ListNodesRequest())
+
+
+async def audit_log(visit: Visit) -> Response:
+    request = ListAuditEntriesRequest(saga_id=visit.query.get("saga", ""))
+    return await _page(visit, "audit", visit.api.operator.ListAuditEntries, request)
+
+
+async def offline_participants(visit: Visit) -> list[str]:
+    """Return the names of the self-registering participants that have no live instance."""
+    return [
+        each.name
+        async for page in visit.api.pages(visit.api.registry.ListParticipants, ListParticipantsRequest())
+        for each in page.participants
+        if not each.instances and not each.HasField("connection")
+    ]
+
+
+async def _page(visit: Visit, template: str, rpc: Any, request: Any) -> Response:
+    request.page_token = visit.query.get("page", "")
+    return visit.render(template, page=await visit.api.call(rpc, request))

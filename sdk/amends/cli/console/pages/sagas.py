@@ -1,0 +1,107 @@
+"""The saga list and the page of one saga."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from contextlib import suppress
+from itertools import pairwise
+from typing import Any
+from urllib.parse import quote
+
+from starlette.responses import Response
+
+from amends._timeline import Timeline, timeline
+from amends.cli.console.forms import describe_error
+from amends.cli.console.graph import layout
+from amends.cli.console.pages.holds import active_holds, covers
+from amends.cli.console.pages.registry import offline_participants
+from amends.cli.console.visit import Visit
+from amends.cli.errors import CommandError
+from amends.cli.options import saga_filters
+from amends.cli.payloads import SagaEncoder
+from amends.errors import CoordinatorError, InvalidRequestError
+from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
+from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends.v1.saga_pb2 import Intent, Saga
+from amends.v1.saga_service_pb2 import ListSagasResponse
+
+PAGE_SIZE = 25
+TEXT_FILTERS = ("definition", "definition_version", "participant", "since", "until", "stalled_for")
+OPEN_STATES = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED)
+
+
+async def saga_list(visit: Visit) -> Response:
+    query = visit.query
+    if saga_id := query.get("id", "").strip():
+        return visit.redirect(f"/sagas/{quote(saga_id.partition('/')[0])}")  # keys and dead letter ids work too
+    if not all(value for _, value in query.multi_items()):
+        return visit.redirect(visit.url())  # drops the form's empty fields
+    filters: dict[str, Any] = {name: query.get(name, "").strip() for name in TEXT_FILTERS}
+    filters |= {name: name in query for name in ("attention", "unproven")}
+    try:
+        request = saga_filters(state=query.getlist("state"), label=query.getlist("label"), **filters)
+        request.page_size, request.page_token = PAGE_SIZE, query.get("page", "")
+        page = await visit.api.call(visit.api.sagas.ListSagas, request)
+    except (CommandError, InvalidRequestError) as error:
+        return visit.render("sagas", 400, page=ListSagasResponse(), error=describe_error(error)[1], pinned={})
+    # A page token is tied to its filters, so later pages need "2h" as an absolute time.
+    times = {"since": request.earliest_create_time, "until": request.latest_create_time}
+    pinned = {name: moment.ToJsonString() for name, moment in times.items() if filters[name]}
+    steps = await asyncio.gather(*(_current_step(visit, saga) for saga in page.sagas))
+    return visit.render("sagas", page=page, steps=steps, pinned=pinned, error="")
+
+
+async def _current_step(visit: Visit, saga: Saga) -> str:
+    """Lists omit intents, so read each unfinished saga once per change."""
+    cache, key = visit.backend.current_steps, (saga.saga_id, saga.write_count)
+    if key not in cache and saga.state not in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
+        with suppress(CoordinatorError):  # one unreadable saga must not hide the list
+            intents = (await visit.api.get(saga.saga_id)).intents
+            names = (each.step.partition(".")[0] for each in intents if each.state in OPEN_STATES)
+            cache[key] = ", ".join(dict.fromkeys(names))
+    return cache.get(key, "")
+
+
+async def saga_detail(visit: Visit) -> Response:
+    api, revealed = visit.api, "reveal" in visit.query and visit.caller.authenticated
+    saga = await (visit.backend.unmasked if revealed else api).get(visit.request.path_params["id"])
+    definition = SagaDefinition()
+    if not saga.client_driven:
+        definition = await visit.definition(saga.definition_name, saga.definition_version)
+    payloads, audit, offline, holds = await asyncio.gather(
+        SagaEncoder(api).to_dict(saga),
+        api.call(api.operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga.saga_id)),
+        offline_participants(visit),
+        active_holds(visit),
+    )
+    events = timeline(saga, time.time_ns() // 1_000)
+    settled = {each.step for each in saga.intents if each.state not in OPEN_STATES}
+    pending = [each for each in saga.intents if each.state == Intent.STATE_PENDING]
+    trace = re.match(r"[0-9a-f]{2}-([0-9a-f]{32})-", saga.traceparent)
+    return visit.render(
+        "saga",
+        saga=saga,
+        nodes=layout(definition, saga),
+        timeline=events,
+        positions=_positions(events),
+        payloads=payloads,
+        audit=audit,
+        offline=offline,
+        pending=pending,
+        holds=[hold for hold in holds if any(covers(hold, saga, intent) for intent in pending)],
+        signals=[step.name for step in definition.steps if step.HasField("signal") and step.name not in settled],
+        trace_id=trace[1] if trace else "",
+        revealed=revealed,
+    )
+
+
+def _positions(events: Timeline) -> dict[int, float]:
+    """Map each event's time to a percentage. Long gaps are capped, or a day's wait would hide every call."""
+    gaps = {later: later - earlier for earlier, later in pairwise(sorted(events.instants()))}
+    cap = 10 * sorted(gaps.values())[(len(gaps) - 1) // 2] if gaps else 0
+    offsets, total = {min(events.instants()): 0}, 0
+    for moment, gap in gaps.items():
+        offsets[moment] = total = total + min(gap, cap)
+    return {moment: round(99 * offset / max(total, 1), 2) for moment, offset in offsets.items()}

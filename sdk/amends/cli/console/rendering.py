@@ -1,0 +1,50 @@
+"""The Jinja environment. Everything is escaped: no filter or template marks text as safe."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import Any
+
+from google.protobuf.timestamp_pb2 import Timestamp
+from jinja2 import Environment, PackageLoader, StrictUndefined
+
+from amends._formats import duration, enum_word, instant, micros
+from amends.cli.payloads import UNPRINTABLE
+
+
+def word(message: Any, field: str = "state") -> str:
+    """Return the name of an enum field's value without its prefix, or "" if it is unset."""
+    number = getattr(message, field)
+    name = enum_word(message.DESCRIPTOR.fields_by_name[field].enum_type, number) if number else ""
+    return name.removeprefix("STEP_KIND_")
+
+
+def label(name: str) -> str:
+    return name.replace("_", " ").capitalize()
+
+
+def relative(moment: Timestamp) -> str:
+    seconds = round(time.time() - micros(moment) / 1e6)
+    for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)):
+        if (count := abs(seconds) // size) >= 2:
+            return f"{count} {unit} ago" if seconds > 0 else f"in {count} {unit}"
+    return "just now"
+
+
+def pretty(value: object) -> str:
+    """Format JSON, and show the invisible characters that could reorder it on screen."""
+    return UNPRINTABLE.sub(lambda match: json.dumps(match[0])[1:-1], json.dumps(value, indent=2, ensure_ascii=False))
+
+
+def environment() -> Environment:
+    templates = Environment(
+        loader=PackageLoader("amends.cli.console"),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    filters: dict[str, Any] = {each.__name__: each for each in (word, label, relative, pretty, duration, instant)}
+    templates.filters.update(filters, number="{:,}".format)
+    return templates
