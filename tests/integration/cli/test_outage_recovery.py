@@ -4,6 +4,7 @@ import asyncio
 import os
 import shlex
 import shutil
+import sys
 import time
 from collections import Counter
 from contextlib import asynccontextmanager
@@ -124,7 +125,9 @@ async def test_one_command_drains_dead_letters_at_the_chosen_rate(system, capsys
     assert (COUNT - 1) / RATE - CATCH_UP_S <= took_s <= 1.25 * COUNT / RATE + 20
     if "DRAIN_COUNT" in os.environ:
         with capsys.disabled():
-            print(f"\ndrain: dead_letters={COUNT} limit_per_s={RATE:g} achieved_per_s={COUNT / took_s:.1f}")  # noqa: T201
+            sys.stdout.write(
+                f"\ndrain: dead_letters={COUNT} limit_per_s={RATE:g} achieved_per_s={COUNT / took_s:.1f}\n"
+            )
 
 
 @pytest.mark.slow

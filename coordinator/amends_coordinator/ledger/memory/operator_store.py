@@ -151,7 +151,7 @@ class MemoryOperatorStore(MemoryAccess):
 
     async def release_hold(self, key: HoldKey, audit: AuditEntry) -> bool:
         await self._writing()
-        if audit.id not in self.store.audit and self.store.holds.pop(key, None):
+        if audit.id not in self.store.audit and self.store.holds.pop(key, None) is not None:
             self.store.audit[audit.id] = audit
         return audit.id in self.store.audit
 
