@@ -28,11 +28,11 @@ from amends_coordinator.node import Coordinator, api_settings
 from amends_coordinator.ports.ledger import LedgerError, LedgerLockedError, LedgerUnavailableError, NodeFencedError
 from amends_coordinator.ports.participants import CallRequest
 from amends_coordinator.rehearsal import (
+    CoordinatorHooks,
     RehearsedClock,
     RehearsedCoordinator,
     RehearsedIds,
     RehearsedParticipant,
-    Surrounding,
 )
 from amends_coordinator.security import Security
 from amends_coordinator.settings import Settings, SettingsError, misspelt
@@ -51,6 +51,7 @@ __all__ = [
     "Answer",
     "CallRequest",
     "Coordinator",
+    "CoordinatorHooks",
     "Instant",
     "LedgerError",
     "LedgerWrite",
@@ -62,7 +63,6 @@ __all__ = [
     "RehearsedParticipant",
     "Settings",
     "SettingsError",
-    "Surrounding",
     "event_feed",
     "main",
     "migrate",

@@ -1,8 +1,8 @@
-"""One incarnation of a coordinator that has no server, no network and no clock of its own, for `amends.testing`.
+"""An in-process coordinator for `amends.testing`, with no server or network.
 
-Engine, registry, definitions and public services are those of every coordinator. What comes from outside is handed in:
-the time, the seed of its ids and of its chance, a ledger in memory that outlives it, and a channel to each participant.
-Whoever rehearses stands around every call and every write, and may kill it: from then on it writes nothing.
+It uses the real engine, registry and servicers. The test supplies the clock, the random seed, an in-memory ledger and a
+channel to each participant. Hooks wrap every call and write. The ledger survives `kill`, so a new coordinator can
+resume from it.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LEASE_US = 100 * 366 * 86_400 * 1_000_000
-"""How long a participant's announcement holds here: nobody renews it."""
+"""The participant lease is a century long, because in-process participants never renew it."""
 
 
 class RehearsedClock:
-    """Time as somebody else tells it, and chance from a seed."""
+    """A clock with an injected time source and seeded jitter."""
 
     def __init__(self, elapsed_s: Callable[[], float], *, begin: Instant, seed: str) -> None:
         self._elapsed_s = elapsed_s
@@ -72,7 +72,7 @@ class RehearsedClock:
 
 
 class RehearsedIds:
-    """Ids from a seed."""
+    """Generates reproducible ids from a seed."""
 
     def __init__(self, seed: str) -> None:
         self._random = random.Random(seed)
@@ -86,38 +86,38 @@ class RehearsedIds:
         return f"{self._random.getrandbits(128):032x}"
 
 
-class Surrounding:
-    """What a rehearsal does around the calls and writes of its coordinators. The defaults do nothing."""
+class CoordinatorHooks:
+    """Hooks that wrap the coordinator's calls and ledger writes. The defaults change nothing."""
 
     async def call(self, request: CallRequest, send: Callable[[], Awaitable[Answer]]) -> Answer:
-        """Stands around a call: `send` makes it."""
+        """Wrap a participant call. `send` makes the call."""
         return await send()
 
     async def write(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
-        """Stands around a write: `commit` makes it durable."""
+        """Wrap a ledger write. `commit` makes it durable."""
         return await commit()
 
     def failed(self, saga_id: str, error: BaseException) -> None:
-        """Hears of a fault of the coordinator itself. The saga is taken up again; "": the coordinator is gone."""
+        """Handle an internal error. The engine retries the saga. An empty `saga_id` means that the engine stopped."""
 
 
 class RehearsedTelemetry(LogTelemetry):
-    """Only what goes wrong in the coordinator itself is told: all else stands in the rehearsal's own timeline."""
+    """Reports only internal errors. The rehearsal's timeline records all other events."""
 
-    def __init__(self, surrounding: Surrounding) -> None:
+    def __init__(self, hooks: CoordinatorHooks) -> None:
         quiet: FilteringBoundLogger = structlog.wrap_logger(
             None, wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL)
         )
         super().__init__(quiet)
-        self._surrounding = surrounding
+        self._hooks = hooks
 
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
         """See the port."""
-        self._surrounding.failed(saga_id, error)
+        self._hooks.failed(saga_id, error)
 
     def saga_unreadable(self, saga_id: str, error: BaseException) -> None:
         """See the port."""
-        self._surrounding.failed(saga_id, error)
+        self._hooks.failed(saga_id, error)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,7 +131,7 @@ class RehearsedParticipant:
 
 
 class RehearsedCoordinator:
-    """One incarnation. `start` it; `kill` or `stop` ends it."""
+    """One run of a coordinator, from `start` to `kill` or `stop`."""
 
     def __init__(
         self,
@@ -141,14 +141,14 @@ class RehearsedCoordinator:
         clock: RehearsedClock,
         ids: RehearsedIds,
         participants: Sequence[RehearsedParticipant],
-        surrounding: Surrounding,
+        hooks: CoordinatorHooks,
         ledger_name: str,
         settings: Mapping[str, float],
     ) -> None:
-        self._ledger = WatchedLedger(store, around=surrounding)
-        self._surrounding = surrounding
+        self._ledger = WatchedLedger(store, around=hooks)
+        self._hooks = hooks
         self._participants = participants
-        telemetry = RehearsedTelemetry(surrounding)
+        telemetry = RehearsedTelemetry(hooks)
         engine_settings = EngineSettings(**settings)  # type: ignore[arg-type]  # counts among them are whole numbers
         limit_bytes = engine_settings.payload_limit_bytes
         catalog = Catalog(ledger_name=ledger_name)
@@ -160,7 +160,7 @@ class RehearsedCoordinator:
                 clock=clock,
                 ledger_name=ledger_name,
                 limit_bytes=limit_bytes,
-                around=surrounding.call,
+                around=hooks.call,
             ),
             directory=self._registry,
             clock=clock,
@@ -186,14 +186,14 @@ class RehearsedCoordinator:
             ledger_name=ledger_name,
             payload_limit_bytes=limit_bytes,
         )
-        """The handlers of its services."""
+        """The gRPC handlers of the public API."""
         self._running: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Take the ledger, know the participants, and drive sagas.
+        """Open the ledger, register the participants and start the engine.
 
         Raises:
-            DescriptorConflictError, DescriptorError: the participants contradict each other.
+            DescriptorConflictError, DescriptorError: The participants' descriptors conflict or are invalid.
         """
         await self._engine.open()
         await self._registry.load()
@@ -205,15 +205,15 @@ class RehearsedCoordinator:
         self._running.add_done_callback(self._ended)
 
     def kill(self) -> None:
-        """From now on it writes and reads nothing. `bury` removes what is left of it."""
+        """Simulate a crash by cutting off the ledger. Call `clean_up` afterwards."""
         self._ledger.die()
 
-    async def bury(self) -> None:
-        """Cancel everything that a killed one was doing."""
+    async def clean_up(self) -> None:
+        """Cancel the tasks of a killed coordinator."""
         await self._end()
 
     async def stop(self) -> None:
-        """End it in good order, without waiting for calls."""
+        """Stop the engine and close the ledger, without waiting for calls."""
         await self._end()
         await self._ledger.close()
 
@@ -227,7 +227,7 @@ class RehearsedCoordinator:
     def _ended(self, running: asyncio.Task[None]) -> None:
         error = None if running.cancelled() else running.exception()
         if error is not None:
-            self._surrounding.failed("", error)
+            self._hooks.failed("", error)
 
 
 def _announcement(participant: RehearsedParticipant) -> Announcement:

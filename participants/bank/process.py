@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from bank.service import Accounts
 from bank.tables import TABLES, NewAccount, open_accounts
-from hosting.serving import Service, add_place, place_of, run
+from hosting.serving import Service, add_host_options, host_config, run
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,7 +22,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Reads the command line and serves."""
     parser = argparse.ArgumentParser(prog="python -m bank.process", description="Runs a bank.")
     parser.add_argument("name", help="name of the bank as a participant, for example bank-a")
-    add_place(parser)
+    add_host_options(parser)
     parser.add_argument(
         "--account",
         type=_account,
@@ -34,7 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     prepare = partial(open_accounts, accounts=options.account)
     service = Service(TABLES, lambda database: Accounts(database.sessions), prepare)
-    asyncio.run(run(options.name, service, place_of(options)))
+    asyncio.run(run(options.name, service, host_config(options)))
 
 
 def _account(text: str) -> NewAccount:

@@ -37,8 +37,8 @@ class Service:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
-    """Where a participant runs.
+class HostConfig:
+    """The addresses and data folder of a hosted participant.
 
     Attributes:
         coordinator: The coordinator's HOST:PORT.
@@ -60,27 +60,31 @@ def database_path(data: Path, name: str) -> Path:
     return data / f"{name}.db"
 
 
-async def run(name: str, service: Service, place: Place) -> None:
+async def run(name: str, service: Service, config: HostConfig) -> None:
     """Serve as the participant `name` until the process is stopped."""
     with exported_spans(name):
-        async with hosted(name, service, place) as server:
+        async with hosted(name, service, config) as server:
             await server.serve()
 
 
 @asynccontextmanager
-async def hosted(name: str, service: Service, place: Place) -> AsyncGenerator[ParticipantServer]:
+async def hosted(name: str, service: Service, config: HostConfig) -> AsyncGenerator[ParticipantServer]:
     """The server of one participant, not yet started, on its database."""
-    database = open_database(database_path(place.data, name), service.tables)
+    database = open_database(database_path(config.data, name), service.tables)
     try:
         service.prepare(database.engine)
         credentials, caller = Credentials.from_env(), os.environ.get("AMENDS_COORDINATOR_NAME")
-        around = (*([RequireCaller(caller)] if caller else []), Journal(database.engine), HeldReplies(place.holds))
+        interceptors = (
+            *([RequireCaller(caller)] if caller else []),
+            Journal(database.engine),
+            HeldReplies(config.holds),
+        )
         server = ParticipantServer(
             name,
-            coordinator=place.coordinator,
-            host=place.host,
-            port=place.port,
-            interceptors=around,
+            coordinator=config.coordinator,
+            host=config.host,
+            port=config.port,
+            interceptors=interceptors,
             credentials=credentials,
             server_credentials=credentials.for_server() if os.environ.get("AMENDS_CERT_FILE") else None,
         )
@@ -90,7 +94,7 @@ async def hosted(name: str, service: Service, place: Place) -> AsyncGenerator[Pa
         await database.close()
 
 
-def add_place(parser: argparse.ArgumentParser) -> None:
+def add_host_options(parser: argparse.ArgumentParser) -> None:
     """Add the hosting options to a command line parser."""
     parser.add_argument("--coordinator", required=True, metavar="HOST:PORT", help="where to announce the service")
     parser.add_argument("--data", required=True, type=Path, metavar="DIR", help="folder of the service's database")
@@ -106,9 +110,9 @@ def add_place(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def place_of(options: argparse.Namespace) -> Place:
+def host_config(options: argparse.Namespace) -> HostConfig:
     """Read the hosting options from parsed arguments."""
-    return Place(
+    return HostConfig(
         coordinator=options.coordinator,
         host=options.host,
         port=options.port,

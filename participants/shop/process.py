@@ -7,7 +7,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
-from hosting.serving import Service, add_place, place_of, run
+from hosting.serving import Service, add_host_options, host_config, run
 from shop.cards.client import Http
 from shop.inventory.service import Inventory
 from shop.inventory.tables import FIRST_STOCK, fill_shelves
@@ -41,12 +41,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m shop.process", description="Runs one service of the shop.")
     parser.add_argument("service", choices=sorted([*SERVICES, PAYMENTS]))
     parser.add_argument("--cards", metavar="HOST:PORT", help="where payments finds the card provider (shop.cards)")
-    add_place(parser)
+    add_host_options(parser)
     options = parser.parse_args(arguments)
     if options.service == PAYMENTS and not options.cards:
         parser.error("payments needs --cards HOST:PORT, where `python -m shop.cards` says that it listens")
     services = SERVICES if options.service != PAYMENTS else {PAYMENTS: payments_at(Http(options.cards))}
-    asyncio.run(run(options.service, services[options.service], place_of(options)))
+    asyncio.run(run(options.service, services[options.service], host_config(options)))
 
 
 if __name__ == "__main__":

@@ -230,7 +230,7 @@ class LedgerDatabases:
     """
 
     def __init__(self, server: PostgresServer) -> None:
-        # Loaded by those who want a database only: this module is read by every test run.
+        # Import lazily, because every test run loads this module.
         from amends_coordinator.ledger.factory import upgrade
         from amends_coordinator.ledger.sql.schema import metadata
 

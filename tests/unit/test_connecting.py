@@ -14,12 +14,12 @@ import pytest
 
 from amends import _channel
 from amends_coordinator.calls.channels import channel_options
-from tests.support.scenarios.frames import Wire, message, wire_server
+from tests.support.scenarios.frames import RawResponse, message, raw_response_server
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-LATE = Wire(late_s=0.6, body=message(b"here"), trailers=((b"grpc-status", b"0"),))
+LATE = RawResponse(late_s=0.6, body=message(b"here"), trailers=((b"grpc-status", b"0"),))
 
 
 EVERY_CHANNEL = pytest.mark.parametrize(
@@ -32,7 +32,7 @@ EVERY_CHANNEL = pytest.mark.parametrize(
 @EVERY_CHANNEL
 async def test_slow_handshake_succeeds(options: Sequence[tuple[str, str | int]]) -> None:
     """L1: a distant or busy server is reached on the first attempt."""
-    async with wire_server(LATE) as address, grpc.aio.insecure_channel(address, options=options) as channel:
+    async with raw_response_server(LATE) as address, grpc.aio.insecure_channel(address, options=options) as channel:
         call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/shop.Desk/Sell")
         assert await call(b"", timeout=30) == b"here"
 
@@ -41,7 +41,7 @@ async def test_slow_handshake_succeeds(options: Sequence[tuple[str, str | int]])
 @EVERY_CHANNEL
 async def test_unacknowledged_data_times_out(options: Sequence[tuple[str, str | int]]) -> None:
     """L1: without TCP_USER_TIMEOUT, Linux keeps sending to a vanished host for 15 minutes."""
-    async with wire_server(LATE) as address, grpc.aio.insecure_channel(address, options=options) as channel:
+    async with raw_response_server(LATE) as address, grpc.aio.insecure_channel(address, options=options) as channel:
         call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/shop.Desk/Sell")
         await call(b"", timeout=30)
         bounds_ms = {

@@ -1,4 +1,4 @@
-"""The real clock and ids: what the ports promise of them."""
+"""Tests the system clock and id generator against their port contracts."""
 
 from __future__ import annotations
 

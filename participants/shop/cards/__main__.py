@@ -9,7 +9,7 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from shop.cards.books import Books
+from shop.cards.database import CardDatabase
 from shop.cards.faults import SHAPE, PlantedFault, PlantedFaults
 from shop.cards.provider import CARD_LIMIT_MINOR_UNITS, CardProvider
 from shop.cards.serving import CardServer
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Reads the command line and serves until the process is told to stop."""
+    """Parse the command line and serve until a stop signal arrives."""
     parser = argparse.ArgumentParser(prog="python -m shop.cards", description="Runs a fake card provider.")
     parser.add_argument("--data", required=True, type=Path, metavar="DIR", help="folder of its database, cards.db")
     parser.add_argument("--port", type=int, default=0, help="port on the loopback interface (default: a free one)")
@@ -31,8 +31,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "--fault", type=_fault, action="append", default=[], metavar=SHAPE, help="a planted fault; may be repeated"
     )
     options = parser.parse_args(arguments)
-    books = Books(options.data / "cards.db")
-    provider = CardProvider(books, card_limit_minor_units=options.limit)
+    database = CardDatabase(options.data / "cards.db")
+    provider = CardProvider(database, card_limit_minor_units=options.limit)
     with CardServer(provider, PlantedFaults.of(options.fault), port=options.port) as server:
         stopping = threading.Thread(target=server.shutdown)
 
@@ -43,7 +43,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         sys.stdout.write(f"listening on 127.0.0.1:{server.port}\n")
         sys.stdout.flush()
         server.serve_forever(poll_interval=0.05)
-    books.close()
+    database.close()
 
 
 def _fault(text: str) -> PlantedFault:

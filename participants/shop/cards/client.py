@@ -35,7 +35,7 @@ class CardsUnknownError(Exception):
     """The request's outcome is unknown. Retry with the same key."""
 
 
-class Wire(Protocol):
+class CardTransport(Protocol):
     """A transport to the provider. Both methods raise `CardsUnknownError` if no reply arrives."""
 
     async def get(self, path: str) -> Reply:
@@ -50,8 +50,8 @@ class Wire(Protocol):
 class CardClient:
     """The provider's operations. Each may raise `CardsUnknownError`; retry writes only with the same key."""
 
-    def __init__(self, wire: Wire) -> None:
-        self._wire = wire
+    def __init__(self, transport: CardTransport) -> None:
+        self._transport = transport
 
     async def authorize(
         self,
@@ -112,13 +112,13 @@ class CardClient:
 
     async def find(self, authorization_key: str) -> str | None:
         """Return the ID of the authorisation made with this key, or None if there is none yet."""
-        reply = await self._wire.get(f"authorizations/{authorization_key}")
+        reply = await self._transport.get(f"authorizations/{authorization_key}")
         if (reply.status, reply.fields.get("code")) == (404, "not_found"):
             return None
         return _read(reply, "authorization_id")
 
     async def _post(self, what: str, fields: Fields, *, key: str, gives: str) -> str:
-        return _read(await self._wire.post(what, fields, key=key), gives)
+        return _read(await self._transport.post(what, fields, key=key), gives)
 
 
 class InProcess:
@@ -128,11 +128,11 @@ class InProcess:
         self._provider = provider
 
     async def get(self, path: str) -> Reply:
-        """See `Wire`."""
+        """See `CardTransport`."""
         return self._provider.find(path.partition("/")[2])
 
     async def post(self, what: str, fields: Fields, *, key: str) -> Reply:
-        """See `Wire`."""
+        """See `CardTransport`."""
         return self._provider.post(what, fields, key=key)
 
 
@@ -143,11 +143,11 @@ class Http:
         self._address, self._timeout_s = address, timeout_s
 
     async def get(self, path: str) -> Reply:
-        """See `Wire`."""
+        """See `CardTransport`."""
         return await self._send(f"GET /{path} HTTP/1.1\r\nHost: {self._address}\r\nConnection: close\r\n\r\n".encode())
 
     async def post(self, what: str, fields: Fields, *, key: str) -> Reply:
-        """See `Wire`."""
+        """See `CardTransport`."""
         body = json.dumps(dict(fields)).encode()
         head = (
             f"POST /{what} HTTP/1.1\r\nHost: {self._address}\r\nConnection: close\r\nIdempotency-Key: {key}\r\n"

@@ -13,7 +13,7 @@ import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
-from shop.cards.books import CAPTURED, STANDING, VOIDED, Books, new_id
+from shop.cards.database import CAPTURED, STANDING, VOIDED, CardDatabase, new_id
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -52,8 +52,8 @@ class RefusedError(Exception):
 class CardProvider:
     """Handles requests from any transport, declining amounts above the card limit. Thread-safe."""
 
-    def __init__(self, books: Books, *, card_limit_minor_units: int = CARD_LIMIT_MINOR_UNITS) -> None:
-        self._books, self._card_limit = books, card_limit_minor_units
+    def __init__(self, database: CardDatabase, *, card_limit_minor_units: int = CARD_LIMIT_MINOR_UNITS) -> None:
+        self._database, self._card_limit = database, card_limit_minor_units
         self._operations = {
             "authorizations": self._authorize,
             "voids": _void,
@@ -69,7 +69,7 @@ class CardProvider:
         if not key:
             return RefusedError(400, "key_missing", "send the header Idempotency-Key with every POST").reply
         asked = _hash(what, fields)
-        with self._books.transaction() as connection:
+        with self._database.transaction() as connection:
             known = _recall(connection, key, asked)
             if known is not None:
                 return known
@@ -83,7 +83,7 @@ class CardProvider:
 
     def find(self, key: str) -> Reply:
         """The authorisation that was made with this key. 404: there is none, yet."""
-        with self._books.transaction() as connection:
+        with self._database.transaction() as connection:
             row = connection.execute(
                 "SELECT authorization_id, state FROM authorization WHERE idempotency_key = ?", [key]
             ).fetchone()

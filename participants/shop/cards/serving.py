@@ -46,25 +46,25 @@ class _Requests(BaseHTTPRequestHandler):
     timeout: ClassVar[float | None] = 60.0
 
     def do_GET(self) -> None:
-        place = cast("CardServer", self.server)
+        server = cast("CardServer", self.server)
         what, _, key = self.path.removeprefix("/").partition("/")
         if what == "held":
-            return self._send(Reply(status=200, fields={"held": list(place.faults.held)}))
+            return self._send(Reply(status=200, fields={"held": list(server.faults.held)}))
         if what == "authorizations" and key:
-            return self._send(place.provider.find(key))
+            return self._send(server.provider.find(key))
         return self._send(_refused(404, "no_such_thing", f"there is nothing to get at {self.path}"))
 
     def do_POST(self) -> None:
-        place, what = cast("CardServer", self.server), self.path.removeprefix("/")
+        server, what = cast("CardServer", self.server), self.path.removeprefix("/")
         fields = self._fields()
         if fields is None:
             return self._send(_refused(400, "bad_request", f"send a JSON object of at most {BODY_LIMIT_BYTES} bytes"))
         if what == "let-go":
-            place.faults.let_go()
+            server.faults.let_go()
             return self._send(Reply(status=200, fields={}))
-        place.faults.happen(what, "before", fields)
-        reply = place.provider.post(what, fields, key=self.headers.get("Idempotency-Key", ""))
-        place.faults.happen(what, "after", fields)
+        server.faults.happen(what, "before", fields)
+        reply = server.provider.post(what, fields, key=self.headers.get("Idempotency-Key", ""))
+        server.faults.happen(what, "after", fields)
         return self._send(reply)
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the name is the base class's

@@ -1,1 +1,1 @@
-"""Inventory: the stock and what is reserved of it."""
+"""The inventory service: stock and reservations."""

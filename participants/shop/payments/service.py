@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
-    from shop.cards.client import Wire
+    from shop.cards.client import CardTransport
 
 PAYMENTS = "payments"
 
@@ -101,7 +101,7 @@ class Payments(PaymentsServiceServicer):
             return AuthorizeResponse(authorization_id=authorization_id)
 
 
-def payments_at(cards: Wire) -> Service:
+def payments_at(cards: CardTransport) -> Service:
     """Create the payments service for a provider. It stores only the barrier's rows."""
     return Service(MetaData(), lambda database: Payments(database.sessions, CardClient(cards)))
 

@@ -67,7 +67,7 @@ async def test_two_copies_at_once_run_once(stage: Stage, processes: int) -> None
         await held.reached.wait()
         second = asyncio.create_task((stage, other)[processes - 1].do(step))
         if processes == 2 and stage.rig.on_postgres:
-            await eventually(stage.rig.somebody_waits_for_a_lock, what="the copy waits for the row")
+            await eventually(stage.rig.has_lock_waiter, what="the copy waits for the row")
         held.go_on.set()
         answers = [await first, await second]
     assert [answer.code for answer in answers] == [OK, OK]
@@ -85,7 +85,7 @@ async def test_a_compensation_waits_for_the_action(stage: Stage, processes: int)
         await held.reached.wait()
         undo = asyncio.create_task((stage, other)[processes - 1].undo(step))
         if processes == 2 and stage.rig.on_postgres:
-            await eventually(stage.rig.somebody_waits_for_a_lock, what="the compensation waits for the action's row")
+            await eventually(stage.rig.has_lock_waiter, what="the compensation waits for the action's row")
         held.go_on.set()
         done, undone = await action, await undo
     assert (done.code, undone.code) == (OK, OK)
@@ -104,7 +104,7 @@ async def test_duplicate_gives_up_at_its_deadline(stage: Stage) -> None:
             copy = await other.do(step, timeout_s=0.6)  # one reply may be late on a busy machine
         if stage.rig.on_postgres:
             assert (copy.code, copy.sealed) == (ABORTED, False), copy
-            await eventually(lambda: not stage.rig.somebody_waits_for_a_lock(), what="nobody waits any more")
+            await eventually(lambda: not stage.rig.has_lock_waiter(), what="nobody waits any more")
         held.go_on.set()
         assert (await first).code is OK
     assert stage.rig.effects() == ["s-1"]

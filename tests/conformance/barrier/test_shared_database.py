@@ -78,7 +78,7 @@ async def test_duplicate_under_serializable_isolation_runs_once(empty_postgres):
         first = asyncio.create_task(stage.do(STEP))
         await held.reached.wait()
         duplicate = asyncio.create_task(other.do(STEP))
-        await eventually(rig.somebody_waits_for_a_lock, what="the duplicate waits for the row")
+        await eventually(rig.has_lock_waiter, what="the duplicate waits for the row")
         held.go_on.set()
         assert (await duplicate).code is ABORTED
         assert (await other.do(STEP)).effect_id == (await first).effect_id

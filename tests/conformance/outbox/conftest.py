@@ -34,6 +34,6 @@ async def rig(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[R
 
 
 def shared(request: pytest.FixtureRequest) -> str:
-    """The database on PostgreSQL, which is only begun by tests that want it."""
+    """A PostgreSQL database. The server starts only if a test needs it."""
     url: str = request.getfixturevalue("shared_database")
     return url

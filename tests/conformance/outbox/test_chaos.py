@@ -50,7 +50,7 @@ class UnreliablePublisher(MemoryPublisher):
 
 @pytest.mark.parametrize("rig", ["sqlite-async", "postgresql-sync"], indirect=True)
 async def test_order_and_delivery_survive_random_faults(rig: Rig) -> None:
-    """O2, O3: everything arrives, and what arrives for the first time does so in the order of its key."""
+    """O2, O3: every event arrives, and first deliveries are ordered per key."""
     seed = random.randrange(2**32)
     rng = random.Random(seed)
     publisher = UnreliablePublisher(rng)

@@ -26,7 +26,7 @@ from timeline.v1 import timeline_pb2 as pb
 
 @pytest_asyncio.fixture
 async def stage(rig: Rig) -> AsyncIterator[barred.Stage]:
-    """A participant with a barrier, served, whose handlers do what a test says."""
+    """A running barrier participant with scriptable handlers."""
     barred.make_tables(rig.sync_engine)
     plain = rig.sessions is rig.sync_sessions
     async with barred.rig_at(rig.url, plain=plain) as behind, barred.staged(behind) as stage:
@@ -130,8 +130,8 @@ class PublishingEffect(barred.AsyncBarred):
 
 
 @pytest.mark.parametrize("rig", ["sqlite-async", "postgresql-async"], indirect=True)
-@pytest.mark.parametrize("heard_of_by", ["action", "lookup"])
-async def test_an_effect_publishes_once_it_is_done(rig: Rig, heard_of_by: str) -> None:
+@pytest.mark.parametrize("recorded_by", ["action", "lookup"])
+async def test_an_effect_publishes_once_it_is_done(rig: Rig, recorded_by: str) -> None:
     """O1: an effect's event commits once, with its response."""
     barred.make_tables(rig.sync_engine)
     server = ParticipantServer("barred", coordinator=barred.NO_COORDINATOR, stop_grace_s=0)
@@ -145,7 +145,7 @@ async def test_an_effect_publishes_once_it_is_done(rig: Rig, heard_of_by: str) -
         stage = barred.called(behind, channel)
         assert (await stage.do(step)).code is grpc.StatusCode.UNKNOWN
         assert rig.written() == []
-        if heard_of_by == "lookup":
+        if recorded_by == "lookup":
             assert (await stage.find(step)).effect_id == "1"
         for _ in range(2):
             assert (await stage.do(step)).effect_id == "1"

@@ -134,7 +134,7 @@ async def test_missing_tables_give_a_clear_error(rig: Rig, caplog: pytest.LogCap
 
 
 async def test_numbers_of_one_key_grow_in_the_order_of_commits(rig: Rig) -> None:
-    """O3: a number is given to an event only when all earlier ones of its key are committed, whoever began first."""
+    """O3: an event gets its number only after all earlier events of its key have committed."""
     with rig.sync_sessions() as slow, rig.sync_sessions() as quick:
         publish_text(slow, "a", "published first, committed second")
         publish_text(quick, "a", "published second, committed first")
@@ -165,7 +165,7 @@ def test_a_key_that_is_being_committed_holds_back_its_next_writer(postgres_datab
     rig = Rig(postgres_database.replace("postgresql:", "postgresql+psycopg:"), threaded=True)
     committed: list[str] = []
     with rig.sync_sessions() as first:
-        writing.write(first, [_row("a", "first")])  # what a commit does first, and then stands still
+        writing.write(first, [_row("a", "first")])  # the first half of a commit
 
         def follow() -> None:
             with rig.sync_sessions.begin() as second:

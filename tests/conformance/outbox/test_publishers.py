@@ -1,4 +1,4 @@
-"""The guarantees of the publisher port, asserted of every adapter; and what only NATS does."""
+"""Conformance tests for every publisher, and NATS-specific tests."""
 
 from __future__ import annotations
 

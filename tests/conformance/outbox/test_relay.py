@@ -64,7 +64,7 @@ async def test_local_commit_wakes_the_relay(rig: Rig) -> None:
 
 
 async def test_failing_key_blocks_no_other(rig: Rig) -> None:
-    """O4: a refused event waits with what follows it; other keys go on; healed, everything arrives in order."""
+    """O4: a refused event blocks only its own key. After recovery, all events arrive in order."""
     publisher = MemoryPublisher()
     publisher.faults["a"] = PublishError("no such topic")
     await rig.publish("a", "a1", "a2")
@@ -150,7 +150,7 @@ async def test_many_keys_that_hang_leave_room_for_others(rig: Rig) -> None:
 
 
 async def test_an_event_that_hangs_is_tried_again(rig: Rig) -> None:
-    """O2: no answer within the timeout is no answer: it is published again, and only then what follows it."""
+    """O2: an event that times out is published again before later events of its key."""
     publisher = Hanging("a")
     await rig.publish("a", "a1", "a2")
     async with Relay(rig.sessions, publisher, replace(QUICK, publish_timeout=timedelta(milliseconds=30))):
@@ -170,7 +170,7 @@ async def test_cancellation_inside_the_publisher_is_retried(rig: Rig) -> None:
 
 
 class Cancelling(MemoryPublisher):
-    """Waits for something that somebody else cancels, the first time."""
+    """Awaits a future that another task cancels, on the first publish only."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -272,7 +272,7 @@ async def test_relay_survives_database_errors(rig: Rig, caplog: pytest.LogCaptur
 
 
 async def test_a_relay_in_a_thread(rig: Rig) -> None:
-    """O2: beside a sync server a relay runs in a thread of its own; it needs plain sessions and says so."""
+    """O2: a relay beside a sync server runs in its own thread and requires sync sessions."""
     publisher = MemoryPublisher()
     await rig.publish("a", "a1")
     with Relay(rig.sync_sessions, publisher, replace(QUICK, poll_interval=ONE_HOUR)):

@@ -1,4 +1,4 @@
-"""The barrier benchmark's short version: it runs, and what it says is of the right order of magnitude."""
+"""Smoke test of the barrier benchmark."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from benchmarks.bench_barrier import WARM_UP, measure, report
 
 MOST = 20
-"""A barrier that cost twenty times the work itself would be a fault; real figures come from `make bench-barrier`."""
+"""A loose sanity bound. `make bench-barrier` measures the real overhead."""
 
 
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])

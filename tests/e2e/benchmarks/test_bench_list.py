@@ -1,4 +1,4 @@
-"""Lists cost what they show, not what the ledger holds: the work for each filter is counted on two sizes of ledger."""
+"""Checks that list queries scale with page size, by counting each filter's work on two ledger sizes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.support.ledger.sagas import plan_of
 SMALL, BIG = 1_500, 5_000
 LIMIT = 20
 STEPS_PER_CALL = 250
-"""SQLite tells after so many steps of its virtual machine."""
+"""The number of SQLite VM instructions between progress callbacks."""
 
 ENDED = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED})
 FAILED = frozenset({SagaState.COMPENSATION_FAILED})
@@ -132,7 +132,7 @@ def steps_on(path: Path, size: int) -> dict[str, int]:
 
 
 def _counted(calls: Iterator[int]) -> None:
-    """Count, and let SQLite go on."""
+    """Count one progress callback without interrupting the query."""
     next(calls)
 
 

@@ -1,11 +1,11 @@
-"""The telemetry benchmark's short version: it runs, and what it says is of the right order of magnitude."""
+"""Smoke test of the telemetry benchmark."""
 
 from __future__ import annotations
 
 from benchmarks.bench_telemetry import GOOD, WITHOUT, measure
 
 MOST = 0.8
-"""Telemetry that took four fifths of the throughput would be a fault; real figures come from `make bench-telemetry`."""
+"""A loose sanity bound. `make bench-telemetry` measures the real overhead."""
 
 
 async def test_bench_measures_telemetry() -> None:

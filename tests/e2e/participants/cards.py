@@ -6,8 +6,8 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
-from shop.cards.books import Books
 from shop.cards.client import Http, InProcess
+from shop.cards.database import CardDatabase
 from shop.cards.faults import PlantedFault, PlantedFaults
 from shop.cards.provider import CardProvider
 from shop.cards.serving import CardServer
@@ -27,19 +27,19 @@ BOUND_S = 20.0
 @contextmanager
 def in_process_provider(data: Path) -> Generator[InProcess]:
     """A client of an in-process provider, without a network."""
-    books = Books(data / "cards.db")
+    database = CardDatabase(data / "cards.db")
     try:
-        yield InProcess(CardProvider(books))
+        yield InProcess(CardProvider(database))
     finally:
-        books.close()
+        database.close()
 
 
 @contextmanager
 def provider_over_http(data: Path, *faults: str) -> Generator[Http]:
     """A client of a provider served by a thread."""
-    books = Books(data / "cards.db")
+    database = CardDatabase(data / "cards.db")
     planted = PlantedFaults.of(map(PlantedFault.parse, faults))
-    with CardServer(CardProvider(books), planted) as server:
+    with CardServer(CardProvider(database), planted) as server:
         serving = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         serving.start()
         try:
@@ -48,7 +48,7 @@ def provider_over_http(data: Path, *faults: str) -> Generator[Http]:
             planted.let_go()
             server.shutdown()
             serving.join(BOUND_S)
-    books.close()
+    database.close()
 
 
 def provider_process(data: Path, *faults: str) -> Process:

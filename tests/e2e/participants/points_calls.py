@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 CALL_BOUND_S = 10.0
 
-BEGUN_WITH = 100
+INITIAL_POINTS = 100
 """A test customer's initial balance."""
 
 Request = TypeVar("Request", SpendRequest, FindSpendRequest)
@@ -127,7 +127,7 @@ async def _outcome(call: Awaitable[Response]) -> Response | Refused:
         )
 
 
-class Books:
+class PointsDatabase:
     """Direct access to the participant's database."""
 
     def __init__(self, url: str) -> None:
@@ -140,7 +140,7 @@ class Books:
     def open_account(self, customer: str, *, watched: bool = False) -> str:
         """A customer with points."""
         with closing(self.connect()) as connection, connection:
-            connection.execute("INSERT INTO account VALUES (%s, %s, %s)", (customer, BEGUN_WITH, watched))
+            connection.execute("INSERT INTO account VALUES (%s, %s, %s)", (customer, INITIAL_POINTS, watched))
         return customer
 
     def points(self, customer: str) -> object:

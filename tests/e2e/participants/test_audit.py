@@ -13,7 +13,7 @@ from shop.demo.claims import Claim
 from shop.demo.show import last_line
 from tests.e2e.participants.ledgers import STEPS, committed, compensated, instant, repeated, service_call
 
-Spoil = Callable[[Claim, Books], tuple[Claim, Books]]
+Corruption = Callable[[Claim, Books], tuple[Claim, Books]]
 
 
 def with_calls(books: Books, change: Callable[[ServiceCall], ServiceCall]) -> Books:
@@ -93,7 +93,7 @@ def succeeded_without_effect(claim: Claim, books: Books) -> tuple[Claim, Books]:
 
 
 def two_calls_at_once(claim: Claim, books: Books) -> tuple[Claim, Books]:
-    """S2: a second call came while the first was still running and wanted."""
+    """S2: a second call arrived while the first was running and not cancelled."""
     first = next(call for call in books.calls if call.step == "authorize")
     return claim, replace(books, calls=(*books.calls, repeated(first, second=22, effect_made=False)))
 
@@ -128,9 +128,9 @@ def wrong_output(claim: Claim, books: Books) -> tuple[Claim, Books]:
         wrong_output,
     ],
 )
-def test_contradiction_in_committed_saga_is_found(spoil: Spoil) -> None:
+def test_contradiction_in_committed_saga_is_found(corrupt: Corruption) -> None:
     """S3."""
-    claim, books = spoil(*committed())
+    claim, books = corrupt(*committed())
     findings = audit([claim], books)
     assert {finding.subject for finding in findings} == {claim.saga_id}
     assert last_line([claim], findings).endswith(" inconsistent=1")
@@ -182,9 +182,9 @@ def reservation_remains(claim: Claim, books: Books) -> tuple[Claim, Books]:
         reservation_remains,
     ],
 )
-def test_contradiction_in_compensated_saga_is_found(spoil: Spoil) -> None:
+def test_contradiction_in_compensated_saga_is_found(corrupt: Corruption) -> None:
     """S4, S5."""
-    claim, books = spoil(*compensated())
+    claim, books = corrupt(*compensated())
     assert {finding.subject for finding in audit([claim], books)} == {claim.saga_id}
 
 

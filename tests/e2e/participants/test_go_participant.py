@@ -27,7 +27,7 @@ from points.v1.points_pb2 import SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer
 from shop.demo.books import query
 from tests.e2e.participants.go_points import built, points_process
-from tests.e2e.participants.points_calls import BEGUN_WITH, CALL_BOUND_S, Books, Metadata, Refused, Step
+from tests.e2e.participants.points_calls import CALL_BOUND_S, INITIAL_POINTS, Metadata, PointsDatabase, Refused, Step
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.security import Site, as_environment
 from tests.support.waiting import eventually, pause
@@ -107,9 +107,9 @@ async def _channel(program: Process) -> AsyncGenerator[grpc.aio.Channel]:
 
 
 @pytest.fixture(name="books")
-def _books(database: str, program: Process) -> Books:
+def _books(database: str, program: Process) -> PointsDatabase:
     assert program.address  # it has made the tables
-    return Books(database)
+    return PointsDatabase(database)
 
 
 async def last_announced(place: Process) -> datetime:
@@ -142,26 +142,28 @@ async def test_go_descriptors_match_python_stubs(place: Process, data: Path, pro
         assert comparable_file(files[descriptor.name]) == comparable_file(expected.file[0])
 
 
-async def test_saga_commits(place: Process, books: Books) -> None:
+async def test_saga_commits(place: Process, books: PointsDatabase) -> None:
     """S3."""
     ann = books.open_account("ann-commits")
     async with SagaClient(place.address) as client:
         end = await client.run(buy, SpendRequest(customer_id=ann, point_count=30))
     assert isinstance(end, Committed)
-    assert end.output.left_count == books.points(ann) == BEGUN_WITH - 30
+    assert end.output.left_count == books.points(ann) == INITIAL_POINTS - 30
 
 
-async def test_rejection_rolls_saga_back(place: Process, books: Books) -> None:
+async def test_rejection_rolls_saga_back(place: Process, books: PointsDatabase) -> None:
     """S4."""
     ann = books.open_account("ann-splurges")
     async with SagaClient(place.address) as client:
         end = await client.run(splurge, SpendRequest(customer_id=ann, point_count=30))
     assert isinstance(end, Compensated)
     assert (end.failure.reason, end.unproven) == ("TOO_FEW_POINTS", False)
-    assert books.points(ann) == BEGUN_WITH
+    assert books.points(ann) == INITIAL_POINTS
 
 
-async def test_timed_out_step_is_sealed_by_lookup(place: Process, books: Books, channel: grpc.aio.Channel) -> None:
+async def test_timed_out_step_is_sealed_by_lookup(
+    place: Process, books: PointsDatabase, channel: grpc.aio.Channel
+) -> None:
     """S4, V2, V3: a duplicate that arrives after the saga's end is rejected."""
     ann = books.open_account("ann-waits")
     with closing(books.connect()) as connection:
@@ -173,7 +175,7 @@ async def test_timed_out_step_is_sealed_by_lookup(place: Process, books: Books, 
     assert not end.unproven
     late = Step(channel, Metadata(saga_id="hurry-1", ledger="default", step="paid"))
     assert await late.spend(30, customer=ann) == GONE
-    assert books.points(ann) == BEGUN_WITH
+    assert books.points(ann) == INITIAL_POINTS
 
 
 async def test_call_without_saga_metadata_is_wiring_fault(channel: grpc.aio.Channel) -> None:
@@ -192,7 +194,7 @@ async def test_participant_registers_again_after_coordinator_restart(place: Proc
             await pause()
 
 
-async def test_old_keys_are_purged_at_startup(program: Process, books: Books) -> None:
+async def test_old_keys_are_purged_at_startup(program: Process, books: PointsDatabase) -> None:
     """V12: calls for such steps then have an unknown outcome."""
     ann = books.open_account("ann-old")
     async with grpc.aio.insecure_channel(program.address) as channel:
@@ -208,7 +210,7 @@ async def test_old_keys_are_purged_at_startup(program: Process, books: Books) ->
         assert await late.spend(customer=ann) == Refused(code=grpc.StatusCode.ABORTED)
 
 
-async def test_kill_before_commit_has_no_effect(place: Process, program: Process, books: Books) -> None:
+async def test_kill_before_commit_has_no_effect(place: Process, program: Process, books: PointsDatabase) -> None:
     """F01: the retry takes effect once, and SIGTERM deregisters the participant."""
     ann = books.open_account("ann-killed")
     metadata = Metadata(saga_id="killed")
@@ -220,18 +222,20 @@ async def test_kill_before_commit_has_no_effect(place: Process, program: Process
             await program.kill()
             assert await call == Refused(code=grpc.StatusCode.UNAVAILABLE)
             connection.rollback()
-    assert books.points(ann) == BEGUN_WITH
+    assert books.points(ann) == INITIAL_POINTS
     await program.start()
     async with grpc.aio.insecure_channel(program.address) as channel:
         assert isinstance(await Step(channel, metadata).spend(customer=ann), SpendResponse)
-    assert books.points(ann) == BEGUN_WITH - 10
+    assert books.points(ann) == INITIAL_POINTS - 10
     await announced(place, count=2)  # the lease of the killed one has not ended
     assert await program.stop() == 0
     await announced(place, count=1)
 
 
 @pytest.mark.security
-async def test_mutual_tls_token_and_rotation(binary: Path, database: str, books: Books, tmp_path: Path) -> None:
+async def test_mutual_tls_token_and_rotation(
+    binary: Path, database: str, books: PointsDatabase, tmp_path: Path
+) -> None:
     site, spend = Site(tmp_path), SpendRequest(customer_id=books.open_account("secure"), point_count=1)
     token = create_token(site.auth_file, name="points", roles=["participant"], participants=["points"], serves=["*"])
     async with site.coordinator(), site.client("operator") as client:

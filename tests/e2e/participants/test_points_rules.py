@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from amends import ParticipantServer, barrier
 from points.v1.points_pb2 import GiveBackResponse, SpendResponse
 from tests.e2e.participants.go_points import built, points_process
-from tests.e2e.participants.points_calls import BEGUN_WITH, Books, Metadata, Refused, Step
+from tests.e2e.participants.points_calls import INITIAL_POINTS, Metadata, PointsDatabase, Refused, Step
 from tests.support.docs.pages import CHECKOUT, named_files
 from tests.support.nginx import nginx
 from tests.support.participant.serving import NO_COORDINATOR
@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(600)
 GONE = Refused(code=grpc.StatusCode.FAILED_PRECONDITION, sealed=True)
 NEVER = Refused(code=grpc.StatusCode.NOT_FOUND, sealed=True)
 NOT_YET = Refused(code=grpc.StatusCode.NOT_FOUND)
-NOBODY_KNOWS = Refused(code=grpc.StatusCode.ABORTED)
+ABORTED = Refused(code=grpc.StatusCode.ABORTED)
 
 END_SESSIONS = b"SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = %s"
 
@@ -48,7 +48,7 @@ class Served:
     """A running service and its database."""
 
     channel: grpc.aio.Channel
-    books: Books
+    books: PointsDatabase
     server: PostgresServer
     database: str
     address: str
@@ -79,7 +79,7 @@ async def _served(
     database = postgres.url(name)
     serving = in_go(database, data) if request.param == "go" else in_python(database, data)
     async with serving as address, grpc.aio.insecure_channel(address) as channel:
-        yield Served(channel, Books(database), postgres, name, address)
+        yield Served(channel, PointsDatabase(database), postgres, name, address)
     postgres.drop_database(name)
 
 
@@ -134,8 +134,8 @@ async def test_once_per_key(served: Served) -> None:
     assert isinstance(answers[0], SpendResponse)
     assert answers == [answers[0]] * 8
     assert await step.find() == answers[0]
-    assert await step.spend(11, customer=ann) == NOBODY_KNOWS
-    assert served.books.points(ann) == BEGUN_WITH - 10
+    assert await step.spend(11, customer=ann) == ABORTED
+    assert served.books.points(ann) == INITIAL_POINTS - 10
 
 
 async def test_a_compensation_undoes_once(served: Served) -> None:
@@ -145,9 +145,9 @@ async def test_a_compensation_undoes_once(served: Served) -> None:
     done = await step.spend(customer=ann)
     undone = await asyncio.gather(*(step.give_back() for _ in range(4)))
     assert undone == [GiveBackResponse()] * 4
-    assert served.books.points(ann) == BEGUN_WITH
+    assert served.books.points(ann) == INITIAL_POINTS
     assert await step.spend(customer=ann) == done  # the original response: nothing is done again
-    assert served.books.points(ann) == BEGUN_WITH
+    assert served.books.points(ann) == INITIAL_POINTS
 
 
 async def test_null_compensation_blocks_late_action(served: Served) -> None:
@@ -157,7 +157,7 @@ async def test_null_compensation_blocks_late_action(served: Served) -> None:
     assert [await step.give_back(), await step.give_back()] == [GiveBackResponse()] * 2
     assert [await step.spend(customer=ann), await step.spend(customer=ann)] == [GONE] * 2
     assert await step.find() == NEVER
-    assert served.books.points(ann) == BEGUN_WITH
+    assert served.books.points(ann) == INITIAL_POINTS
 
 
 async def test_compensation_for_other_participant_always_runs(served: Served) -> None:
@@ -186,13 +186,13 @@ async def test_soft_abort_is_replayed_by_retry_and_lookup(served: Served) -> Non
     ann = served.books.open_account("ann-watched", watched=True)
     step = served.step("watched")
     assert await step.abort_reasons(customer=ann) == [b"this customer is watched"] * 3
-    assert served.books.points(ann) == BEGUN_WITH - 10
+    assert served.books.points(ann) == INITIAL_POINTS - 10
     assert await step.give_back() == GiveBackResponse()
-    assert served.books.points(ann) == BEGUN_WITH
+    assert served.books.points(ann) == INITIAL_POINTS
 
 
 async def test_a_compensation_waits_for_its_action(served: Served) -> None:
-    """V8: an action that is running when the compensation comes is undone, not overtaken."""
+    """V8: a compensation waits for a running action and then undoes it."""
     ann = served.books.open_account("ann-overtaken")
     step = served.step("overtaken")
     with closing(served.books.connect()) as connection:
@@ -203,7 +203,7 @@ async def test_a_compensation_waits_for_its_action(served: Served) -> None:
         connection.rollback()
     assert isinstance(await action, SpendResponse)
     assert await compensation == GiveBackResponse()
-    assert served.books.points(ann) == BEGUN_WITH
+    assert served.books.points(ann) == INITIAL_POINTS
 
 
 @pytest.mark.parametrize("kind", ["compensatable", "pivot"])
@@ -217,7 +217,7 @@ async def test_rejection_is_stored_and_replayed(served: Served, kind: str) -> No
     assert await step.spend(customer=customer) == refused
     assert await step.find() == NEVER
     assert await step.give_back() == GiveBackResponse()
-    assert served.books.points(customer) == BEGUN_WITH
+    assert served.books.points(customer) == INITIAL_POINTS
 
 
 async def test_retriable_step_is_never_sealed(served: Served) -> None:
@@ -235,7 +235,7 @@ async def test_lookup_seals_missing_action(served: Served) -> None:
     step = served.step("sought")
     assert await step.find() == NEVER
     assert await step.spend(customer=ann) == GONE
-    assert served.books.points(ann) == BEGUN_WITH
+    assert served.books.points(ann) == INITIAL_POINTS
 
 
 async def test_step_older_than_purge_horizon_is_unknown(served: Served) -> None:
@@ -250,9 +250,9 @@ async def test_step_older_than_purge_horizon_is_unknown(served: Served) -> None:
             "ON CONFLICT (id) DO UPDATE SET forgotten_before = excluded.forgotten_before"
         )
     gone = served.step("gone", age=old)
-    assert [await gone.spend(customer=ann), await gone.give_back(), await gone.find()] == [NOBODY_KNOWS] * 3
+    assert [await gone.spend(customer=ann), await gone.give_back(), await gone.find()] == [ABORTED] * 3
     other = served.step("gone", age=old, target="other")
-    assert await other.give_back() == NOBODY_KNOWS
+    assert await other.give_back() == ABORTED
     assert await kept.spend(customer=ann) == done
     assert isinstance(await served.step("young").spend(customer=ann), SpendResponse)
 

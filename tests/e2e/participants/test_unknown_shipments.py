@@ -13,7 +13,7 @@ import grpc
 
 from amends import Committed, Compensated, Saga
 from amends.v1 import registry_service_pb2, saga_pb2
-from hosting.serving import Place, hosted
+from hosting.serving import HostConfig, hosted
 from shop.demo.books import query, read_calls
 from shop.orders.v1 import orders_pb2
 from shop.orders.v1.orders_pb2 import PlaceOrder
@@ -59,7 +59,7 @@ class Shop:
 
 @asynccontextmanager
 async def shop(data: Path) -> AsyncGenerator[Shop]:
-    place = Place(coordinator=NO_COORDINATOR, port=0, data=data)
+    place = HostConfig(coordinator=NO_COORDINATOR, port=0, data=data)
     journal = Journal(data / "journal.jsonl")
     async with (
         hosted("orders", SERVICES["orders"], place) as orders,

@@ -15,7 +15,7 @@ from amends import Committed, Compensated, ParticipantServer, Saga
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.coordinator import EmbeddedCoordinator, embedded_coordinator
-from tests.support.scenarios.frames import say_nothing, tcp_server
+from tests.support.scenarios.frames import never_respond, tcp_server
 from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.raw import Reply, raw_steps
@@ -112,7 +112,7 @@ async def test_one_of_three_instances_works(tmp_path: Path) -> None:
     """L2: a dead instance and a silent one block nothing."""
     async with (
         raw_steps() as participant,
-        tcp_server(say_nothing) as silent,
+        tcp_server(never_respond) as silent,
         embedded_coordinator(tmp_path) as coordinator,
     ):
         await coordinator.announce("raw", f"127.0.0.1:{await closed_port()}", instance_id="down")

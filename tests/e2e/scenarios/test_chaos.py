@@ -155,7 +155,7 @@ async def resting(client: SagaClient, saga_id: str) -> saga_pb2.Saga:
 
 
 def judge(saga: saga_pb2.Saga, steps: UnreliableSteps) -> None:
-    """Fail if the participant's memory contradicts what the saga says."""
+    """Fail if the participant's state contradicts the saga's outcome."""
     keys = {i.step: i.idempotency_key for i in saga.intents if i.direction == saga_pb2.DIRECTION_ACTION}
     done = {step for step, key in keys.items() if key in steps.done and not step.startswith("r")}
     undone = {step for step, key in keys.items() if key in steps.undone}

@@ -33,7 +33,7 @@ QUEUED, FEW = int(os.environ.get("SAGAS", "1500")), 300
 ROOM = 200
 SHARE = ROOM // 2
 OTHERS = 60
-NOBODY_LISTENS = "127.0.0.1:1"
+CLOSED_ADDRESS = "127.0.0.1:1"
 STARTS_AT_ONCE = 32
 GROWTH_MIB = 64
 LEASE_S = 600
@@ -137,7 +137,7 @@ async def test_hung_participant_does_not_delay_other_sagas(tmp_path: Path, how: 
             embedded_coordinator(tmp_path, max_running_sagas=ROOM, participant_lease_s=LEASE_S)
         )
         await coordinator.announce("quick", quick.address)
-        announced = announcement("hung", NOBODY_LISTENS if how == "down" else hung.address)
+        announced = announcement("hung", CLOSED_ADDRESS if how == "down" else hung.address)
         announced.instance.capacity = 10 if how == "full" else 0
         await coordinator.registry.RegisterParticipant(announced)
         before = await latencies(coordinator, "before")

@@ -18,7 +18,7 @@ from amends import Committed, Compensated, Retry, Saga
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.e2e.scenarios.one_step import BOUND, SHORT, SOON, ends, one_step, outcomes, short
 from tests.support.scenarios.coordinator import embedded_coordinator
-from tests.support.scenarios.frames import Wire, message, speak_another_language, tcp_server, wire_server
+from tests.support.scenarios.frames import RawResponse, message, raw_response_server, respond_with_http1, tcp_server
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
 
@@ -129,33 +129,36 @@ async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> Non
     unknown, rejected = ("COMPENSATION_FAILED", "UNKNOWN", "PARKED"), ("COMPENSATED", "REJECTED", "")
     no = (b"grpc-status", b"9")
     html = ((b":status", b"503"), (b"content-type", b"text/html"))
-    cases: dict[str, tuple[Wire, tuple[str, str, str]]] = {
-        "good": (Wire(body=message(GOOD), trailers=((b"grpc-status", b"0"),)), ("COMMITTED", "SUCCEEDED", "")),
-        "code_99": (Wire(trailers=((b"grpc-status", b"99"),)), unknown),
-        "no_number": (Wire(trailers=((b"grpc-status", b"abc"),)), unknown),
-        "no_status": (Wire(body=message(GOOD), trailers=((b"x", b"y"),)), unknown),
-        "no_message": (Wire(trailers=((b"grpc-status", b"0"),)), unknown),
-        "cut_off": (Wire(body=message(GOOD, length=90), trailers=((b"grpc-status", b"0"),)), unknown),
-        "says_two_gib": (Wire(body=message(GOOD, length=2**31), trailers=((b"grpc-status", b"0"),)), unknown),
-        "two_messages": (Wire(body=message(GOOD) * 2, trailers=((b"grpc-status", b"0"),)), unknown),
-        "no_base64": (Wire(trailers=(no, (b"grpc-status-details-bin", b"!!!"))), unknown),
-        "two_megabytes": (Wire(trailers=(no, (b"grpc-message", b"x" * 2_000_000))), unknown),
-        "a_web_page": (Wire(headers=html, body=b"<html>", trailers=((b"x", b"y"),)), unknown),
-        "reset": (Wire(headers=None, reset=2), unknown),
-        "reset_after_all": (Wire(body=message(GOOD), reset=8), unknown),
-        "hangs_up": (Wire(headers=None, hang_up=True), unknown),
-        "hangs_up_inside": (Wire(body=message(GOOD)[:7], hang_up=True), unknown),
-        "silence": (Wire(headers=None), unknown),
-        "broken_text": (Wire(trailers=(no, (b"grpc-message", b"%FF%FE broken"))), rejected),
-        "raw_text": (Wire(trailers=(no, (b"grpc-message", b"\xff\xfe broken"))), rejected),
-        "half_encoded": (Wire(trailers=(no, (b"grpc-message", b"100% %zz %0"))), rejected),
-        "odd_trailer": (Wire(trailers=(no, (b"amends-sealed", b"\xff"), (b"amends-executed", b"\xfe"))), rejected),
-        "not_found": (Wire(headers=((b":status", b"404"),)), unknown),
+    cases: dict[str, tuple[RawResponse, tuple[str, str, str]]] = {
+        "good": (RawResponse(body=message(GOOD), trailers=((b"grpc-status", b"0"),)), ("COMMITTED", "SUCCEEDED", "")),
+        "code_99": (RawResponse(trailers=((b"grpc-status", b"99"),)), unknown),
+        "no_number": (RawResponse(trailers=((b"grpc-status", b"abc"),)), unknown),
+        "no_status": (RawResponse(body=message(GOOD), trailers=((b"x", b"y"),)), unknown),
+        "no_message": (RawResponse(trailers=((b"grpc-status", b"0"),)), unknown),
+        "cut_off": (RawResponse(body=message(GOOD, length=90), trailers=((b"grpc-status", b"0"),)), unknown),
+        "says_two_gib": (RawResponse(body=message(GOOD, length=2**31), trailers=((b"grpc-status", b"0"),)), unknown),
+        "two_messages": (RawResponse(body=message(GOOD) * 2, trailers=((b"grpc-status", b"0"),)), unknown),
+        "no_base64": (RawResponse(trailers=(no, (b"grpc-status-details-bin", b"!!!"))), unknown),
+        "two_megabytes": (RawResponse(trailers=(no, (b"grpc-message", b"x" * 2_000_000))), unknown),
+        "a_web_page": (RawResponse(headers=html, body=b"<html>", trailers=((b"x", b"y"),)), unknown),
+        "reset": (RawResponse(headers=None, reset=2), unknown),
+        "reset_after_all": (RawResponse(body=message(GOOD), reset=8), unknown),
+        "hangs_up": (RawResponse(headers=None, hang_up=True), unknown),
+        "hangs_up_inside": (RawResponse(body=message(GOOD)[:7], hang_up=True), unknown),
+        "silence": (RawResponse(headers=None), unknown),
+        "broken_text": (RawResponse(trailers=(no, (b"grpc-message", b"%FF%FE broken"))), rejected),
+        "raw_text": (RawResponse(trailers=(no, (b"grpc-message", b"\xff\xfe broken"))), rejected),
+        "half_encoded": (RawResponse(trailers=(no, (b"grpc-message", b"100% %zz %0"))), rejected),
+        "odd_trailer": (
+            RawResponse(trailers=(no, (b"amends-sealed", b"\xff"), (b"amends-executed", b"\xfe"))),
+            rejected,
+        ),
+        "not_found": (RawResponse(headers=((b":status", b"404"),)), unknown),
     }
     async with AsyncExitStack() as stack:
         coordinator = await stack.enter_async_context(embedded_coordinator(tmp_path))
         for name, (wire, _) in cases.items():
-            address = await stack.enter_async_context(wire_server(wire))
+            address = await stack.enter_async_context(raw_response_server(wire))
             await coordinator.announce(name.replace("_", "-"), address)
         sagas = {name: one_step(name, participant=name.replace("_", "-")) for name in cases}
         found = await ends(coordinator, sagas)
@@ -166,7 +169,7 @@ async def test_non_grpc_server_receives_no_calls(tmp_path: Path) -> None:
     """L1: the saga times out without a dead letter."""
     saga: Saga[ScenarioInput, None] = Saga("astray", input=ScenarioInput, timeout=timedelta(seconds=1))
     saga.step("a", Do(name="a"), retry=SHORT).compensated_by(Undo(name="a"))
-    async with tcp_server(speak_another_language) as address, embedded_coordinator(tmp_path) as coordinator:
+    async with tcp_server(respond_with_http1) as address, embedded_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", address)
         end = await (await coordinator.client.start(saga, ScenarioInput(), saga_id="s")).wait(BOUND)
         found = await coordinator.client.get("s")

@@ -313,7 +313,7 @@ async def test_refused_resolution_makes_no_lookup(tmp_path: Path) -> None:
 
 
 async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
-    """An operator sees what is parked by method, reason and code, and each with its id."""
+    """Dead letters are listed with their ids and grouped by method, reason and code."""
     async with begun(tmp_path, saga_of("CC"), {"b": [NO], "undo_a": [NO]}) as (operator, _):
         letter = await operator.open_letter("a", "compensation")
         listed = await operator.stub.ListDeadLetters(pb.ListDeadLettersRequest())

@@ -11,7 +11,7 @@ from amends_coordinator.calls.attempt import send
 from amends_coordinator.calls.channels import channel_options
 from amends_coordinator.core.model.states import Outcome
 from tests.support.participant.attempts import compensation
-from tests.support.scenarios.frames import Wire, message, wire_server
+from tests.support.scenarios.frames import RawResponse, message, raw_response_server
 
 TIMEOUT_S = 30.0
 OK, REJECTED, INVALID = ((b"grpc-status", b"0"),), ((b"grpc-status", b"9"),), ((b"grpc-status", b"99"),)
@@ -66,7 +66,7 @@ async def attempt(channel, request=b"abc", *, timeout_s=TIMEOUT_S, secret=(), **
 
 async def answer_to(wire):
     async with (
-        wire_server(wire) as address,
+        raw_response_server(wire) as address,
         grpc.aio.insecure_channel(address, channel_options(address, 1 << 20)) as channel,
     ):
         return await attempt(channel)
@@ -122,13 +122,13 @@ async def test_cancel_or_close_at_any_moment(channel, iterations):
 @pytest.mark.parametrize(
     ("wire", "outcome"),
     [
-        (Wire(trailers=OK), Outcome.UNKNOWN),
-        (Wire(body=message(b"a", length=9), trailers=OK), Outcome.UNKNOWN),
-        (Wire(body=message(b"a"), reset=0), Outcome.UNKNOWN),
-        (Wire(hang_up=True), Outcome.UNKNOWN),
-        (Wire(body=message(b"a"), trailers=(*REJECTED, SEALED)), Outcome.REJECTED_SEALED),
-        (Wire(body=message(b"a"), trailers=(*INVALID, SEALED)), Outcome.UNKNOWN),
-        (Wire(trailers=((b"grpc-status", b"12"),)), Outcome.WIRING_FAULT),
+        (RawResponse(trailers=OK), Outcome.UNKNOWN),
+        (RawResponse(body=message(b"a", length=9), trailers=OK), Outcome.UNKNOWN),
+        (RawResponse(body=message(b"a"), reset=0), Outcome.UNKNOWN),
+        (RawResponse(hang_up=True), Outcome.UNKNOWN),
+        (RawResponse(body=message(b"a"), trailers=(*REJECTED, SEALED)), Outcome.REJECTED_SEALED),
+        (RawResponse(body=message(b"a"), trailers=(*INVALID, SEALED)), Outcome.UNKNOWN),
+        (RawResponse(trailers=((b"grpc-status", b"12"),)), Outcome.WIRING_FAULT),
     ],
     ids=["no message", "half a message", "no status", "disconnect", "rejection", "invalid code", "real UNIMPLEMENTED"],
 )
@@ -141,12 +141,12 @@ async def test_unusual_replies(wire, outcome):
 @pytest.mark.parametrize("code", range(14))
 async def test_every_stream_reset_is_unknown(code):
     """S4: gRPC reports reset code 12 as PERMISSION_DENIED."""
-    assert (await answer_to(Wire(headers=None, reset=code))).outcome is Outcome.UNKNOWN
+    assert (await answer_to(RawResponse(headers=None, reset=code))).outcome is Outcome.UNKNOWN
 
 
 async def test_invalid_status_code_becomes_unknown():
     """S4: some grpcio releases raise KeyError for it."""
-    answer = await answer_to(Wire(trailers=(*INVALID, SEALED)))
+    answer = await answer_to(RawResponse(trailers=(*INVALID, SEALED)))
     assert (answer.outcome, answer.status_code) == (Outcome.UNKNOWN, "UNKNOWN")
 
 

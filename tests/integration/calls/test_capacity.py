@@ -32,7 +32,7 @@ class Directory:
 
     rows: list[InstanceRow] = field(default_factory=list[InstanceRow])
     left: set[str] = field(default_factory=set[str])
-    """Services that nobody serves any more."""
+    """Services that no longer have an instance."""
 
     def serving(self, service: str) -> Sequence[str]:
         """See the port."""
@@ -62,10 +62,10 @@ class Directory:
 
 @dataclass(slots=True)
 class BlockingServer:
-    """A server that holds each call until `door` opens."""
+    """A server that holds each call until `gate` opens."""
 
     address: str = ""
-    door: asyncio.Event = field(default_factory=asyncio.Event)
+    gate: asyncio.Event = field(default_factory=asyncio.Event)
     begun: list[str] = field(default_factory=list[str])
     remaining_s: list[float] = field(default_factory=list[float])
     at_once: int = 0
@@ -79,7 +79,7 @@ class BlockingServer:
         self.at_once += 1
         self.most_at_once = max(self.most_at_once, self.at_once)
         try:
-            await self.door.wait()
+            await self.gate.wait()
         finally:
             self.at_once -= 1
         return b""
@@ -177,7 +177,7 @@ async def test_capacity_is_never_exceeded() -> None:
         made = calls(participants, *(request(f"s-{n:02}") for n in range(3)))
         await eventually(lambda: desk.has_begun(3), what="three are under way")
         made += await waiting(participants, desk, *(request(f"s-{n:02}") for n in range(3, 30)))
-        desk.door.set()
+        desk.gate.set()
         answers = await asyncio.gather(*made)
     assert {answer.outcome for answer in answers} == {Outcome.SUCCEEDED}
     assert desk.most_at_once == 3
@@ -195,7 +195,7 @@ async def test_restarted_instance_does_not_double_capacity() -> None:
         made = calls(participants, *(request(f"s-{n}") for n in range(2)))
         await eventually(lambda: desk.has_begun(2), what="it is full")
         made += await waiting(participants, desk, *(request(f"s-{n}") for n in range(2, 6)))
-        desk.door.set()
+        desk.gate.set()
         await asyncio.gather(*made)
     assert desk.most_at_once == 2
 
@@ -206,7 +206,7 @@ async def test_zero_capacity_means_unlimited_calls() -> None:
         directory.add("1", desk.address, capacity=0)
         made = calls(participants, *(request(f"s-{n}") for n in range(40)))
         await eventually(lambda: desk.at_once == 40, what="all are under way together")
-        desk.door.set()
+        desk.gate.set()
         await asyncio.gather(*made)
 
 
@@ -229,7 +229,7 @@ async def test_a_full_instance_does_not_keep_others_waiting() -> None:
         directory.add("3", late.address, capacity=1)
         await eventually(lambda: late.at_once == 1, what="the third has taken the one that waited")
         for desk in (hung, other, late):
-            desk.door.set()
+            desk.gate.set()
         answers = await asyncio.gather(*made)
     assert {answer.outcome for answer in answers} == {Outcome.SUCCEEDED}
     assert (hung.begun, late.begun) == (["s-0"], ["s-3"])
@@ -248,7 +248,7 @@ async def test_participants_have_queues_of_their_own() -> None:
         made = calls(participants, request("s-0", participant="hung"))
         await eventually(lambda: hung.at_once == 1, what="it is full")
         made += await waiting(participants, hung, *(request(f"s-{n}", participant="hung") for n in range(1, 5)))
-        other.door.set()
+        other.gate.set()
         (answer,) = await asyncio.gather(*calls(participants, request("t", participant="other")))
         assert answer.outcome is Outcome.SUCCEEDED
         for task in made:
@@ -270,7 +270,7 @@ async def test_compensations_and_lookups_go_before_actions() -> None:
             request("action-2"),
             request("find-2", direction=Direction.LOOKUP),
         )
-        desk.door.set()
+        desk.gate.set()
         await asyncio.gather(*made)
     assert desk.begun == ["first", "undo-1", "find-2", "action-1", "action-2"]
 
@@ -287,7 +287,7 @@ async def test_waiting_for_a_slot_is_bounded_and_counts_as_not_sent() -> None:
             answer = await participants.call(late)
             assert (answer.outcome, answer.status_code, answer.reason) == (Outcome.NOT_SENT, "", FULL)
             assert "desk is full: no slot became free in time (capacity 1)" in answer.message
-        desk.door.set()
+        desk.gate.set()
         made += calls(participants, request("s-1"))
         await asyncio.gather(*made)
     assert desk.begun == ["s-0", "s-1"]
@@ -309,7 +309,7 @@ async def test_the_deadline_of_a_call_that_waited_begins_when_it_is_sent() -> No
             request("s-2", timeout_us=timeout_us, saga_deadline_time=Instant(now + timeout_us)),
         )
         await eventually(lambda: SystemClock().now() > now + waited_us, what="time has passed")
-        desk.door.set()
+        desk.gate.set()
         await asyncio.gather(*made)
     whole, rest = desk.remaining_s[1:]
     assert whole > (timeout_us - waited_us / 2) / 1e6
@@ -326,7 +326,7 @@ async def test_cancelled_queued_call_leaks_no_slot() -> None:
         gone, next_one, last = await waiting(participants, desk, request("s-1"), request("s-2"), request("s-3"))
         gone.cancel()
         first.add_done_callback(lambda _: next_one.cancel())
-        desk.door.set()
+        desk.gate.set()
         answers = await asyncio.gather(first, gone, next_one, last, return_exceptions=True)
         (after,) = await asyncio.gather(*calls(participants, request("s-4")))
     assert [isinstance(answer, asyncio.CancelledError) for answer in answers] == [False, True, True, False]
@@ -346,7 +346,7 @@ async def test_withdrawn_call_leaves_the_queue() -> None:
             participants.withdraw(request(name).key)
         answer = await gone
         assert (answer.outcome, answer.reason) == (Outcome.NOT_SENT, FULL)
-        desk.door.set()
+        desk.gate.set()
         answers = await asyncio.gather(first, last)
     assert {answer.outcome for answer in answers} == {Outcome.SUCCEEDED}
     assert desk.begun == ["s-0", "s-2"]
@@ -363,7 +363,7 @@ async def test_call_for_a_removed_service_does_not_block_the_queue() -> None:
             participants, desk, request("s-1", service="desk.Former"), request("s-2", timeout_us=2 * LONG_US)
         )
         directory.left.add("desk.Former")
-        desk.door.set()
+        desk.gate.set()
         answers = await asyncio.wait_for(asyncio.gather(first, gone, behind), LONG_US / 2e6)
     assert [answer.outcome for answer in answers] == [Outcome.SUCCEEDED, Outcome.NOT_SENT, Outcome.SUCCEEDED]
     assert answers[1].message.startswith("participant desk doesn't serve desk.Former;")

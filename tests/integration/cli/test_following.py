@@ -89,7 +89,7 @@ class Terminal:
         if ready:
             try:
                 read = os.read(self._here, 65_536)
-            except OSError:  # how Linux says that nobody has the terminal's other side open any more
+            except OSError:  # Linux raises EIO once the other end of the pty is closed
                 return False
             self.text += read.decode("utf-8", "replace")
         return True

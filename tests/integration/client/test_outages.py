@@ -17,7 +17,7 @@ from tests.support.client.coordinator import Refusal, serving
 from tests.support.nginx import nginx
 from tests.support.processes import spawn_async
 from tests.support.scenarios import processes
-from tests.support.scenarios.frames import Wire, wire_server
+from tests.support.scenarios.frames import RawResponse, raw_response_server
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import eventually
 
@@ -90,7 +90,7 @@ async def test_http_statuses(client, status):
 @pytest.mark.parametrize("code", [0, 1, 2, 7, 8, 11])
 async def test_rst_stream_is_an_outage(code):
     async with (
-        wire_server(Wire(headers=None, reset=code)) as address,
+        raw_response_server(RawResponse(headers=None, reset=code)) as address,
         SagaClient(address, unavailable_timeout=BRIEF) as client,
     ):
         with pytest.raises(CoordinatorUnavailableError, match="was interrupted"):

@@ -1,4 +1,4 @@
-"""Some cases of the fault matrix over real gRPC, in real time: what holds on virtual time holds there too."""
+"""Runs some fault matrix cases over real gRPC in real time, to validate the virtual-time results."""
 
 from __future__ import annotations
 

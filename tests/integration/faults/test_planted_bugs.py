@@ -11,18 +11,18 @@ from shop.saga import order
 from tests.support.faults.bank_world import RENT
 from tests.support.faults.planted import (
     EffectBeforeGuardWorld,
-    ForgetsWhatNeverCameWorld,
+    IgnoresNullCompensationWorld,
+    KeysInMemoryWorld,
     MayRefuseToCaptureWorld,
     RefundsEachTimeWorld,
-    RemembersByHeartWorld,
     WithoutBarrierWorld,
 )
 from tests.support.faults.shop_world import TEAPOT
 
 WITHOUT_BARRIER = FaultMatrix(order, input=TEAPOT, world=WithoutBarrierWorld)
-KEYS_IN_MEMORY = FaultMatrix(order, input=TEAPOT, world=RemembersByHeartWorld)
+KEYS_IN_MEMORY = FaultMatrix(order, input=TEAPOT, world=KeysInMemoryWorld)
 REFUNDS_EACH_TIME = FaultMatrix(transfer, input=RENT, world=RefundsEachTimeWorld)
-IGNORES_NULL_COMPENSATION = FaultMatrix(order, input=TEAPOT, world=ForgetsWhatNeverCameWorld)
+IGNORES_NULL_COMPENSATION = FaultMatrix(order, input=TEAPOT, world=IgnoresNullCompensationWorld)
 MAY_REFUSE_TO_CAPTURE = FaultMatrix(order, input=TEAPOT, world=MayRefuseToCaptureWorld)
 EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWorld)
 
@@ -35,7 +35,7 @@ EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWo
             "order/reserve/action/reply-lost",
             "reserve, action",
             "the work is done, and the first reply is lost",
-            "2 of reservation stand",
+            "2 active reservation rows",
             id="no-barrier",
         ),
         pytest.param(
@@ -43,7 +43,7 @@ EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWo
             "order/reserve/action/participant-dies-before-reply",
             "reserve, action",
             "the participant crashes before it replies",
-            "2 of reservation stand",
+            "2 active reservation rows",
             id="keys-in-memory",
         ),
         pytest.param(
@@ -51,7 +51,7 @@ EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWo
             "order/reserve/action/duplicate-later",
             "reserve, action",
             "a copy of the request arrives after the saga's end",
-            "2 of reservation stand",
+            "2 active reservation rows",
             id="keys-in-memory-later",
         ),
         pytest.param(
@@ -59,7 +59,7 @@ EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWo
             "transfer/debit/compensation/reply-lost",
             "debit, compensation",
             "the work is done, and the first reply is lost",
-            "12500 are on the account of bank-a, not 10000",
+            "the balance at bank-a is 12500, not 10000",
             id="refund-not-idempotent",
         ),
         pytest.param(
@@ -67,7 +67,7 @@ EFFECT_BEFORE_GUARD = FaultMatrix(order, input=TEAPOT, world=EffectBeforeGuardWo
             "order/reserve/action/late-arrival",
             "reserve, action",
             "the first does after the saga's end",
-            "1 of reservation stand",
+            "1 active reservation rows",
             id="null-ignored",
         ),
         pytest.param(

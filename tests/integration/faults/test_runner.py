@@ -38,7 +38,7 @@ def test_an_inconsistent_case(capsys: pytest.CaptureFixture[str]) -> None:
     case = "order/reserve/action/reply-lost"
     assert main([PLANTED, "--case", case, "--seed", "7"]) == 1
     said = capsys.readouterr().out
-    assert "2 of reservation stand" in said
+    assert "2 active reservation rows" in said
     assert f"replay  python -m amends.testing {PLANTED} --case {case} --seed 7" in said
     assert said.splitlines()[-1] == "fault_matrix: sagas=1 cases=1 consistent=0"
 

@@ -85,7 +85,7 @@ class Counting(grpc.aio.ServerInterceptor):
 
 
 class Failing(grpc.aio.ServerInterceptor):
-    """Raises where it is told to: before the call, or around its handler."""
+    """Raises at a chosen point: before the call, or around its handler."""
 
     def __init__(self, fault: Callable[[], BaseException], *, around: bool) -> None:
         self._fault, self._around = fault, around

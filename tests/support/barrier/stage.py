@@ -48,19 +48,19 @@ class Answer:
 
     @property
     def effect_id(self) -> str:
-        """Of an action's or a lookup's response."""
+        """The effect id in an action's or lookup's response."""
         assert self.code is grpc.StatusCode.OK, self
         return pb.DoResponse.FromString(self.response).effect_id
 
     @property
     def sealed(self) -> bool:
-        """Whether it promises that the key never runs from now on."""
+        """Whether the response has the `amends-sealed` trailer."""
         return self.trailers.get("amends-sealed") == "1"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """A step of a saga, and the calls of it that a coordinator would make."""
+    """Builds the metadata that a coordinator sends for one step."""
 
     saga_id: str
     kind: str = "compensatable"
@@ -224,7 +224,7 @@ class Rig:
 
     @property
     def engine(self) -> Engine:
-        """What the sessions are bound to, as a synchronous engine."""
+        """The sessions' engine, as a synchronous engine."""
         return self.bound if isinstance(self.bound, Engine) else self.bound.sync_engine
 
     def autocommitting(self) -> Engine | AsyncEngine:
@@ -257,8 +257,8 @@ class Rig:
         with self.outside.begin() as connection:
             return list(connection.execute(select(EFFECTS.c.name).order_by(EFFECTS.c.id)).scalars())
 
-    def somebody_waits_for_a_lock(self) -> bool:
-        """On PostgreSQL: whether a session does."""
+    def has_lock_waiter(self) -> bool:
+        """Whether any PostgreSQL session is waiting for a lock."""
         with self.outside.begin() as connection:
             return bool(connection.execute(text("SELECT count(*) FROM pg_locks WHERE NOT granted")).scalar_one())
 
@@ -362,5 +362,5 @@ async def staged(rig: Rig, *, streamed: bool = False) -> AsyncGenerator[Stage]:
 
 
 def called(rig: Rig, channel: grpc.aio.Channel) -> Stage:
-    """Calls of a participant that is served elsewhere."""
+    """Return a client for a participant that is already being served."""
     return Stage(rig, channel, Handlers())

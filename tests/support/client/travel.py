@@ -35,7 +35,7 @@ Mail = method(TravelServiceServicer.Mail, MailRequest, MailResponse)
 
 
 def new_saga() -> Saga[PlanTrip, TripPlanned]:
-    """A saga that nothing is said of yet."""
+    """Return a saga with no steps."""
     return Saga("trip", input=PlanTrip, output=TripPlanned)
 
 

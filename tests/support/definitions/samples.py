@@ -1,4 +1,4 @@
-"""A good definition, the files it needs, and sagas of it, for the tests of this folder."""
+"""A valid sample definition, with its descriptors and sagas."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ output {{
 
 
 def files_of(file: FileDescriptor) -> FileDescriptorSet:
-    """A generated module's file with all that it imports, as a participant announces it."""
+    """Return a file descriptor and its transitive imports."""
     found: dict[str, FileDescriptor] = {}
     pending = [file]
     while pending:
@@ -84,7 +84,7 @@ def definition(text: str = TRIP) -> pb.SagaDefinition:
 
 
 def registered(written: pb.SagaDefinition) -> pb.SagaDefinition:
-    """The definition as registration leaves it, with its types from what is announced."""
+    """Resolve a definition as registration does, using the sample descriptors."""
     return resolve(written, announced=[ANNOUNCED])
 
 
@@ -104,7 +104,7 @@ def compiled(text: str = TRIP) -> CompiledDefinition:
 
 
 def bindings(call: pb.Call) -> dict[str, str]:
-    """What each field of a request is bound to: "source step path"."""
+    """Map each request field to its binding, as "source step path"."""
     found: dict[str, str] = {}
     for each in call.request.bindings:
         place = each.step_response if each.HasField("step_response") else each.step_request
@@ -113,7 +113,7 @@ def bindings(call: pb.Call) -> dict[str, str]:
 
 
 def intent(step: str, request: bytes, response: bytes | None) -> Intent:
-    """A step's action that was called; with a response if it answered."""
+    """Build an action's intent, with an optional response."""
     return Intent(
         step=StepName(step),
         direction=Direction.ACTION,
@@ -127,7 +127,7 @@ def intent(step: str, request: bytes, response: bytes | None) -> Intent:
 
 
 def saga(of: CompiledDefinition, given: bytes, *intents: Intent) -> Saga:
-    """A saga with an input and some steps behind it."""
+    """Build a saga from its input and intents."""
     return Saga(
         id=SagaId("trip-1"),
         plan=of.plan,

@@ -1,4 +1,4 @@
-"""Two banks as a world of the fault matrix: the bank's real service twice, and money that is never gone."""
+"""A fault matrix world with two instances of the example bank."""
 
 from __future__ import annotations
 
@@ -41,45 +41,45 @@ class BankWorld:
     """Two banks with an account each."""
 
     def __init__(self) -> None:
-        self._left = AsyncExitStack()
+        self._cleanup = AsyncExitStack()
         self._data = Path()
 
     async def __aenter__(self) -> Self:
-        self._data = Path(self._left.enter_context(new_folder()))
+        self._data = Path(self._cleanup.enter_context(new_folder()))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._left.aclose()
+        await self._cleanup.aclose()
 
     def participants(self) -> Mapping[str, Sequence[object]]:
-        """The banks by their names."""
+        """Return the servicers by participant name."""
         return {name: (self.servicer(self._open(name)),) for name in ACCOUNTS}
 
     def servicer(self, database: Database) -> object:
-        """What answers the calls of one bank."""
+        """Create one bank's servicer."""
         return Accounts(database.sessions)
 
     async def check(self, end: End) -> None:
-        """What is true of the banks, whatever went wrong: the money is with the one or with the other."""
+        """Check that the transfer happened exactly once or not at all."""
         moved = AMOUNT if isinstance(end, Committed) else 0
-        for bank, should_have in (("bank-a", 10_000 - moved), ("bank-b", 2_000 + moved)):
-            has = self._number(bank, "SELECT sum(minor_units) FROM account")
-            assert has == should_have, f"{has} are on the account of {bank}, not {should_have}"
-        on_its_way = self._number("bank-a", "SELECT count(*) FROM debit WHERE state = 'on_its_way'")
-        assert on_its_way == 0, f"{on_its_way} debits are still on their way"
-        credited = self._number("bank-b", "SELECT count(*) FROM credit")
+        for bank, expected in (("bank-a", 10_000 - moved), ("bank-b", 2_000 + moved)):
+            balance = self._scalar(bank, "SELECT sum(minor_units) FROM account")
+            assert balance == expected, f"the balance at {bank} is {balance}, not {expected}"
+        in_transit = self._scalar("bank-a", "SELECT count(*) FROM debit WHERE state = 'on_its_way'")
+        assert in_transit == 0, f"{in_transit} debits are still in transit"
+        credited = self._scalar("bank-b", "SELECT count(*) FROM credit")
         assert credited == (1 if moved else 0), f"money was credited {credited} times"
 
     def _open(self, name: str) -> Database:
         database = open_database(database_path(self._data, name), TABLES)
-        self._left.push_async_callback(database.close)
+        self._cleanup.push_async_callback(database.close)
         open_accounts(database.engine, (ACCOUNTS[name],))
         return database
 
-    def _number(self, name: str, asked: str) -> int:
-        ((number,),) = query(database_path(self._data, name), asked)
+    def _scalar(self, name: str, sql: str) -> int:
+        ((number,),) = query(database_path(self._data, name), sql)
         assert isinstance(number, int)
         return number
 

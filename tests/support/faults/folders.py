@@ -1,4 +1,4 @@
-"""A folder for the databases of one case, where there is one in memory: a case makes several, and throws them away."""
+"""Temporary directories for the databases of fault matrix cases."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ _IN_MEMORY = Path("/dev/shm")
 
 
 def new_folder() -> tempfile.TemporaryDirectory[str]:
-    """A folder that is removed when its block is left."""
+    """Create a temporary directory. Prefer tmpfs, because each case creates several databases."""
     return tempfile.TemporaryDirectory(prefix="amends-faults-", dir=_IN_MEMORY if _IN_MEMORY.is_dir() else None)

@@ -1,6 +1,6 @@
-"""Services with planted bugs, each a mistake that people make, and the worlds that have them.
+"""Services with common idempotency bugs, and fault matrix worlds that use them.
 
-Without a fault all of them do what they should: a test that only tries them finds nothing.
+Each service works correctly until a fault is injected.
 """
 
 from __future__ import annotations
@@ -44,34 +44,34 @@ if TYPE_CHECKING:
     Res = TypeVar("Res", bound=Message)
     Context: TypeAlias = grpc.aio.ServicerContext[Req, Awaitable[Res]]
 
-LAPSE_S = 120.0
+AUTHORIZATION_TTL_S = 120.0
 
 
 class WithoutBarrier(Inventory):
-    """Reserves in a transaction of its own: every copy of the request reserves again."""
+    """Reserves without the barrier, so a duplicate request reserves again."""
 
     async def Reserve(
         self, request: ReserveRequest, context: Context[ReserveRequest, ReserveResponse]
     ) -> ReserveResponse:
         async with self._sessions.begin() as session:
-            await _take_from_shelf(session, request)
-            return await _write_down(session, request)
+            await _decrement_stock(session, request)
+            return await _insert_reservation(session, request)
 
 
 class EffectBeforeGuard(Inventory):
-    """Takes the pieces from the shelf, for good, before the barrier knows of it."""
+    """Commits the stock change before it enters the barrier."""
 
     async def Reserve(
         self, request: ReserveRequest, context: Context[ReserveRequest, ReserveResponse]
     ) -> ReserveResponse:
         async with self._sessions.begin() as session:
-            await _take_from_shelf(session, request)
+            await _decrement_stock(session, request)
         async with barrier.transaction(self._sessions) as guarded:
-            return await _write_down(guarded, request)
+            return await _insert_reservation(guarded, request)
 
 
-class RemembersByHeart(Inventory):
-    """Knows which keys it has answered, but only as long as its process lives."""
+class KeysInMemory(Inventory):
+    """Keeps idempotency keys in memory, so a restart loses them."""
 
     def __init__(self, sessions: async_sessionmaker[AsyncSession]) -> None:
         super().__init__(sessions)
@@ -83,13 +83,13 @@ class RemembersByHeart(Inventory):
         key = current_step().key
         if key not in self._answered:
             async with self._sessions.begin() as session:
-                await _take_from_shelf(session, request)
-                self._answered[key] = await _write_down(session, request)
+                await _decrement_stock(session, request)
+                self._answered[key] = await _insert_reservation(session, request)
         return self._answered[key]
 
 
-class ForgetsWhatNeverCame(Inventory):
-    """Undoes what is there, and leaves no mark where nothing is: what comes later stands."""
+class IgnoresNullCompensation(Inventory):
+    """Does not record a compensation that finds nothing, so a late action takes effect."""
 
     async def Release(
         self, request: ReleaseRequest, context: Context[ReleaseRequest, ReleaseResponse]
@@ -105,7 +105,7 @@ class ForgetsWhatNeverCame(Inventory):
 
 
 class RefundsEachTime(Accounts):
-    """Gives the money back as often as it is asked to."""
+    """Refunds again for each duplicate request."""
 
     async def ReturnDebit(
         self, request: ReturnDebitRequest, context: Context[ReturnDebitRequest, ReturnDebitResponse]
@@ -121,7 +121,7 @@ class RefundsEachTime(Accounts):
 
 
 class MayRefuseToCapture(Payments):
-    """Behind the point of no return, and yet it says no once an authorisation has become too old."""
+    """Rejects the capture of an expired authorisation, although the saga is past its pivot."""
 
     authorized_at_s = 0.0
 
@@ -134,7 +134,7 @@ class MayRefuseToCapture(Payments):
     async def Capture(
         self, request: CaptureRequest, context: Context[CaptureRequest, CaptureResponse]
     ) -> CaptureResponse:
-        if asyncio.get_running_loop().time() > self.authorized_at_s + LAPSE_S:
+        if asyncio.get_running_loop().time() > self.authorized_at_s + AUTHORIZATION_TTL_S:
             raise Rejected("the authorisation has lapsed", reason="LAPSED")
         return await super().Capture(request, context)
 
@@ -148,12 +148,12 @@ class WithoutBarrierWorld(ShopWorld):
         return planted if name == "inventory" else super().servicer(name, service, database)
 
 
-class RemembersByHeartWorld(ShopWorld):
+class KeysInMemoryWorld(ShopWorld):
     """The shop with a reserve that keeps its keys in memory."""
 
     def servicer(self, name: str, service: Service, database: Database) -> object:
         """See `ShopWorld`."""
-        planted = RemembersByHeart(database.sessions)
+        planted = KeysInMemory(database.sessions)
         return planted if name == "inventory" else super().servicer(name, service, database)
 
 
@@ -166,12 +166,12 @@ class EffectBeforeGuardWorld(ShopWorld):
         return planted if name == "inventory" else super().servicer(name, service, database)
 
 
-class ForgetsWhatNeverCameWorld(ShopWorld):
-    """The shop with a release that ignores that there was nothing to release."""
+class IgnoresNullCompensationWorld(ShopWorld):
+    """The shop with a release that does not block a late reserve."""
 
     def servicer(self, name: str, service: Service, database: Database) -> object:
         """See `ShopWorld`."""
-        planted = ForgetsWhatNeverCame(database.sessions)
+        planted = IgnoresNullCompensation(database.sessions)
         return planted if name == "inventory" else super().servicer(name, service, database)
 
 
@@ -192,14 +192,14 @@ class RefundsEachTimeWorld(BankWorld):
         return RefundsEachTime(database.sessions)
 
 
-async def _take_from_shelf(session: AsyncSession, request: ReserveRequest) -> None:
+async def _decrement_stock(session: AsyncSession, request: ReserveRequest) -> None:
     taken = update(stock).where(stock.c.sku == request.sku, stock.c.free_count >= request.quantity)
     done = await session.execute(taken.values(free_count=stock.c.free_count - request.quantity).returning(stock.c.sku))
     if done.one_or_none() is None:
         raise Rejected("not in stock", reason="OUT_OF_STOCK")
 
 
-async def _write_down(session: AsyncSession, request: ReserveRequest) -> ReserveResponse:
+async def _insert_reservation(session: AsyncSession, request: ReserveRequest) -> ReserveResponse:
     reservation_id = new_id("res")
     made = insert(reservation).values(reservation_id=reservation_id, sku=request.sku, quantity=request.quantity)
     await session.execute(made.values(state=HELD, saga_id=current_step().saga_id))

@@ -1,4 +1,4 @@
-"""The shop as a world of the fault matrix: its real services, each on a database of its own, and what must stand."""
+"""A fault matrix world with the example shop's services, each on its own database."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from amends import Committed
 from amends.testing import FaultMatrix
 from hosting.database import open_database
 from hosting.serving import database_path
-from shop.cards.books import Books
 from shop.cards.client import InProcess
+from shop.cards.database import CardDatabase
 from shop.cards.provider import CardProvider
 from shop.demo.books import THINGS, read_books
 from shop.money.v1.money_pb2 import Money
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from amends.testing import End
     from hosting.database import Database
     from hosting.serving import Service
-    from shop.cards.client import Wire
+    from shop.cards.client import CardTransport
     from shop.demo.books import Books as ShopBooks
 
 TEAPOT = PlaceOrder(
@@ -43,55 +43,55 @@ TEAPOT = PlaceOrder(
 
 
 class ShopWorld:
-    """The shop's five services, and its card provider, which no fault of ours reaches.
+    """The shop's five services and its card provider. No faults are injected at the provider.
 
     Attributes:
-        cards: the way to the card provider.
+        cards: The transport to the card provider.
     """
 
-    cards: Wire
+    cards: CardTransport
 
     def __init__(self) -> None:
-        self._left = AsyncExitStack()
+        self._cleanup = AsyncExitStack()
         self._data = Path()
 
     async def __aenter__(self) -> Self:
-        self._data = Path(self._left.enter_context(new_folder()))
-        books = Books(database_path(self._data, "cards"))
-        self._left.callback(books.close)
-        self.cards = InProcess(CardProvider(books))
+        self._data = Path(self._cleanup.enter_context(new_folder()))
+        database = CardDatabase(database_path(self._data, "cards"))
+        self._cleanup.callback(database.close)
+        self.cards = InProcess(CardProvider(database))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._left.aclose()
+        await self._cleanup.aclose()
 
     def participants(self) -> Mapping[str, Sequence[object]]:
-        """The services by their participants' names."""
+        """Return the servicers by participant name."""
         services = {**SERVICES, PAYMENTS: payments_at(self.cards)}
         return {name: (self.servicer(name, service, self._open(name, service)),) for name, service in services.items()}
 
     def servicer(self, name: str, service: Service, database: Database) -> object:
-        """What answers the calls of one participant."""
+        """Create one participant's servicer."""
         return service.servicer(database)
 
     async def check(self, end: End) -> None:
-        """What is true of the shop, whatever went wrong: all of an order stands or nothing, and no stock is gone."""
+        """Check that the order is atomic and that stock is conserved."""
         books = self.books()
         standing = [row.thing for row in books.standing]
         expected = 1 if isinstance(end, Committed) else 0
         for thing in THINGS:
-            assert standing.count(thing.name) == expected, f"{standing.count(thing.name)} of {thing.name} stand"
+            assert standing.count(thing.name) == expected, f"{standing.count(thing.name)} active {thing.name} rows"
         assert not any(books.stock_gaps.values()), f"pieces of stock are neither free nor held: {books.stock_gaps}"
 
     def books(self) -> ShopBooks:
-        """What the services' and the provider's databases say."""
+        """Read the databases of the services and the card provider."""
         return read_books(self._data)
 
     def _open(self, name: str, service: Service) -> Database:
         database = open_database(database_path(self._data, name), service.tables)
-        self._left.push_async_callback(database.close)
+        self._cleanup.push_async_callback(database.close)
         service.prepare(database.engine)
         return database
 

@@ -10,7 +10,7 @@ import grpc
 
 from amends import key_uuid
 from hosting.holds import ReplyHold
-from hosting.serving import Place, Service, hosted
+from hosting.serving import HostConfig, Service, hosted
 from shop.process import SERVICES
 
 # Nothing listens there; a participant serves all the same while it looks for its coordinator.
@@ -22,7 +22,7 @@ async def serving(
     name: str, data: Path, *, holds: Sequence[ReplyHold] = (), service: Service | None = None
 ) -> AsyncGenerator[grpc.aio.Channel]:
     """A channel to the service of the shop of this name, or to another one; it keeps its database in `data`."""
-    place = Place(coordinator=NO_COORDINATOR, port=0, data=data, holds=holds)
+    place = HostConfig(coordinator=NO_COORDINATOR, port=0, data=data, holds=holds)
     async with (
         hosted(name, service or SERVICES[name], place) as server,
         server,

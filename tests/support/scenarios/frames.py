@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
-    Talk: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+    ConnectionHandler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 PREFACE_BYTES = 24
 LARGEST_FRAME_BYTES = 16_384
@@ -22,7 +22,7 @@ OK_HEADERS: Fields = ((b":status", b"200"), (b"content-type", b"application/grpc
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wire:
+class RawResponse:
     """A raw response: headers, body and trailers, then an optional reset or disconnect.
 
     A new connection gets no data for `late_s` seconds.
@@ -42,12 +42,12 @@ def message(data: bytes, *, compressed: int = 0, length: int | None = None) -> b
 
 
 @asynccontextmanager
-async def tcp_server(talk: Talk) -> AsyncGenerator[str]:
-    """A server that hands every connection to `talk`; yields its address, and closes what is open at the end."""
+async def tcp_server(handler: ConnectionHandler) -> AsyncGenerator[str]:
+    """Serve each connection with `handler` and yield the address. Open connections are closed on exit."""
     talking: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        talking[asyncio.create_task(_talk(talk, reader, writer))] = writer
+        talking[asyncio.create_task(_run_handler(handler, reader, writer))] = writer
 
     server = await asyncio.start_server(accept, "127.0.0.1", 0)
     try:
@@ -62,42 +62,42 @@ async def tcp_server(talk: Talk) -> AsyncGenerator[str]:
 
 
 @asynccontextmanager
-async def wire_server(wire: Wire) -> AsyncGenerator[str]:
-    """A server that answers every call with `wire`; yields its address."""
+async def raw_response_server(response: RawResponse) -> AsyncGenerator[str]:
+    """A server that answers every call with `response`; yields its address."""
 
-    async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await _converse(reader, writer, wire)
+    async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await _serve_http2(reader, writer, response)
 
-    async with tcp_server(talk) as address:
+    async with tcp_server(handler) as address:
         yield address
 
 
-async def say_nothing(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
+async def never_respond(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
     """Accept the connection, and never answer."""
     while await reader.read(1_024):
         pass
 
 
-async def speak_another_language(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def respond_with_http1(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Answer like a web server that doesn't know HTTP/2."""
     writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
     await writer.drain()
 
 
-async def _talk(talk: Talk, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _run_handler(handler: ConnectionHandler, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     try:
         with suppress(asyncio.IncompleteReadError, ConnectionError):
-            await talk(reader, writer)
+            await handler(reader, writer)
     finally:
         writer.close()
         with suppress(ConnectionError):
             await writer.wait_closed()
 
 
-async def _converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, wire: Wire) -> None:
+async def _serve_http2(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, response: RawResponse) -> None:
     await reader.readexactly(PREFACE_BYTES)
     with suppress(TimeoutError):
-        await asyncio.wait_for(asyncio.Event().wait(), wire.late_s)
+        await asyncio.wait_for(asyncio.Event().wait(), response.late_s)
     writer.write(_frame(SETTINGS, 0, 0))
     while True:
         head = await reader.readexactly(9)
@@ -108,22 +108,24 @@ async def _converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, 
         elif kind == PING and not flags & ACKNOWLEDGED:
             writer.write(_frame(PING, ACKNOWLEDGED, 0, payload))
         elif kind in (DATA, HEADERS) and flags & END_STREAM:
-            writer.write(_answer(wire, stream))
-            if wire.hang_up:
+            writer.write(_answer(response, stream))
+            if response.hang_up:
                 return
         await writer.drain()
 
 
-def _answer(wire: Wire, stream: int) -> bytes:
+def _answer(response: RawResponse, stream: int) -> bytes:
     frames = (
-        b"" if wire.headers is None else _headers(wire.headers, stream, last=wire.trailers is None and not wire.body)
+        b""
+        if response.headers is None
+        else _headers(response.headers, stream, last=response.trailers is None and not response.body)
     )
-    for start in range(0, len(wire.body), LARGEST_FRAME_BYTES):
-        frames += _frame(DATA, 0, stream, wire.body[start : start + LARGEST_FRAME_BYTES])
-    if wire.trailers is not None:
-        frames += _headers(wire.trailers, stream, last=True)
-    if wire.reset is not None:
-        frames += _frame(RESET, 0, stream, wire.reset.to_bytes(4, "big"))
+    for start in range(0, len(response.body), LARGEST_FRAME_BYTES):
+        frames += _frame(DATA, 0, stream, response.body[start : start + LARGEST_FRAME_BYTES])
+    if response.trailers is not None:
+        frames += _headers(response.trailers, stream, last=True)
+    if response.reset is not None:
+        frames += _frame(RESET, 0, stream, response.reset.to_bytes(4, "big"))
     return frames
 
 

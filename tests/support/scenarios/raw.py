@@ -1,4 +1,4 @@
-"""A participant without the SDK: it answers with whatever bytes, codes and trailers a test plans for it."""
+"""A participant without the SDK that returns scripted bytes, status codes and trailers."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ GOOD = {
     "Find": FindResponse(effect_id="e-1", name="a").SerializeToString(),
     "Undo": UndoResponse().SerializeToString(),
 }
-"""What each method answers when nothing is planned."""
+"""The default response of each method."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reply:
-    """One answer: a code with its text, or a body; trailers; how long it takes, or what it waits for."""
+    """A scripted response: a status or body, trailers, and an optional delay or wait."""
 
     body: bytes | None = None
     code: grpc.StatusCode = grpc.StatusCode.OK
@@ -117,7 +117,7 @@ async def raw_steps(plan: Mapping[str, list[Reply]] | None = None, *, port: int 
 
 @asynccontextmanager
 async def served(steps: RawSteps, *, port: int = 0) -> AsyncGenerator[None]:
-    """Let a raw participant listen at `steps.address`."""
+    """Serve a raw participant at `steps.address`."""
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
     handlers: dict[str, Any] = {
         method: grpc.unary_unary_rpc_method_handler(steps.handler(method)) for method in sorted(GOOD)

@@ -76,7 +76,7 @@ class Scene:
         self.participant: Process | None = None
 
     def script(self, **behaviours: list[str]) -> None:
-        """Say what the participant does: `script(reserve=["hold", "ok"], undo_reserve=["reject"])`."""
+        """Script the participant: `script(reserve=["hold", "ok"], undo_reserve=["reject"])`."""
         keyed = {
             f"{name.removeprefix('undo_')}/{'compensation' if name.startswith('undo_') else 'action'}": list_
             for name, list_ in behaviours.items()

@@ -29,7 +29,7 @@ def with_retriables() -> Saga:
 
 
 def test_pivot_happened() -> None:
-    """S3, S6: its response has to be given where a later step reads it; then the saga goes forward."""
+    """S3, S6: the resolution needs a response if a later step reads it. The saga then continues."""
     saga = play(
         with_pivot(),
         """
@@ -290,7 +290,7 @@ def test_undone_by_hand_during_rollback_needs_no_compensation() -> None:
 
 
 def test_retriable_happened() -> None:
-    """S3: the saga goes on as if it had been answered."""
+    """S3: the saga continues as if the call had succeeded."""
     play(
         with_retriables(),
         """

@@ -50,16 +50,16 @@ async def test_backlog_runs_in_order_within_the_limit() -> None:
 
 async def test_new_sagas_do_not_starve_the_backlog() -> None:
     """L1."""
-    door = asyncio.Event()
+    gate = asyncio.Event()
 
     async def answer(request: CallRequest) -> Answer:
-        await door.wait()
+        await gate.wait()
         return await succeed(request)
 
     async with rig(MemoryLedger(), answer=answer, max_running_sagas=1, sweep_interval_s=0.5) as stage:
         await stage.start("s-0")
         await stage.start("s-1")
-        door.set()
+        gate.set()
         await stage.end("s-0")
         for number in range(2, 6):
             await stage.start(f"s-{number}")

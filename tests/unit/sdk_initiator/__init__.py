@@ -1,1 +1,1 @@
-"""The SDK of those who describe, start and follow sagas."""
+"""Tests of the saga builder and client."""

@@ -12,7 +12,7 @@ from amends import AmendsError, NotAValueError, UnknownFieldError
 from amends._definition.references import source_of
 from tests.support.client.travel import new_saga
 
-# `Any`: a reference is anything but what the checkers take it for, and these tests use it in ways they would refuse.
+# `Any`: these tests use references in ways that type checkers reject.
 USES: dict[str, Callable[[Any], object]] = {
     "bool": bool,
     "str": str,

@@ -98,7 +98,7 @@ def test_explicit_empty_value_becomes_default_value() -> None:
     for empty in (Book(seats=0), Book(tags=[]), Book(notes={}), Book(limit=None), Book(window=None)):
         assert [binding.WhichOneof("source") for binding in bindings(empty)] == ["default_value"]
         assert not template(empty).HasField("literals")
-    # Where absence can be told from emptiness, the empty value is a value.
+    # A field with presence keeps an explicit empty value.
     for present in (Book(window=False), Book(email=""), Book(limit=Money())):
         assert bindings(present) == []
         assert template(present).HasField("literals")

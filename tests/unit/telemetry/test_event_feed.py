@@ -29,14 +29,14 @@ DO = StepName("do")
 @dataclass
 class Observer:
     clock: ManualClock = field(default_factory=ManualClock)
-    heard: list[feed.FeedEvent] = field(default_factory=list[feed.FeedEvent])
+    events: list[feed.FeedEvent] = field(default_factory=list[feed.FeedEvent])
     lease_expired: asyncio.Event = field(default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
         self.telemetry = EventFeed(self.on_event, clock=self.clock)
 
     def on_event(self, event: feed.FeedEvent) -> None:
-        self.heard.append(event)
+        self.events.append(event)
         if isinstance(event, feed.ParticipantLeft) and event.lease_expired:
             self.lease_expired.set()
 
@@ -80,7 +80,7 @@ async def test_each_transition_is_emitted_once_without_payloads(saga: Saga) -> N
     observer.telemetry.dead_letter_opened(saga, saga.dead_letters[0])
     observer.telemetry.saga_moved(saga)
     observer.telemetry.saga_moved(replace(saga, state=SagaState.COMMITTED, failure=None))
-    kinds = [type(event) for event in observer.heard]
+    kinds = [type(event) for event in observer.events]
     assert kinds == [
         feed.SagaStarted,
         feed.CallEnded,
@@ -89,14 +89,14 @@ async def test_each_transition_is_emitted_once_without_payloads(saga: Saga) -> N
         feed.SagaStateChanged,
         feed.SagaStateChanged,
     ]
-    assert SECRET not in repr(observer.heard)
+    assert SECRET not in repr(observer.events)
 
 
 async def test_unknown_outcome_is_emitted_immediately(saga: Saga) -> None:
     observer = Observer()
     again = Instant(NOW + 100_000)
     observer.telemetry.intent_moved(saga, pending_intent(saga, attempt(1, Outcome.UNKNOWN), again=again))
-    (ended,) = observer.heard
+    (ended,) = observer.events
     assert isinstance(ended, feed.CallEnded)
     assert (ended.outcome, ended.retry_in_us, ended.duration_us) == (Outcome.UNKNOWN, 100_000, 7_000)
     assert (ended.status_code, ended.error) == ("INTERNAL", "did it forget to return?")
@@ -105,9 +105,9 @@ async def test_unknown_outcome_is_emitted_immediately(saga: Saga) -> None:
 async def test_retry_by_another_incarnation_is_emitted(saga: Saga) -> None:
     observer = Observer()
     observer.telemetry.intent_moved(saga, pending_intent(saga, attempt(1, Outcome.UNKNOWN), attempt(2, None)))
-    assert not observer.heard
+    assert not observer.events
     observer.telemetry.intent_moved(saga, pending_intent(saga, attempt(1, Outcome.UNKNOWN), attempt(2, None, "n-2")))
-    assert [type(event) for event in observer.heard] == [feed.CallRetried]
+    assert [type(event) for event in observer.events] == [feed.CallRetried]
 
 
 async def test_blocked_call_is_emitted_once(saga: Saga) -> None:
@@ -117,14 +117,14 @@ async def test_blocked_call_is_emitted_once(saga: Saga) -> None:
         observer.telemetry.call_not_sent(saga, DO, Direction.ACTION, Answer(outcome=Outcome.NOT_SENT, message="no"))
         unsent = pending_intent(saga, attempt(1, Outcome.NOT_SENT), again=Instant(NOW + 1))
         observer.telemetry.intent_moved(saga, unsent)
-    _, waits = observer.heard
+    _, waits = observer.events
     assert isinstance(waits, feed.CallBlocked)
     assert waits.no_participant
     assert waits.serving == (("theatre", ("tickets.v1.TicketService",)),)
     observer.telemetry.participant_announced(observer.instance("steps"), [SERVICE])
     observer.telemetry.intent_moved(saga, saga.intents[0])
     observer.telemetry.call_not_sent(saga, DO, Direction.ACTION, Answer(outcome=Outcome.NOT_SENT, message="no"))
-    again = observer.heard[-1]
+    again = observer.events[-1]
     assert isinstance(again, feed.CallBlocked)
     assert (again.no_participant, again.serving) == (False, ())
 
@@ -135,7 +135,7 @@ async def test_participant_changes_are_emitted_but_renewals_are_not() -> None:
         observer.telemetry.participant_announced(observer.instance(address=address), ["a.B"])
     observer.telemetry.participant_left("theatre", "i")
     observer.telemetry.participant_left("theatre", "i")
-    assert observer.heard == [
+    assert observer.events == [
         feed.ParticipantJoined(participant="theatre", address="127.0.0.1:1", services=("a.B",)),
         feed.ParticipantJoined(participant="theatre", address="127.0.0.1:2", services=("a.B",)),
         feed.ParticipantLeft(participant="theatre", address="127.0.0.1:2", lease_expired=False),
@@ -150,4 +150,4 @@ async def test_expired_lease_is_emitted() -> None:
     observer.clock.advance(LEASE_US)
     async with asyncio.timeout(5):
         await observer.lease_expired.wait()
-    assert [type(event) for event in observer.heard] == [feed.ParticipantJoined, feed.ParticipantLeft]
+    assert [type(event) for event in observer.events] == [feed.ParticipantJoined, feed.ParticipantLeft]

@@ -212,12 +212,12 @@ class Writing(NoFault):
 
 
 def announces(step: str) -> Callable[[WriteSite], bool]:
-    """Whether a write lets the action of a step begin."""
+    """Whether a write records the intent of a step's action."""
     return lambda site: any(change.step == step and change.begins for change in site.changes)
 
 
 def records(step: str) -> Callable[[WriteSite], bool]:
-    """Whether a write says that the action of a step succeeded."""
+    """Whether a write records the success of a step's action."""
     return lambda site: any(change.step == step and change.state == "SUCCEEDED" for change in site.changes)
 
 

@@ -88,7 +88,7 @@ class Behaving(Steps):
         return None  # type: ignore[return-value]  # pyright: ignore[reportReturnType] - the planted fault
 
 
-class Standing(grpc.aio.ServerInterceptor):
+class ScriptedInterceptor(grpc.aio.ServerInterceptor):
     """Denies, raises or records, depending on the call's metadata."""
 
     def __init__(self) -> None:
@@ -137,7 +137,7 @@ async def in_process(*interceptors: grpc.aio.ServerInterceptor) -> AsyncGenerato
     participant.close()
 
 
-async def heard(channel: grpc.aio.Channel, path: str, request: bytes, *, mood: str = "") -> tuple[Any, ...]:
+async def call_result(channel: grpc.aio.Channel, path: str, request: bytes, *, mood: str = "") -> tuple[Any, ...]:
     """Return the code, message, response and trailers of a call."""
     method: BytesMethod = channel.unary_unary(path)
     call = method(request, timeout=10, metadata=grpc.aio.Metadata(*STEP, ("mood", mood)))
@@ -158,8 +158,8 @@ BEHAVIOURS = [name for name in vars(Behaving) if name[0].islower()]
 @pytest.mark.parametrize("behaviour", BEHAVIOURS)
 async def test_results_match_network_grpc(behaviour: str) -> None:
     request = DoRequest(name=behaviour).SerializeToString()
-    async with network() as far, in_process() as near:
-        assert await heard(near, DO, request) == await heard(far, DO, request)
+    async with network() as grpc_channel, in_process() as in_process_channel:
+        assert await call_result(in_process_channel, DO, request) == await call_result(grpc_channel, DO, request)
 
 
 @pytest.mark.parametrize(
@@ -171,17 +171,19 @@ async def test_results_match_network_grpc(behaviour: str) -> None:
     ],
 )
 async def test_invalid_calls_match_network_grpc(path: str, request_: bytes) -> None:
-    async with network() as far, in_process() as near:
-        assert await heard(near, path, request_) == await heard(far, path, request_)
+    async with network() as grpc_channel, in_process() as in_process_channel:
+        assert await call_result(in_process_channel, path, request_) == await call_result(grpc_channel, path, request_)
 
 
 @pytest.mark.parametrize("mood", ["passes", "denies", "raises"])
 async def test_interceptors_match_network_grpc(mood: str) -> None:
     """Their errors are masked as on a real server."""
-    here, there = Standing(), Standing()
+    here, there = ScriptedInterceptor(), ScriptedInterceptor()
     request = DoRequest(name="good").SerializeToString()
-    async with network(there) as far, in_process(here) as near:
-        assert await heard(near, DO, request, mood=mood) == await heard(far, DO, request, mood=mood)
+    async with network(there) as grpc_channel, in_process(here) as in_process_channel:
+        assert await call_result(in_process_channel, DO, request, mood=mood) == await call_result(
+            grpc_channel, DO, request, mood=mood
+        )
     assert here.passed == there.passed == ([DO] if mood == "passes" else [])
 
 

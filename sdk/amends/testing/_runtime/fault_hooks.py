@@ -10,7 +10,7 @@ from amends.participant.context import Direction, StepKind
 from amends.testing._runtime.fault import CallSite, Change, WriteSite
 from amends.testing._runtime.in_process import ProcessDied
 from amends.testing._runtime.journal import Called, CoordinatorFailed, Delivered, Died, Heard, Noted, Replied, Written
-from amends_coordinator.bootstrap import Surrounding
+from amends_coordinator.bootstrap import CoordinatorHooks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class JournalingHooks(Surrounding):
+class JournalingHooks(CoordinatorHooks):
     """The hooks of one coordinator incarnation.
 
     Args:

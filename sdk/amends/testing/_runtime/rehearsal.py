@@ -305,7 +305,7 @@ class Rehearsal:
             clock=self._clock,
             ids=self._ids,
             participants=[participant.described() for participant in self._participants.values()],
-            surrounding=hooks,
+            hooks=hooks,
             ledger_name=LEDGER_NAME,
             settings=self._settings,
         )
@@ -314,7 +314,7 @@ class Rehearsal:
         self._incarnation = _Incarnation(node, coordinator, hooks)
 
     async def _replace(self, killed: _Incarnation, restart_after: timedelta) -> None:
-        await killed.coordinator.bury()
+        await killed.coordinator.clean_up()
         await asyncio.sleep(restart_after.total_seconds())
         await self._start()
 

@@ -47,7 +47,7 @@ CREATE TABLE IF NOT EXISTS answer (
 """
 
 
-class Books:
+class CardDatabase:
     """The provider's database, used by one transaction at a time. `file` may be ":memory:"."""
 
     def __init__(self, file: Path | str) -> None:
