@@ -51,29 +51,33 @@ nav:
   - Tutorial:
       - tutorial/first-saga.md
       - tutorial/existing-service.md
-  - Guides:
+  - Write sagas:
       - guides/defining-sagas.md
       - guides/running-sagas.md
-      - guides/function-steps.md
       - guides/control-flow.md
       - guides/requests.md
       - guides/client-driven.md
       - guides/web-frameworks.md
       - guides/agents.md
+      - guides/testing.md
+  - Write services:
+      - guides/function-steps.md
       - guides/participants.md
       - guides/remote-participants.md
       - guides/static-participants.md
       - guides/barrier.md
       - guides/outbox.md
-      - guides/testing.md
+  - Deploy:
       - guides/deployment.md
       - guides/containers.md
-      - guides/security.md
-      - guides/production.md
       - guides/high-availability.md
+      - guides/security.md
       - guides/encryption.md
+      - guides/production.md
+  - Operate:
       - guides/inspecting.md
       - guides/dead-letters.md
+      - guides/holds.md
       - guides/alerts.md
       - guides/grpcurl.md
   - Concepts:
