@@ -114,7 +114,7 @@ def wrong_output(claim: Claim, books: Books) -> tuple[Claim, Books]:
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "corrupt",
     [
         double_authorization,
         double_effect_that_left_one_row,
@@ -172,7 +172,7 @@ def reservation_remains(claim: Claim, books: Books) -> tuple[Claim, Books]:
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "corrupt",
     [
         never_undone,
         undone_twice,
