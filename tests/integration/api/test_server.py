@@ -27,37 +27,6 @@ if TYPE_CHECKING:
 
 Code = grpc.StatusCode
 METHODS = [method for service in PUBLIC_SERVICES for method in service.methods]
-IMPLEMENTED = {
-    "RegisterSagaDefinition",
-    "GetSagaDefinition",
-    "StartSaga",
-    "GetSaga",
-    "GetSagaPayload",
-    "ListSagas",
-    "WaitSaga",
-    "WatchSaga",
-    "AbortSaga",
-    "OpenSaga",
-    "ExecuteStep",
-    "AnnounceStep",
-    "ReportStep",
-    "CommitSaga",
-    "KeepSagaAlive",
-    "RetryDeadLetter",
-    "ResolveDeadLetter",
-    "RunSagaNow",
-    "TerminateSaga",
-    "ListDeadLetters",
-    "ListAuditEntries",
-    "ListNodes",
-    "PlaceHold",
-    "ReleaseHold",
-    "ListHolds",
-    "ListSagaDefinitions",
-    "RegisterParticipant",
-    "DeregisterParticipant",
-    "ListParticipants",
-}
 
 
 def call(channel: Any, method: MethodDescriptor, data: bytes) -> Any:
@@ -70,22 +39,16 @@ def call(channel: Any, method: MethodDescriptor, data: bytes) -> Any:
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
-async def test_every_method_responds_or_is_unimplemented(served: Served, method: MethodDescriptor) -> None:
+async def test_every_method_is_implemented(served: Served, method: MethodDescriptor) -> None:
     request = GetMessageClass(method.input_type)().SerializeToString()
-    if method.name == "GetCaller" or (method.name.startswith("List") and method.name in IMPLEMENTED):
+    if method.name.startswith(("List", "GetCaller", "GetSagaStatistics")):
         await call(served.channel, method, request)
         return
     refusal = await refused(call(served.channel, method, request))
-    if method.name in IMPLEMENTED:
-        assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
-    else:
-        assert (refusal.code, refusal.reason) == (Code.UNIMPLEMENTED, "NOT_YET")
-        assert method.name in refusal.message
+    assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
 
 
-@pytest.mark.parametrize(
-    "method", [each for each in METHODS if each.name in IMPLEMENTED], ids=lambda method: method.name
-)
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 async def test_unparsable_request_is_invalid_argument(served: Served, method: MethodDescriptor) -> None:
     refusal = await refused(call(served.channel, method, b"\xff\xff\xff"))
     assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")

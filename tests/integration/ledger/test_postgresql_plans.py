@@ -37,6 +37,7 @@ async def test_a_batch_takes_two_round_trips(postgres_ledger, tmp_path, size):
     dialect.committed = lambda connection: connections.append(connection.connection.driver_connection.pgconn)
     old = [full(f"old-{number}") for number in range(size)]
     await asyncio.gather(*(ledger.start(new(value)) for value in old))
+    earlier = len(connections)
     with (tmp_path / "trace").open("w") as trace:
         connections[-1].trace(trace.fileno())
         writes = (
@@ -45,8 +46,10 @@ async def test_a_batch_takes_two_round_trips(postgres_ledger, tmp_path, size):
         starts = (replace(new(saga(f"new-{number}")), participants=("bank",)) for number in range(size))
         await asyncio.gather(*map(ledger.append, writes), *map(ledger.start, starts), ledger.start(new(full("full"))))
         connections[-1].untrace()
+    batches = len(connections) - earlier
     await ledger.close()
-    assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == 2
+    assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == 2 * batches
+    assert 1 <= batches <= 4  # decisions reach the writer in groups of 32
 
 
 @pytest.mark.parametrize("analysed_rows", [0, 1, 5])

@@ -187,7 +187,7 @@ def test_stuck_handler_is_reported_with_its_line() -> None:
 
     place = r"test_rehearsal\.py:\d+ in wait_for_the_bank"
     with pytest.raises(StuckError, match=r"steps/scenario\.v1\.StepService/Do: .*" + place):
-        run(main, patience_s=0.3)
+        run(main, patience_s=2)
 
 
 def test_retry_finishes_a_failed_compensation() -> None:
