@@ -198,3 +198,19 @@ async def test_busy_database_is_unavailable(tmp_path: Path) -> None:
 def test_missing_directory_is_reported(tmp_path: Path) -> None:
     with pytest.raises(LedgerUnavailableError, match="its directory must"):
         upgrade(f"sqlite:///{tmp_path / 'missing' / 'ledger.sqlite3'}")
+
+
+def test_audit_entries_survive_the_copy_of_their_table(tmp_path: Path) -> None:
+    path, config = tmp_path / "ledger.sqlite3", migrate.configuration()
+    engine = create_engine(f"sqlite:///{path}")
+    with engine.begin() as connection:
+        config.attributes["connection"] = connection
+        command.upgrade(config, "0008")
+        for table in ("saga_definition", "saga", "audit_entry"):
+            names = [row.name for row in connection.exec_driver_sql(f"PRAGMA table_info({table})")]
+            values = tuple("2026-01-02 03:04:05.000006" if name.endswith("_time") else "1" for name in names)
+            connection.exec_driver_sql(f"INSERT INTO {table} VALUES ({', '.join('?' * len(names))})", values)
+    engine.dispose()
+    (before,) = query(path, "SELECT * FROM audit_entry")
+    upgrade(f"sqlite:///{path}")
+    assert query(path, "SELECT * FROM audit_entry") == [before]
