@@ -29,9 +29,11 @@ def apply_rejected_if(step: StepPlan, answer: Answer) -> Answer:
     if step.action.rejection_in is None or answer.outcome is not Outcome.SUCCEEDED:
         return answer
     rejection = step.action.rejection_in(answer.response or b"")
-    if rejection is not None and guards.response_is_final(step):
-        return replace(rejection, outcome=Outcome.REJECTED_SEALED, sealed=True)
-    return rejection or answer
+    if rejection is None:
+        return answer
+    outcome = Outcome.REJECTED_SEALED if guards.response_is_final(step) else Outcome.REJECTED
+    reason, message, metadata = rejection
+    return replace(answer, outcome=outcome, response=None, reason=reason, message=message, metadata=metadata)
 
 
 def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> Failure | None:

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 import pytest
 from google.protobuf.json_format import MessageToDict, ParseDict
 
-from amends import DefinitionError, Saga, method, nested
+from amends import DefinitionError, Saga, Service, method, nested
+from amends.testing import Rehearsal, run
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends_coordinator.core.model.saga import Saga as SagaRow
 from amends_coordinator.core.model.states import ACTION
@@ -15,7 +16,6 @@ from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
-from tests.integration.flow.workshop import Job, Order, echo, rehearsed
 from tests.support.definitions.protos import compile_protos
 from typed.v1.typed_pb2 import BookRequest, BookResponse, Money, Passenger
 from typed.v1.typed_pb2_grpc import TravelServiceServicer
@@ -124,13 +124,32 @@ def test_invalid_or_overlapping_target_is_refused(target):
 
 
 @dataclass
+class Job:
+    name: str
+
+
+@dataclass
+class Order:
+    names: tuple[str, ...] = ()
+    jobs: tuple[Job, ...] = ()
+    extra: Job | None = None
+
+
+mirror = Service("requests.Mirror")
+
+
+@mirror.step
+async def echo(order: Order) -> Order:
+    return order
+
+
+@dataclass
 class Report:
     orders: list[Order]
     by_number: dict[int, Job]
 
 
-@rehearsed
-async def test_dataclasses_hold_references_at_any_depth(rehearsal):
+def test_dataclasses_hold_references_at_any_depth():
     saga = Saga("s", input=Order, output=Report)
     each = saga.for_each(
         "each", saga.input.names, lambda name: echo(Order(jobs=[Job("x"), Job(name)])), kind="read_only"
@@ -138,5 +157,9 @@ async def test_dataclasses_hold_references_at_any_depth(rehearsal):
     saga.output(Report)(
         orders=each.responses, by_number={1: saga.input.extra, 2: Job(saga.input.extra.name), 3: Job("z")}
     )
-    end = await rehearsal.run(saga, Order(names=["a"], extra=Job("e")))
-    assert end.output == Report([Order(jobs=[Job("x"), Job("a")])], {1: Job("e"), 2: Job("e"), 3: Job("z")})
+
+    async def main():
+        async with Rehearsal({"mirror": [mirror]}) as rehearsal:
+            return await rehearsal.run(saga, Order(names=["a"], extra=Job("e")))
+
+    assert run(main).output == Report([Order(jobs=(Job("x"), Job("a")))], {1: Job("e"), 2: Job("e"), 3: Job("z")})

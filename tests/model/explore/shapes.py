@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, fields, replace
 
-from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.plan import (
     MAX_ITEMS,
@@ -16,11 +15,12 @@ from amends_coordinator.core.model.plan import (
     CallPlan,
     Plan,
     PollPlan,
+    Rejection,
     RetryPlan,
     SignalPlan,
     StepPlan,
 )
-from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, Outcome, StepKind
+from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 
 TICK_US = 1_000_000
 FAR_US = 1_000_000 * TICK_US
@@ -174,9 +174,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             timeout_us=TICK_US,
             retry=retry,
             already_done_codes=already_done,
-            rejection_in={b"declined": Answer(outcome=Outcome.REJECTED, status_code="OK")}.get
-            if scenario.declines
-            else None,
+            rejection_in={b"declined": Rejection("DECLINED", "")}.get if scenario.declines else None,
             idempotency_window_us=window_us,
         ),
         compensation=CallPlan(

@@ -6,13 +6,11 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName, declared_name, item_name
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, Metadata, StepName, declared_name, item_name
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Set
-
-    from amends_coordinator.core.model.answer import Answer
 
 REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"})
 """Codes that gRPC libraries never generate, so they are the participant's own refusal."""
@@ -33,6 +31,14 @@ class RetryPlan:
     maximum_refusals: int
     maximum_attempts: int = 0
     """0 means no limit."""
+
+
+class Rejection(NamedTuple):
+    """A refusal that an OK response reports."""
+
+    reason: str
+    message: str
+    metadata: Metadata = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +67,7 @@ class CallPlan:
     nothing_to_undo_codes: frozenset[str] = NOTHING_TO_UNDO_CODES
     idempotency_window_us: int = 0
     guarantee_declared: bool = True
-    rejection_in: Callable[[bytes], Answer | None] | None = field(default=None, compare=False)
+    rejection_in: Callable[[bytes], Rejection | None] | None = field(default=None, compare=False)
 
     @property
     def finds_unanswered_work(self) -> bool:

@@ -11,8 +11,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 
 from amends._batching import STATUS_CODES
 from amends._metadata import fit_metadata
-from amends_coordinator.core.model.answer import Answer
-from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.model.plan import Rejection
 from amends_coordinator.core.text import TEXT_LIMIT_BYTES, clean_text
 from amends_coordinator.definitions.bindings.flow import response_test
 from amends_coordinator.definitions.protobuf.descriptors import message_class
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 DEFAULT_REASON = "RESPONSE_REJECTED"
 
 
-def rejection_reader(condition: pb.Condition, response: Descriptor) -> Callable[[bytes], Answer | None]:
+def rejection_reader(condition: pb.Condition, response: Descriptor) -> Callable[[bytes], Rejection | None]:
     """Compile an action's `rejected_if`."""
     path, fields = condition.response, find_path(response, condition.response)
     matches, parse, shape = (
@@ -40,13 +39,11 @@ def rejection_reader(condition: pb.Condition, response: Descriptor) -> Callable[
     )
     hidden = shape.form != "single" or any(field.GetOptions().debug_redact for field in fields)
 
-    def read(payload: bytes) -> Answer | None:
+    def read(payload: bytes) -> Rejection | None:
         if not matches(payload):
             return None
         reason, message, metadata = ("", "", ()) if hidden else _describe(attrgetter(path)(parse(payload)), shape)
-        return Answer(
-            outcome=Outcome.REJECTED,
-            status_code="OK",
+        return Rejection(
             reason=reason or DEFAULT_REASON,
             message=clean_text(message or f"response.{path} matches rejected_if"),
             metadata=metadata,
