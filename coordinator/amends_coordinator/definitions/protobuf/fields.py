@@ -89,6 +89,13 @@ def mismatch(source: Shape, target: Shape) -> str | None:
     return f"a value of type {source} does not fit a field of type {target}{why}"
 
 
+def empty_scalar(field: FieldDescriptor) -> object:
+    """Return the zero value of one element of a scalar or enum field."""
+    if field.enum_type is not None:
+        return field.enum_type.values[0].number
+    return {"string": "", "bytes": b"", "bool": False}.get(SCALARS[field.type], 0)
+
+
 def is_repeated(field: FieldDescriptor) -> bool:
     """Return whether a field is a list or a map."""
     return _has_label(field, "is_repeated", FieldDescriptor.LABEL_REPEATED)

@@ -7,13 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, EncodeError
 
-from amends._definition.references import empty_scalar
 from amends_coordinator.definitions.bindings.moves import clearer
 from amends_coordinator.definitions.bindings.sources import mentioned_fields, source_shape
 from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.descriptors import message_class
-from amends_coordinator.definitions.protobuf.fields import PathError, mismatch
+from amends_coordinator.definitions.protobuf.fields import PathError, empty_scalar, mismatch
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
