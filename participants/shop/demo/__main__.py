@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 from amends import AmendsError, SagaClient
 from amends.cli.render import show
 from shop.demo.audit import Finding, audit
-from shop.demo.books import Books, read_books
 from shop.demo.claims import Claim, claim_of
 from shop.demo.errors import DemoFailedError
 from shop.demo.ledger import QUERIES
 from shop.demo.play import play
 from shop.demo.show import comparison, last_line, rows_as_table
+from shop.demo.snapshot import ShopSnapshot, read_snapshot
 from shop.demo.stage import CHECKOUT, Stage, fresh_stage
 from shop.demo.stories import HOLDS, STORIES, unmet_expectations
 
@@ -44,9 +44,9 @@ async def run(console: Console, *, secure: bool = False, web_console: bool = Fal
         console.print(f"The ledger is {stage.ledger.place}")
         async with SagaClient(stage.address, credentials=stage.credentials) as client:
             claims = [claim_of(await play(stage, client, story, console)) for story in STORIES]
-        books = read_books(stage.data)
-        findings = audit(claims, books) + unmet_expectations(STORIES, claims, books)
-        _report(console, claims, books, findings)
+        snapshot = read_snapshot(stage.data)
+        findings = audit(claims, snapshot) + unmet_expectations(STORIES, claims, snapshot)
+        _report(console, claims, snapshot, findings)
         _show_ledger(console, stage, claims[-1].saga_id)
         if web_console:
             from shop.demo.showcase import show_console  # slow to import
@@ -66,9 +66,9 @@ def _end_on_signals() -> None:
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
 
 
-def _report(console: Console, claims: Sequence[Claim], books: Books, findings: Sequence[Finding]) -> None:
+def _report(console: Console, claims: Sequence[Claim], snapshot: ShopSnapshot, findings: Sequence[Finding]) -> None:
     console.print()
-    console.print(comparison(claims, books, findings))
+    console.print(comparison(claims, snapshot, findings))
     for finding in findings:
         console.print(f"[bold red]{finding.subject}[/]: {finding.text}")
 

@@ -15,14 +15,14 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from shop.demo.books import THINGS
 from shop.demo.claims import COMMITTED, COMPENSATED
+from shop.demo.snapshot import RESOURCE_KINDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from shop.demo.books import Books, ServiceCall
     from shop.demo.claims import Claim
+    from shop.demo.snapshot import ServiceCall, ShopSnapshot
 
 ACTION = "action"
 COMPENSATION = "compensation"
@@ -37,26 +37,28 @@ class Finding:
     text: str
 
 
-def audit(claims: Sequence[Claim], books: Books) -> tuple[Finding, ...]:
+def audit(claims: Sequence[Claim], snapshot: ShopSnapshot) -> tuple[Finding, ...]:
     """Return every inconsistency between the sagas and the databases."""
-    findings = [Finding(claim.saga_id, text) for claim in claims for text in _contradictions(claim, books)]
+    findings = [Finding(claim.saga_id, text) for claim in claims for text in _contradictions(claim, snapshot)]
     known = {claim.saga_id for claim in claims}
-    seen = {row.saga_id for row in books.standing} | {call.saga_id for call in books.calls}
+    seen = {row.saga_id for row in snapshot.active} | {call.saga_id for call in snapshot.calls}
     findings += [
         Finding(unknown_id, "is in the databases, but no saga claims it") for unknown_id in sorted(seen - known)
     ]
     findings += [
-        Finding(sku, f"{gap} pieces are neither free nor held") for sku, gap in sorted(books.stock_gaps.items()) if gap
+        Finding(sku, f"{gap} pieces are neither free nor held")
+        for sku, gap in sorted(snapshot.stock_gaps.items())
+        if gap
     ]
     return tuple(findings)
 
 
-def _contradictions(claim: Claim, books: Books) -> Iterator[str]:
-    calls = books.calls_of(claim.saga_id)
+def _contradictions(claim: Claim, snapshot: ShopSnapshot) -> Iterator[str]:
+    calls = snapshot.calls_of(claim.saga_id)
     if claim.attention_required:
         yield "needs an operator: a dead letter is open"
-    yield from _active_resources(claim, books)
-    yield from _output(claim, books)
+    yield from _active_resources(claim, snapshot)
+    yield from _output(claim, snapshot)
     yield from _keys(claim, calls)
     yield from _claimed_effects(claim, calls)
     if claim.state == COMMITTED:
@@ -65,21 +67,21 @@ def _contradictions(claim: Claim, books: Books) -> Iterator[str]:
         yield from _all_undone(calls)
 
 
-def _active_resources(claim: Claim, books: Books) -> Iterator[str]:
+def _active_resources(claim: Claim, snapshot: ShopSnapshot) -> Iterator[str]:
     expected = {COMMITTED: 1, COMPENSATED: 0}.get(claim.state)
     if expected is None:
         yield f"is {claim.state}: it has not ended"
         return
-    for thing in THINGS:
-        found = len(books.standing_of(claim.saga_id, thing.name))
+    for kind in RESOURCE_KINDS:
+        found = len(snapshot.active_of(claim.saga_id, kind.name))
         if found != expected:
-            yield f"is {claim.state}, but {found} of {thing.name} are active in {thing.participant}, not {expected}"
+            yield f"is {claim.state}, but {found} of {kind.name} are active in {kind.participant}, not {expected}"
 
 
-def _output(claim: Claim, books: Books) -> Iterator[str]:
-    for thing, thing_id in claim.output.items():
-        if thing_id not in books.standing_of(claim.saga_id, thing):
-            yield f"its output names the {thing} {thing_id!r}, which is not active"
+def _output(claim: Claim, snapshot: ShopSnapshot) -> Iterator[str]:
+    for kind, resource_id in claim.output.items():
+        if resource_id not in snapshot.active_of(claim.saga_id, kind):
+            yield f"its output names the {kind} {resource_id!r}, which is not active"
 
 
 def _keys(claim: Claim, calls: Sequence[ServiceCall]) -> Iterator[str]:

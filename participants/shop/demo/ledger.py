@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Engine
 
-    from shop.demo.books import Row
+    from shop.demo.snapshot import Row
 
 SETTING = "LEDGER_URL"
 QUERIES = (

@@ -11,7 +11,7 @@ from rich.markup import escape
 from amends import Committed, Compensated, CompensationFailed
 from amends.cli.render.show import saga_tree
 from amends.v1.saga_pb2 import Saga
-from shop.demo.books import query
+from shop.demo.snapshot import query
 from shop.saga import order
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import trustme
 
 from amends import Credentials
-from shop.demo.books import PARTICIPANTS
+from shop.demo.snapshot import PARTICIPANTS
 
 if TYPE_CHECKING:
     from pathlib import Path

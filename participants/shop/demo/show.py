@@ -7,36 +7,36 @@ from typing import TYPE_CHECKING
 from rich.table import Table
 from rich.text import Text
 
-from shop.demo.books import THINGS
 from shop.demo.claims import COMMITTED, COMPENSATED
+from shop.demo.snapshot import RESOURCE_KINDS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from shop.demo.audit import Finding
-    from shop.demo.books import Books, Row
     from shop.demo.claims import Claim
+    from shop.demo.snapshot import Row, ShopSnapshot
 
 STYLES = {COMMITTED: "green", COMPENSATED: "yellow"}
 
 
-def comparison(claims: Sequence[Claim], books: Books, findings: Sequence[Finding]) -> Table:
+def comparison(claims: Sequence[Claim], snapshot: ShopSnapshot, findings: Sequence[Finding]) -> Table:
     """Tabulate each saga's state next to the contents of the shop's databases."""
     table = Table(title="saga states and active rows in the shop's databases", title_justify="left")
     table.add_column("saga")
     table.add_column("claims")
-    for thing in THINGS:
-        table.add_column(thing.name, justify="right")
+    for kind in RESOURCE_KINDS:
+        table.add_column(kind.name, justify="right")
     table.add_column("calls", justify="right")
     table.add_column("effects", justify="right")
     table.add_column("consistent")
     wrong = {finding.subject for finding in findings}
     for claim in claims:
-        calls = books.calls_of(claim.saga_id)
+        calls = snapshot.calls_of(claim.saga_id)
         table.add_row(
             claim.saga_id,
             Text(claim.state, style=STYLES.get(claim.state, "red")),
-            *(str(len(books.standing_of(claim.saga_id, thing.name))) for thing in THINGS),
+            *(str(len(snapshot.active_of(claim.saga_id, kind.name))) for kind in RESOURCE_KINDS),
             str(len(calls)),
             str(sum(call.effect_made for call in calls)),
             Text("no", style="bold red") if claim.saga_id in wrong else Text("yes", style="green"),

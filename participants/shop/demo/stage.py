@@ -18,10 +18,10 @@ from amends import Credentials
 from amends._channel import open_channel
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
-from shop.demo.books import PARTICIPANTS
 from shop.demo.errors import DemoFailedError
 from shop.demo.ledger import chosen_ledger
 from shop.demo.processes import Child, start_child, stop_children
+from shop.demo.snapshot import PARTICIPANTS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence

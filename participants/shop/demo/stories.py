@@ -13,8 +13,8 @@ from shop.orders.v1.orders_pb2 import PlaceOrder
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from shop.demo.books import Books
     from shop.demo.claims import Claim
+    from shop.demo.snapshot import ShopSnapshot
 
 # Authorize has a 2 s deadline. Carol's reply misses it; Dave's is delayed past the crash.
 HOLDS = {"payments": ("Authorize:customer_id=carol:3", "Authorize:customer_id=dave:30")}
@@ -81,7 +81,9 @@ STORIES = (
 )
 
 
-def unmet_expectations(stories: Sequence[Story], claims: Sequence[Claim], books: Books) -> tuple[Finding, ...]:
+def unmet_expectations(
+    stories: Sequence[Story], claims: Sequence[Claim], snapshot: ShopSnapshot
+) -> tuple[Finding, ...]:
     """Report unexpected final states and faults that were not triggered."""
     claimed = {claim.saga_id: claim.state for claim in claims}
     found: list[Finding] = []
@@ -89,7 +91,7 @@ def unmet_expectations(stories: Sequence[Story], claims: Sequence[Claim], books:
         state = claimed.get(story.saga_id, "unknown to the coordinator")
         if state != story.ends:
             found.append(Finding(story.saga_id, f"is {state}, but had to end {story.ends}"))
-        asked = [call for call in books.calls_of(story.saga_id) if call.method == "Authorize"]
+        asked = [call for call in snapshot.calls_of(story.saga_id) if call.method == "Authorize"]
         if story.repeats_authorize and (len(asked) < 2 or asked[-1].outcome != "OK" or asked[-1].effect_made):
             found.append(Finding(story.saga_id, "the fault did not happen: authorize never replayed a stored response"))
     return tuple(found)

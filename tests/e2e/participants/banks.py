@@ -14,7 +14,7 @@ import grpc
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from bank.v1.bank_pb2 import Money, Transfer
-from shop.demo.books import query
+from shop.demo.snapshot import query
 from tests.support.processes import spawn_async
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.waiting import pause

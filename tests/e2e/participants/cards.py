@@ -11,7 +11,7 @@ from shop.cards.database import CardDatabase
 from shop.cards.faults import PlantedFault, PlantedFaults
 from shop.cards.provider import CardProvider
 from shop.cards.serving import CardServer
-from shop.demo.books import query
+from shop.demo.snapshot import query
 from tests.support.scenarios.processes import Process
 from tests.support.waiting import pause
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator
     from pathlib import Path
 
-    from shop.demo.books import Row
+    from shop.demo.snapshot import Row
 
 BOUND_S = 20.0
 

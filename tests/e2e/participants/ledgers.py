@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from shop.demo.books import THINGS, Books, ServiceCall, Standing
 from shop.demo.claims import COMMITTED, COMPENSATED, Claim, ClaimedCall
+from shop.demo.snapshot import RESOURCE_KINDS, Resource, ServiceCall, ShopSnapshot
 
 STEPS = (
     ("orders", "create_order"),
@@ -45,25 +45,25 @@ def claimed(call: ServiceCall, *, state: str = "SUCCEEDED") -> ClaimedCall:
     return ClaimedCall(step=call.step, direction=call.direction, key=call.key, state=state)
 
 
-def committed(saga_id: str = "saga-1") -> tuple[Claim, Books]:
+def committed(saga_id: str = "saga-1") -> tuple[Claim, ShopSnapshot]:
     """A committed saga."""
     calls = tuple(
         service_call(participant, step, saga_id=saga_id, second=10 * number)
         for number, (participant, step) in enumerate(STEPS)
     )
-    standing = tuple(
-        Standing(thing=thing.name, saga_id=saga_id, thing_id=f"{thing.name}-of-{saga_id}") for thing in THINGS
+    active = tuple(
+        Resource(kind=kind.name, saga_id=saga_id, resource_id=f"{kind.name}-of-{saga_id}") for kind in RESOURCE_KINDS
     )
     claim = Claim(
         saga_id=saga_id,
         state=COMMITTED,
         calls=tuple(claimed(call) for call in calls),
-        output={thing: f"{thing}-of-{saga_id}" for thing in ("order", "shipment", "charge")},
+        output={kind: f"{kind}-of-{saga_id}" for kind in ("order", "shipment", "charge")},
     )
-    return claim, Books(calls=calls, standing=standing, stock_gaps={"teapot": 0})
+    return claim, ShopSnapshot(calls=calls, active=active, stock_gaps={"teapot": 0})
 
 
-def compensated(saga_id: str = "saga-2") -> tuple[Claim, Books]:
+def compensated(saga_id: str = "saga-2") -> tuple[Claim, ShopSnapshot]:
     """A saga whose fourth step was refused, and that was undone newest first."""
     actions = tuple(
         service_call(participant, step, saga_id=saga_id, second=10 * number)
@@ -78,7 +78,7 @@ def compensated(saga_id: str = "saga-2") -> tuple[Claim, Books]:
     )
     intents = (*map(claimed, actions), claimed(refused, state="REJECTED"), *map(claimed, undone))
     claim = Claim(saga_id=saga_id, state=COMPENSATED, calls=intents)
-    return claim, Books(calls=(*actions, refused, *undone), standing=(), stock_gaps={"teapot": 0})
+    return claim, ShopSnapshot(calls=(*actions, refused, *undone), active=(), stock_gaps={"teapot": 0})
 
 
 def repeated(call: ServiceCall, *, second: int, effect_made: bool) -> ServiceCall:

@@ -22,7 +22,7 @@ from bank.v1.bank_pb2 import (
 )
 from bank.v1.bank_pb2_grpc import AccountsServiceStub
 from hosting.serving import Service
-from shop.demo.books import query
+from shop.demo.snapshot import query
 from tests.support.participant.serving import as_step, serving
 
 if TYPE_CHECKING:

@@ -54,7 +54,7 @@ unpaid.step("second", Authorize(amount=Money(minor_units=100_001))).compensated_
 
 WANTED = AuthorizeRequest(customer_id="ada", amount=Money(currency_code="EUR", minor_units=4_200))
 
-THINGS = {"Authorize": "authorizations", "Void": "voids", "Capture": "captures"}
+ENDPOINTS = {"Authorize": "authorizations", "Void": "voids", "Capture": "captures"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Point:
     def name(self) -> str:
         """The point's name in the process that blocks it."""
         if self.is_at_the_provider:
-            return f"{THINGS[self.method]}:reference={self.saga_id}:{self.moment}"
+            return f"{ENDPOINTS[self.method]}:reference={self.saga_id}:{self.moment}"
         return f"{self.saga_id}:{self.method}:{self.moment}"
 
     @property
@@ -86,7 +86,7 @@ class Point:
         return COMPENSATED if self.aborted or self.method == "Void" else COMMITTED
 
     @property
-    def books(self) -> dict[str, tuple[int, int, int]]:
+    def row_counts(self) -> dict[str, tuple[int, int, int]]:
         """The expected counts of authorisations, open authorisations and charges."""
         if self.aborted and self.moment in {"begin", "before"}:
             return {}
@@ -133,7 +133,7 @@ class World:
         while await held_at(self.provider):
             await pause()
 
-    def books(self) -> dict[str, tuple[object, ...]]:
+    def row_counts(self) -> dict[str, tuple[object, ...]]:
         """Return each saga's counts of authorisations, open authorisations and charges."""
         asked = (
             "SELECT reference, count(*), sum(state <> 'voided'), (SELECT count(*) FROM charge WHERE "
@@ -174,7 +174,7 @@ async def check_ends(client: SagaClient, here: World, points: Iterable[Point]) -
             saga = await client.get(point.saga_id)
         assert (point.saga_id, saga.state, saga.unproven) == (point.saga_id, point.end, False)
     await here.release_requests()
-    assert here.books() == {saga_id: counts for point in points for saga_id, counts in point.books.items()}
+    assert here.row_counts() == {saga_id: counts for point in points for saga_id, counts in point.row_counts.items()}
 
 
 async def start_all(client: SagaClient, points: Iterable[Point]) -> None:
@@ -185,7 +185,7 @@ async def start_all(client: SagaClient, points: Iterable[Point]) -> None:
 
 async def test_payments_dies_at_every_point(tmp_path: Path) -> None:
     """S2, S4: committed sagas are charged once. Compensated ones keep no authorisation, even from a late request."""
-    points = [Point(method, moment) for method in THINGS for moment in ("begin", "before", "after", "end")]
+    points = [Point(method, moment) for method in ENDPOINTS for moment in ("begin", "before", "after", "end")]
     points += [Point("Authorize", moment, aborted=True) for moment in ("begin", "before", "after", "end")]
     async with asyncio.timeout(BOUND_S), world(tmp_path, *points) as here, here.client() as client:
         await start_all(client, points)
@@ -200,7 +200,7 @@ async def test_payments_dies_at_every_point(tmp_path: Path) -> None:
 
 async def test_the_provider_dies_at_every_point(tmp_path: Path) -> None:
     """S2, S4: payments retries with the same key, which the provider remembers."""
-    points = [Point(method, moment) for method in THINGS for moment in ("before", "after")]
+    points = [Point(method, moment) for method in ENDPOINTS for moment in ("before", "after")]
     async with asyncio.timeout(BOUND_S), world(tmp_path, *points) as here, here.client() as client:
         await start_all(client, points)
         await here.wait_for_points(points)

@@ -12,7 +12,7 @@ import pytest
 
 from hosting.holds import ReplyHold
 from shop.cards.client import Http
-from shop.demo.books import read_calls
+from shop.demo.snapshot import read_calls
 from shop.money.v1.money_pb2 import Money
 from shop.payments.service import PAYMENTS, payments_at
 from shop.payments.v1.payments_pb2 import (

@@ -25,7 +25,7 @@ from amends_coordinator.definitions.protobuf.descriptors import comparable_file
 from points.v1 import points_pb2
 from points.v1.points_pb2 import SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer
-from shop.demo.books import query
+from shop.demo.snapshot import query
 from tests.e2e.participants.go_points import built, points_process
 from tests.e2e.participants.points_calls import CALL_BOUND_S, INITIAL_POINTS, Metadata, PointsDatabase, Refused, Step
 from tests.support.scenarios.processes import Process, coordinator
@@ -106,8 +106,8 @@ async def _channel(program: Process) -> AsyncGenerator[grpc.aio.Channel]:
         yield channel
 
 
-@pytest.fixture(name="books")
-def _books(database: str, program: Process) -> PointsDatabase:
+@pytest.fixture(name="points_db")
+def _points_db(database: str, program: Process) -> PointsDatabase:
     assert program.address  # it has made the tables
     return PointsDatabase(database)
 
@@ -142,31 +142,31 @@ async def test_go_descriptors_match_python_stubs(place: Process, data: Path, pro
         assert comparable_file(files[descriptor.name]) == comparable_file(expected.file[0])
 
 
-async def test_saga_commits(place: Process, books: PointsDatabase) -> None:
+async def test_saga_commits(place: Process, points_db: PointsDatabase) -> None:
     """S3."""
-    ann = books.open_account("ann-commits")
+    ann = points_db.open_account("ann-commits")
     async with SagaClient(place.address) as client:
         end = await client.run(buy, SpendRequest(customer_id=ann, point_count=30))
     assert isinstance(end, Committed)
-    assert end.output.left_count == books.points(ann) == INITIAL_POINTS - 30
+    assert end.output.left_count == points_db.points(ann) == INITIAL_POINTS - 30
 
 
-async def test_rejection_rolls_saga_back(place: Process, books: PointsDatabase) -> None:
+async def test_rejection_rolls_saga_back(place: Process, points_db: PointsDatabase) -> None:
     """S4."""
-    ann = books.open_account("ann-splurges")
+    ann = points_db.open_account("ann-splurges")
     async with SagaClient(place.address) as client:
         end = await client.run(splurge, SpendRequest(customer_id=ann, point_count=30))
     assert isinstance(end, Compensated)
     assert (end.failure.reason, end.unproven) == ("TOO_FEW_POINTS", False)
-    assert books.points(ann) == INITIAL_POINTS
+    assert points_db.points(ann) == INITIAL_POINTS
 
 
 async def test_timed_out_step_is_sealed_by_lookup(
-    place: Process, books: PointsDatabase, channel: grpc.aio.Channel
+    place: Process, points_db: PointsDatabase, channel: grpc.aio.Channel
 ) -> None:
     """S4, V2, V3: a duplicate that arrives after the saga's end is rejected."""
-    ann = books.open_account("ann-waits")
-    with closing(books.connect()) as connection:
+    ann = points_db.open_account("ann-waits")
+    with closing(points_db.connect()) as connection:
         connection.execute("SELECT * FROM account WHERE customer_id = %s FOR UPDATE", (ann,))
         async with SagaClient(place.address) as client:
             end = await client.run(hurry, SpendRequest(customer_id=ann, point_count=30), saga_id="hurry-1")
@@ -175,7 +175,7 @@ async def test_timed_out_step_is_sealed_by_lookup(
     assert not end.unproven
     late = Step(channel, Metadata(saga_id="hurry-1", ledger="default", step="paid"))
     assert await late.spend(30, customer=ann) == GONE
-    assert books.points(ann) == INITIAL_POINTS
+    assert points_db.points(ann) == INITIAL_POINTS
 
 
 async def test_call_without_saga_metadata_is_wiring_fault(channel: grpc.aio.Channel) -> None:
@@ -194,39 +194,39 @@ async def test_participant_registers_again_after_coordinator_restart(place: Proc
             await pause()
 
 
-async def test_old_keys_are_purged_at_startup(program: Process, books: PointsDatabase) -> None:
+async def test_old_keys_are_purged_at_startup(program: Process, points_db: PointsDatabase) -> None:
     """V12: calls for such steps then have an unknown outcome."""
-    ann = books.open_account("ann-old")
+    ann = points_db.open_account("ann-old")
     async with grpc.aio.insecure_channel(program.address) as channel:
         for saga_id in ("old", "new"):
             assert isinstance(await Step(channel, Metadata(saga_id=saga_id)).spend(customer=ann), SpendResponse)
-    books.age("old", old := timedelta(days=61))
+    points_db.age("old", old := timedelta(days=61))
     await program.stop()
     await program.start()
-    await eventually(lambda: books.keys_of("old") == 0, what="the old key is gone")
-    assert books.keys_of("new") == 1
+    await eventually(lambda: points_db.keys_of("old") == 0, what="the old key is gone")
+    assert points_db.keys_of("new") == 1
     async with grpc.aio.insecure_channel(program.address) as channel:
         late = Step(channel, Metadata(saga_id="old", age=old))
         assert await late.spend(customer=ann) == Refused(code=grpc.StatusCode.ABORTED)
 
 
-async def test_kill_before_commit_has_no_effect(place: Process, program: Process, books: PointsDatabase) -> None:
+async def test_kill_before_commit_has_no_effect(place: Process, program: Process, points_db: PointsDatabase) -> None:
     """F01: the retry takes effect once, and SIGTERM deregisters the participant."""
-    ann = books.open_account("ann-killed")
+    ann = points_db.open_account("ann-killed")
     metadata = Metadata(saga_id="killed")
     async with grpc.aio.insecure_channel(program.address) as channel:
-        with closing(books.connect()) as connection:
+        with closing(points_db.connect()) as connection:
             connection.execute("SELECT * FROM account WHERE customer_id = %s FOR UPDATE", (ann,))
             call = asyncio.create_task(Step(channel, metadata).spend(customer=ann))
-            await eventually(books.waiting, what="the call is in the middle of its work")
+            await eventually(points_db.waiting, what="the call is in the middle of its work")
             await program.kill()
             assert await call == Refused(code=grpc.StatusCode.UNAVAILABLE)
             connection.rollback()
-    assert books.points(ann) == INITIAL_POINTS
+    assert points_db.points(ann) == INITIAL_POINTS
     await program.start()
     async with grpc.aio.insecure_channel(program.address) as channel:
         assert isinstance(await Step(channel, metadata).spend(customer=ann), SpendResponse)
-    assert books.points(ann) == INITIAL_POINTS - 10
+    assert points_db.points(ann) == INITIAL_POINTS - 10
     await announced(place, count=2)  # the lease of the killed one has not ended
     assert await program.stop() == 0
     await announced(place, count=1)
@@ -234,9 +234,9 @@ async def test_kill_before_commit_has_no_effect(place: Process, program: Process
 
 @pytest.mark.security
 async def test_mutual_tls_token_and_rotation(
-    binary: Path, database: str, books: PointsDatabase, tmp_path: Path
+    binary: Path, database: str, points_db: PointsDatabase, tmp_path: Path
 ) -> None:
-    site, spend = Site(tmp_path), SpendRequest(customer_id=books.open_account("secure"), point_count=1)
+    site, spend = Site(tmp_path), SpendRequest(customer_id=points_db.open_account("secure"), point_count=1)
     token = create_token(site.auth_file, name="points", roles=["participant"], participants=["points"], serves=["*"])
     async with site.coordinator(), site.client("operator") as client:
         program = points_process(binary, database=database, coordinator=site.address, log=tmp_path / "points.log")

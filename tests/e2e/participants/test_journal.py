@@ -9,7 +9,7 @@ import pytest
 
 from amends import Rejected
 from hosting.serving import Service
-from shop.demo.books import query, read_calls
+from shop.demo.snapshot import query, read_calls
 from shop.orders.service import Orders
 from shop.orders.tables import TABLES
 from shop.orders.v1.orders_pb2 import CancelOrderRequest, CreateOrderRequest, CreateOrderResponse

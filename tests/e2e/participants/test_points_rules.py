@@ -48,7 +48,7 @@ class Served:
     """A running service and its database."""
 
     channel: grpc.aio.Channel
-    books: PointsDatabase
+    points_db: PointsDatabase
     server: PostgresServer
     database: str
     address: str
@@ -128,41 +128,41 @@ def shown_on_the_page(folder: Path) -> Example:
 
 async def test_once_per_key(served: Served) -> None:
     """S2, F03: concurrent duplicates share one result, and the key cannot be used for another request."""
-    ann = served.books.open_account("ann-once")
+    ann = served.points_db.open_account("ann-once")
     step = served.step("once")
     answers = await asyncio.gather(*(step.spend(customer=ann) for _ in range(8)))
     assert isinstance(answers[0], SpendResponse)
     assert answers == [answers[0]] * 8
     assert await step.find() == answers[0]
     assert await step.spend(11, customer=ann) == ABORTED
-    assert served.books.points(ann) == INITIAL_POINTS - 10
+    assert served.points_db.points(ann) == INITIAL_POINTS - 10
 
 
 async def test_a_compensation_undoes_once(served: Served) -> None:
     """S4."""
-    ann = served.books.open_account("ann-undone")
+    ann = served.points_db.open_account("ann-undone")
     step = served.step("undone")
     done = await step.spend(customer=ann)
     undone = await asyncio.gather(*(step.give_back() for _ in range(4)))
     assert undone == [GiveBackResponse()] * 4
-    assert served.books.points(ann) == INITIAL_POINTS
+    assert served.points_db.points(ann) == INITIAL_POINTS
     assert await step.spend(customer=ann) == done  # the original response: nothing is done again
-    assert served.books.points(ann) == INITIAL_POINTS
+    assert served.points_db.points(ann) == INITIAL_POINTS
 
 
 async def test_null_compensation_blocks_late_action(served: Served) -> None:
     """S4, F04, V11."""
-    ann = served.books.open_account("ann-null")
+    ann = served.points_db.open_account("ann-null")
     step = served.step("null")
     assert [await step.give_back(), await step.give_back()] == [GiveBackResponse()] * 2
     assert [await step.spend(customer=ann), await step.spend(customer=ann)] == [GONE] * 2
     assert await step.find() == NEVER
-    assert served.books.points(ann) == INITIAL_POINTS
+    assert served.points_db.points(ann) == INITIAL_POINTS
 
 
 async def test_compensation_for_other_participant_always_runs(served: Served) -> None:
     """V17: it seals nothing, and its rejection is not final."""
-    ann = served.books.open_account("ann-other")
+    ann = served.points_db.open_account("ann-other")
     step = served.step("other", target="other")
     refused = Refused(code=grpc.StatusCode.FAILED_PRECONDITION)
     assert [await step.give_back(), await step.give_back()] == [refused] * 2
@@ -171,7 +171,7 @@ async def test_compensation_for_other_participant_always_runs(served: Served) ->
 
 async def test_database_outage_is_reported_as_not_started(served: Served) -> None:
     """L1: the call therefore uses no retry budget."""
-    ann = served.books.open_account("ann-outage")
+    ann = served.points_db.open_account("ann-outage")
     step = served.step("outage")
     not_begun = Refused(code=grpc.StatusCode.UNAVAILABLE, not_begun=True)
     with served.outage():
@@ -183,27 +183,27 @@ async def test_database_outage_is_reported_as_not_started(served: Served) -> Non
 
 async def test_soft_abort_is_replayed_by_retry_and_lookup(served: Served) -> None:
     """V7."""
-    ann = served.books.open_account("ann-watched", watched=True)
+    ann = served.points_db.open_account("ann-watched", watched=True)
     step = served.step("watched")
     assert await step.abort_reasons(customer=ann) == [b"this customer is watched"] * 3
-    assert served.books.points(ann) == INITIAL_POINTS - 10
+    assert served.points_db.points(ann) == INITIAL_POINTS - 10
     assert await step.give_back() == GiveBackResponse()
-    assert served.books.points(ann) == INITIAL_POINTS
+    assert served.points_db.points(ann) == INITIAL_POINTS
 
 
 async def test_a_compensation_waits_for_its_action(served: Served) -> None:
     """V8: a compensation waits for a running action and then undoes it."""
-    ann = served.books.open_account("ann-overtaken")
+    ann = served.points_db.open_account("ann-overtaken")
     step = served.step("overtaken")
-    with closing(served.books.connect()) as connection:
+    with closing(served.points_db.connect()) as connection:
         connection.execute("SELECT * FROM account WHERE customer_id = %s FOR UPDATE", (ann,))
         action = asyncio.create_task(step.spend(customer=ann))
-        await eventually(served.books.waiting, what="the action waits")
+        await eventually(served.points_db.waiting, what="the action waits")
         compensation = asyncio.create_task(step.give_back())
         connection.rollback()
     assert isinstance(await action, SpendResponse)
     assert await compensation == GiveBackResponse()
-    assert served.books.points(ann) == INITIAL_POINTS
+    assert served.points_db.points(ann) == INITIAL_POINTS
 
 
 @pytest.mark.parametrize("kind", ["compensatable", "pivot"])
@@ -213,38 +213,38 @@ async def test_rejection_is_stored_and_replayed(served: Served, kind: str) -> No
     customer = f"late-{kind}"
     refused = Refused(code=grpc.StatusCode.NOT_FOUND, sealed=True)
     assert await step.spend(customer=customer) == refused
-    served.books.open_account(customer)
+    served.points_db.open_account(customer)
     assert await step.spend(customer=customer) == refused
     assert await step.find() == NEVER
     assert await step.give_back() == GiveBackResponse()
-    assert served.books.points(customer) == INITIAL_POINTS
+    assert served.points_db.points(customer) == INITIAL_POINTS
 
 
 async def test_retriable_step_is_never_sealed(served: Served) -> None:
     """V5."""
     step = served.step("retriable", kind="retriable")
     assert [await step.find(), await step.spend(customer="later"), await step.find()] == [NOT_YET] * 3
-    served.books.open_account("later")
+    served.points_db.open_account("later")
     assert isinstance(await step.spend(customer="later"), SpendResponse)
     assert isinstance(await step.find(), SpendResponse)
 
 
 async def test_lookup_seals_missing_action(served: Served) -> None:
     """V2."""
-    ann = served.books.open_account("ann-sought")
+    ann = served.points_db.open_account("ann-sought")
     step = served.step("sought")
     assert await step.find() == NEVER
     assert await step.spend(customer=ann) == GONE
-    assert served.books.points(ann) == INITIAL_POINTS
+    assert served.points_db.points(ann) == INITIAL_POINTS
 
 
 async def test_step_older_than_purge_horizon_is_unknown(served: Served) -> None:
     """V12: keys that are still stored keep their results."""
-    ann = served.books.open_account("ann-forgotten")
+    ann = served.points_db.open_account("ann-forgotten")
     old = timedelta(days=61)
     kept = served.step("kept", age=old)
     done = await kept.spend(customer=ann)
-    with closing(served.books.connect()) as connection, connection:
+    with closing(served.points_db.connect()) as connection, connection:
         connection.execute(
             "INSERT INTO amends_barrier_horizon VALUES (1, now() - interval '60 days') "
             "ON CONFLICT (id) DO UPDATE SET forgotten_before = excluded.forgotten_before"

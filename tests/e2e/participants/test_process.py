@@ -24,7 +24,7 @@ from amends.v1.registry_service_pb2 import (
     RegisterParticipantResponse,
 )
 from amends.v1.registry_service_pb2_grpc import RegistryServiceServicer, add_RegistryServiceServicer_to_server
-from shop.demo.books import query, read_calls
+from shop.demo.snapshot import query, read_calls
 from shop.inventory.v1.inventory_pb2 import ReserveRequest
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
 from tests.support.participant.serving import as_step

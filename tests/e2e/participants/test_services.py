@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from hosting.holds import ReplyHold
-from shop.demo.books import ServiceCall, query, read_calls
+from shop.demo.snapshot import ServiceCall, query, read_calls
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReserveRequest
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
 from shop.notifications.v1.notifications_pb2 import SendRequest

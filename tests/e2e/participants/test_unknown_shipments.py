@@ -14,7 +14,7 @@ import grpc
 from amends import Committed, Compensated, Saga
 from amends.v1 import registry_service_pb2, saga_pb2
 from hosting.serving import HostConfig, hosted
-from shop.demo.books import query, read_calls
+from shop.demo.snapshot import query, read_calls
 from shop.orders.v1 import orders_pb2
 from shop.orders.v1.orders_pb2 import PlaceOrder
 from shop.process import SERVICES

@@ -35,15 +35,17 @@ class GiftWorld(ShopWorld):
 
     async def check(self, end: End) -> None:
         """Check that the gift is atomic, stock is conserved, and a rollback sends one notification."""
-        books = self.books()
-        standing = [row.thing for row in books.standing]
+        snapshot = self.snapshot()
+        active = [row.kind for row in snapshot.active]
         kept = isinstance(end, Committed)
-        assert standing.count("order") == (1 if kept else 0), f"{standing.count('order')} orders stand"
-        assert standing.count("reservation") == (2 if kept else 0), (
-            f"{standing.count('reservation')} reservations stand"
+        assert active.count("order") == (1 if kept else 0), f"{active.count('order')} orders are active"
+        assert active.count("reservation") == (2 if kept else 0), (
+            f"{active.count('reservation')} reservations are active"
         )
-        assert standing.count("letter") == 1, f"{standing.count('letter')} letters were sent"
-        assert not any(books.stock_gaps.values()), f"pieces of stock are neither free nor held: {books.stock_gaps}"
+        assert active.count("letter") == 1, f"{active.count('letter')} letters were sent"
+        assert not any(snapshot.stock_gaps.values()), (
+            f"pieces of stock are neither free nor held: {snapshot.stock_gaps}"
+        )
 
 
 GIFT = FaultMatrix(gift, input=TEAPOT, world=GiftWorld)

@@ -14,7 +14,7 @@ from bank.tables import TABLES, NewAccount, open_accounts
 from bank.v1.bank_pb2 import Money, Transfer
 from hosting.database import open_database
 from hosting.serving import database_path
-from shop.demo.books import query
+from shop.demo.snapshot import query
 from tests.support.faults.folders import new_folder
 
 if TYPE_CHECKING:

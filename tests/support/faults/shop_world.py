@@ -13,7 +13,7 @@ from hosting.serving import database_path
 from shop.cards.client import InProcess
 from shop.cards.database import CardDatabase
 from shop.cards.provider import CardProvider
-from shop.demo.books import THINGS, read_books
+from shop.demo.snapshot import RESOURCE_KINDS, read_snapshot
 from shop.money.v1.money_pb2 import Money
 from shop.orders.v1.orders_pb2 import PlaceOrder
 from shop.payments.service import PAYMENTS, payments_at
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from hosting.database import Database
     from hosting.serving import Service
     from shop.cards.client import CardTransport
-    from shop.demo.books import Books as ShopBooks
+    from shop.demo.snapshot import ShopSnapshot
 
 TEAPOT = PlaceOrder(
     customer_id="alice",
@@ -78,16 +78,18 @@ class ShopWorld:
 
     async def check(self, end: End) -> None:
         """Check that the order is atomic and that stock is conserved."""
-        books = self.books()
-        standing = [row.thing for row in books.standing]
+        snapshot = self.snapshot()
+        active = [row.kind for row in snapshot.active]
         expected = 1 if isinstance(end, Committed) else 0
-        for thing in THINGS:
-            assert standing.count(thing.name) == expected, f"{standing.count(thing.name)} active {thing.name} rows"
-        assert not any(books.stock_gaps.values()), f"pieces of stock are neither free nor held: {books.stock_gaps}"
+        for kind in RESOURCE_KINDS:
+            assert active.count(kind.name) == expected, f"{active.count(kind.name)} active {kind.name} rows"
+        assert not any(snapshot.stock_gaps.values()), (
+            f"pieces of stock are neither free nor held: {snapshot.stock_gaps}"
+        )
 
-    def books(self) -> ShopBooks:
+    def snapshot(self) -> ShopSnapshot:
         """Read the databases of the services and the card provider."""
-        return read_books(self._data)
+        return read_snapshot(self._data)
 
     def _open(self, name: str, service: Service) -> Database:
         database = open_database(database_path(self._data, name), service.tables)

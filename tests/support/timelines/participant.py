@@ -79,7 +79,7 @@ class Participant:
     def _effects(self, step: str, direction: str) -> list[Entry]:
         return [entry for entry in self.journal.effects(direction) if entry.step == step]
 
-    def books(self, service: str) -> Store:
+    def store_of(self, service: str) -> Store:
         """Return a service's store. Services share no keys."""
         found: dict[str, Store] = {BARRIER: self.barrier, KEY: self.key, PLAIN: self.plain}
         return found[service]
@@ -126,7 +126,7 @@ class _Call:
             target=self.metadata.get("amends-action-target", ""),
             request=self.request,
         )
-        said = await self.participant.books(self.service).answer(asked, self._work)
+        said = await self.participant.store_of(self.service).answer(asked, self._work)
         return said, self.turn
 
     async def _work(self) -> Result:

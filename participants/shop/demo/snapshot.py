@@ -41,30 +41,30 @@ class ResourceKind:
     Attributes:
         participant: The participant that creates it.
         name: The kind's name.
-        standing: SQL that selects the saga ID and ID of each active resource.
-        keeper: The database that stores it, if not the participant's.
+        active_sql: SQL that selects the saga ID and ID of each active resource.
+        stored_in: The database that stores it, if not the participant's.
     """
 
     participant: str
     name: str
-    standing: str
-    keeper: str = ""
+    active_sql: str
+    stored_in: str = ""
 
     @property
     def database(self) -> str:
         """The name of the database that stores it."""
-        return self.keeper or self.participant
+        return self.stored_in or self.participant
 
 
-THINGS = (
+RESOURCE_KINDS = (
     ResourceKind("orders", "order", "SELECT saga_id, order_id FROM customer_order WHERE state = 'placed'"),
     ResourceKind("inventory", "reservation", "SELECT saga_id, reservation_id FROM reservation WHERE state = 'held'"),
-    ResourceKind("payments", "authorization", AUTHORIZED, keeper="cards"),
+    ResourceKind("payments", "authorization", AUTHORIZED, stored_in="cards"),
     ResourceKind("shipping", "shipment", "SELECT saga_id, shipment_id FROM shipment"),
-    ResourceKind("payments", "charge", CHARGED, keeper="cards"),
+    ResourceKind("payments", "charge", CHARGED, stored_in="cards"),
     ResourceKind("notifications", "letter", "SELECT saga_id, message_id FROM message"),
 )
-PARTICIPANTS = tuple(dict.fromkeys(thing.participant for thing in THINGS))
+PARTICIPANTS = tuple(dict.fromkeys(kind.participant for kind in RESOURCE_KINDS))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,43 +85,43 @@ class ServiceCall:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class Resource:
     """An active resource and the saga that created it."""
 
-    thing: str
+    kind: str
     saga_id: str
-    thing_id: str
+    resource_id: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Books:
+class ShopSnapshot:
     """A snapshot of the shop's databases.
 
     Attributes:
         calls: All journal rows, in arrival order per service.
-        standing: The active resources.
+        active: The active resources.
         stock_gaps: Units per SKU that are neither free nor reserved; 0 if consistent.
     """
 
     calls: tuple[ServiceCall, ...]
-    standing: tuple[Standing, ...]
+    active: tuple[Resource, ...]
     stock_gaps: Mapping[str, int]
 
     def calls_of(self, saga_id: str) -> tuple[ServiceCall, ...]:
         """The calls of one saga."""
         return tuple(call for call in self.calls if call.saga_id == saga_id)
 
-    def standing_of(self, saga_id: str, thing: str) -> tuple[str, ...]:
+    def active_of(self, saga_id: str, kind: str) -> tuple[str, ...]:
         """Return the IDs of a saga's active resources of one kind."""
-        return tuple(row.thing_id for row in self.standing if (row.saga_id, row.thing) == (saga_id, thing))
+        return tuple(row.resource_id for row in self.active if (row.saga_id, row.kind) == (saga_id, kind))
 
 
-def read_books(data: Path) -> Books:
+def read_snapshot(data: Path) -> ShopSnapshot:
     """Reads the databases in the folder `data`; the services may be running meanwhile."""
     gaps = {str(sku): int(str(gap)) for sku, gap in query(data / "inventory.db", STOCK_GAPS)}
-    return Books(
+    return ShopSnapshot(
         calls=tuple(call for participant in PARTICIPANTS for call in read_calls(data, participant)),
-        standing=tuple(row for thing in THINGS for row in _read_standing(data, thing)),
+        active=tuple(row for kind in RESOURCE_KINDS for row in _read_active(data, kind)),
         stock_gaps=gaps,
     )
 
@@ -146,9 +146,11 @@ def query(database: Path, sql: str, parameters: Sequence[str] = ()) -> list[Row]
     return rows
 
 
-def _read_standing(data: Path, thing: ResourceKind) -> list[Standing]:
-    rows = query(data / f"{thing.database}.db", thing.standing)
-    return [Standing(thing=thing.name, saga_id=str(saga_id), thing_id=str(thing_id)) for saga_id, thing_id in rows]
+def _read_active(data: Path, kind: ResourceKind) -> list[Resource]:
+    rows = query(data / f"{kind.database}.db", kind.active_sql)
+    return [
+        Resource(kind=kind.name, saga_id=str(saga_id), resource_id=str(resource_id)) for saga_id, resource_id in rows
+    ]
 
 
 def _call(participant: str, row: Row) -> ServiceCall:
