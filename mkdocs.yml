@@ -75,6 +75,7 @@ nav:
       - guides/encryption.md
       - guides/production.md
   - Operate:
+      - guides/console.md
       - guides/inspecting.md
       - guides/dead-letters.md
       - guides/holds.md
