@@ -58,11 +58,8 @@ IDLE_RECHECK_US = 250_000
 def apply_request(draft: Draft, request: ClientRequest) -> None:
     """Apply a client's request, or raise `CommandRefusedError`."""
     session = _session(draft)
-    if not isinstance(request, Resume | Report) and not guards.is_current_driver(session, request.driver):
-        raise CommandRefusedError(
-            Refusal.DRIVER_REPLACED,
-            f"driver {request.driver} does not drive saga {draft.saga.id}; another client has opened or resumed it",
-        )
+    if not isinstance(request, Resume | Report):
+        require_driver(draft.saga, request.driver)
     match request:
         case Resume():
             if request.token != session.token and not draft.saga.state.ended:
@@ -76,6 +73,17 @@ def apply_request(draft: Draft, request: ClientRequest) -> None:
         case KeepAlive():
             pass
     restart_idle_timeout(draft)
+
+
+def require_driver(saga: Saga, driver: int) -> None:
+    """Raise `CommandRefusedError` unless `driver` is the saga's current driver number."""
+    if saga.client is None:
+        raise CommandRefusedError(Refusal.NOT_CLIENT_DRIVEN, f"saga {saga.id} runs a definition and has no driver")
+    if not guards.is_current_driver(saga.client, driver):
+        raise CommandRefusedError(
+            Refusal.DRIVER_REPLACED,
+            f"driver {driver} does not drive saga {saga.id}; another client has opened or resumed it",
+        )
 
 
 def announced_effect(saga: Saga, name: StepName) -> StepPlan:

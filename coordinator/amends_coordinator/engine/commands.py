@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
+from amends_coordinator.core.client_driven import require_driver
 from amends_coordinator.core.command_rules import decide_command, needs_lookup_first
 from amends_coordinator.core.commands import (
     CommandRefusedError,
@@ -74,14 +75,16 @@ class CommandRunner:
         self._nudge = nudge
         self._shielded = ShieldedTasks()
 
-    async def abort(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
+    async def abort(self, saga_id: SagaId, actor: Actor, *, driver: int = 0) -> StoredSaga | None:
         now = self._context.clock.now()
         cause = Failure(step=None, reason="ABORTED", status_code="", message=clean_text(actor.reason), time=now)
         audit = self._audit(CommandRequest(method="AbortSaga", saga_id=saga_id, actor=actor), now, self._ids.token())
-        answer = await self._shielded.run(self._request_abort(saga_id, cause, audit))
+        answer = await self._shielded.run(self._request_abort(saga_id, cause, audit, driver))
         if answer is None:
             return None
         if not answer.accepted:
+            if driver:
+                require_driver(answer.stored.saga, driver)
             raise CommandRefusedError(
                 Refusal.PAST_POINT_OF_NO_RETURN,
                 f"saga {saga_id} is past its point of no return and cannot be aborted;"
@@ -210,9 +213,11 @@ class CommandRunner:
             self._nudge(saga_id)
             raise
 
-    async def _request_abort(self, saga_id: SagaId, cause: Failure, audit: AuditEntry) -> AbortResult | None:
+    async def _request_abort(
+        self, saga_id: SagaId, cause: Failure, audit: AuditEntry, driver: int
+    ) -> AbortResult | None:
         with self._nudge_if_unknown(saga_id):
-            answer = await self._context.ledger.request_abort(saga_id, failure=cause, audit=audit)
+            answer = await self._context.ledger.request_abort(saga_id, failure=cause, audit=audit, driver=driver)
         if answer is not None and answer.accepted:
             self._nudge(saga_id)
         return answer

@@ -145,8 +145,8 @@ class SagaCommands(Protocol):
     an unknown saga. It may raise a ledger error, or else `CommandRefusedError` or `SagaBusyError` if nothing changed.
     """
 
-    async def abort(self, saga_id: SagaId, actor: Actor) -> StoredSaga | None:
-        """Request a rollback, which is refused past the point of no return. Idempotent (S10)."""
+    async def abort(self, saga_id: SagaId, actor: Actor, *, driver: int = 0) -> StoredSaga | None:
+        """Request a rollback. Refused past the point of no return or for a replaced `driver`. Idempotent (S10)."""
         ...
 
     async def retry(self, letter_id: DeadLetterId, actor: Actor, *, forced: bool) -> StoredSaga:

@@ -44,7 +44,7 @@ from amends.errors import (
 )
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Intent, Saga
-from amends.v1.saga_service_pb2 import AbortSagaRequest, KeepSagaAliveRequest
+from amends.v1.saga_service_pb2 import AbortSagaRequest
 
 
 class OpenSaga(SagaReferences):
@@ -245,8 +245,6 @@ class OpenSaga(SagaReferences):
 
     async def _request_abort(self, reason: str) -> Saga:
         session = self._session
-        # Anyone may abort a saga, so first check that no other client has resumed it.
-        await session.send(session.rpcs.KeepSagaAlive, KeepSagaAliveRequest(), "aborting")
         return (await session.send(session.rpcs.AbortSaga, AbortSagaRequest(reason=shorten(reason)), "aborting")).saga
 
     async def _wait(self, saga: Saga) -> Committed[None] | Compensated | CompensationFailed:

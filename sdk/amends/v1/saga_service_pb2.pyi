@@ -677,22 +677,28 @@ class AbortSagaRequest(_message.Message):
     SAGA_ID_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    DRIVER_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     reason: _builtins.str
     """The reason, stored in the saga's failure and the audit log. At most 512 bytes."""
     claimed_actor: _builtins.str
     """The caller's self-reported name for the audit log, at most 128 bytes. Empty: the `amends-actor` metadata, if any."""
+    driver: _builtins.int
+    """The driver number from `OpenSaga`. If set, the abort fails with `DRIVER_REPLACED` once another client has resumed
+    the saga. Optional.
+    """
     def __init__(
         self,
         *,
         saga_id: _builtins.str = ...,
         reason: _builtins.str = ...,
         claimed_actor: _builtins.str = ...,
+        driver: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "reason", b"reason", "saga_id", b"saga_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "driver", b"driver", "reason", b"reason", "saga_id", b"saga_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

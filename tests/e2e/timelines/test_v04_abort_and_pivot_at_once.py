@@ -51,9 +51,11 @@ class CountingLedger(SqlLedger):
             await self.held_back.wait()
         return await super().append(write)
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
+    async def request_abort(
+        self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry, driver: int = 0
+    ) -> AbortResult | None:
         self.aborts += 1
-        return await super().request_abort(saga_id, failure=failure, audit=audit)
+        return await super().request_abort(saga_id, failure=failure, audit=audit, driver=driver)
 
 
 @contextmanager

@@ -81,6 +81,7 @@ async def test_every_request_works_at_any_node(tmp_path, postgres_ledger, steps)
         await here.keep_alive()
         await there.open(resume=True)
         assert (await refused(here.keep_alive())).reason == "DRIVER_REPLACED"
+        assert (await refused(here.abort(driver=here.driver))).reason == "DRIVER_REPLACED"
         await there.open(resume=True)
         here.driver = there.driver  # the first node's copy still has the previous number
         assert (await here.commit(commit_step("ship", "PIVOT"))).state == Saga.STATE_COMMITTED

@@ -147,6 +147,7 @@ async def test_resume_replaces_the_driver(rehearsal, steps, client):
     assert [(await second.open(resume=True, request_id="second")).driver for _ in range(2)] == [2, 2]
     for request in (client.execute("a"), client.announce("b"), client.commit(), client.keep_alive()):
         assert await reason(request) == "DRIVER_REPLACED"
+    assert await reason(client.abort(driver=1)) == "DRIVER_REPLACED"
     await client.report("hotel", "booking")
     assert await second.execute("a") == recorded
     assert (await second.announce("hotel")).intent.response == packed(UndoRequest(effect_id="booking"))

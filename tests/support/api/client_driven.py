@@ -103,8 +103,8 @@ class RawClient:
     async def keep_alive(self):
         return (await self.stub.KeepSagaAlive(pb.KeepSagaAliveRequest(saga_id=self.saga_id, driver=self.driver))).saga
 
-    def abort(self):
-        return self.stub.AbortSaga(pb.AbortSagaRequest(saga_id=self.saga_id, reason="changed my mind"))
+    def abort(self, **fields):
+        return self.stub.AbortSaga(pb.AbortSagaRequest(saga_id=self.saga_id, reason="changed my mind", **fields))
 
     async def get(self):
         return (await self.stub.GetSaga(pb.GetSagaRequest(saga_id=self.saga_id))).saga

@@ -60,8 +60,10 @@ class DelayedAbortLedger(MemoryLedger):
         super().__init__()
         self.written, self.gate = asyncio.Event(), asyncio.Event()
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
-        answer = await super().request_abort(saga_id, failure=failure, audit=audit)
+    async def request_abort(
+        self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry, driver: int = 0
+    ) -> AbortResult | None:
+        answer = await super().request_abort(saga_id, failure=failure, audit=audit, driver=driver)
         self.written.set()
         await self.gate.wait()
         return answer

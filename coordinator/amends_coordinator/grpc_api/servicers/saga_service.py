@@ -171,7 +171,7 @@ class SagaService:
         saga_id = checks.saga_id("saga_id", request.saga_id)
         actor = command_actor(checks, request, context, reason_required=False)
         checks.raise_if_any()
-        stored = await self._commands.abort(saga_id, actor)
+        stored = await self._commands.abort(saga_id, actor, driver=request.driver)
         if stored is None:
             raise SagaNotFoundError(saga_id)
         definition = await self._definitions.of(stored)

@@ -51,12 +51,16 @@ class MemoryOperatorStore(MemoryAccess):
         self.store.audit[audit.id] = audit
         return record.stored.version
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
+    async def request_abort(
+        self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry, driver: int = 0
+    ) -> AbortResult | None:
         await self._writing()
         record = self.store.records.get(saga_id)
         if record is None:
             return None
         saga = record.stored.saga
+        if driver and (saga.client is None or saga.client.driver != driver):
+            return AbortResult(accepted=False, stored=self._readable(record.stored))
         if saga.state is SagaState.RUNNING and not (saga.abort_requested or saga.point_of_no_return_passed):
             _change(record, _aborted(saga, failure))
             record.goes_first, record.waits_for = True, ""

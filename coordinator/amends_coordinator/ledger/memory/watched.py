@@ -62,13 +62,16 @@ class WatchedLedger(MemoryLedger):
         around = LedgerWrite(saga=write.saga, intents=write.intents, verb=audit.verb)
         return await self._around(around, lambda: super(WatchedLedger, self).append_command(write, audit))
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
+    async def request_abort(
+        self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry, driver: int = 0
+    ) -> AbortResult | None:
         stored = await self.load(saga_id)
         if stored is None:
             return None
         around = LedgerWrite(saga=stored.saga, intents=(), verb=audit.verb)
         return await self._around(
-            around, lambda: super(WatchedLedger, self).request_abort(saga_id, failure=failure, audit=audit)
+            around,
+            lambda: super(WatchedLedger, self).request_abort(saga_id, failure=failure, audit=audit, driver=driver),
         )
 
     async def _around(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:

@@ -340,9 +340,11 @@ class SqlLedger:
             return version
         raise SupersededError(await self._reload(saga_id))
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
+    async def request_abort(
+        self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry, driver: int = 0
+    ) -> AbortResult | None:
         accepted = await self._retry_while_locked(
-            saga_id, lambda connection: commands.request_abort(connection, saga_id, failure, audit)
+            saga_id, lambda connection: commands.request_abort(connection, saga_id, failure, audit, driver)
         )
         stored = None if accepted is None else await self.load(saga_id)
         return None if accepted is None or stored is None else AbortResult(accepted=accepted, stored=stored)

@@ -70,11 +70,13 @@ class OperatorStore(Protocol):
         """
         ...
 
-    async def request_abort(self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry) -> AbortResult | None:
+    async def request_abort(
+        self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry, driver: int = 0
+    ) -> AbortResult | None:
         """Ask a saga to roll back, whatever its version. Returns None if it does not exist.
 
         A running saga before its point of no return is marked, and gets `failure` unless it has one. Only the request
-        that marks it writes an audit entry.
+        that marks it writes an audit entry. A nonzero `driver` must be the saga's current driver number.
 
         Raises:
             UnreadableSagaError: The abort was processed, but the saga cannot be decoded.

@@ -258,7 +258,7 @@ class AuditEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AbortResult:
-    """The result of an abort. If not `accepted`, the saga is past its point of no return and is unchanged."""
+    """The result of an abort. If not `accepted`, the saga is unchanged."""
 
     accepted: bool
     stored: StoredSaga

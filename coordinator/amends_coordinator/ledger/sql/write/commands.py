@@ -6,6 +6,7 @@ that lock, it writes nothing and raises `SagaLockedError`, so the writer is neve
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -86,13 +87,17 @@ def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> 
     return True
 
 
-def request_abort(connection: Connection, saga_id: SagaId, failure: Failure, audit: AuditEntry) -> bool | None:
+def request_abort(
+    connection: Connection, saga_id: SagaId, failure: Failure, audit: AuditEntry, driver: int
+) -> bool | None:
     """Mark a saga as aborted if it can roll back. Returns whether the abort is accepted, or None if it is missing."""
     row = _locked(connection, saga_id)
     if row is None:
         return None
     if row["state"] not in frozenset(SagaState):
         raise UnreadableSagaError(f"saga {saga_id} is in state {row['state']!r}, which this release doesn't know")
+    if driver and json.loads(row["client_session"] or "{}").get("driver") != driver:
+        return is_audited(connection, audit)  # an earlier run of this task may have committed before the resume
     state = SagaState(row["state"])
     if state is not SagaState.RUNNING or row["abort_requested"]:
         return state is not SagaState.COMMITTED
@@ -163,6 +168,7 @@ def _locked(connection: Connection, saga_id: SagaId) -> RowMapping | None:
         saga.c.version,
         saga.c.state,
         saga.c.abort_requested,
+        saga.c.client_session,
         saga.c.point_of_no_return_passed,
         saga.c.failure_time.is_(None).label("is_without_failure"),
     )
