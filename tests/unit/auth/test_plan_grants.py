@@ -1,0 +1,31 @@
+"""The `calls` grant covers every call of a resolved plan."""
+
+from dataclasses import replace
+
+import pytest
+
+from amends_coordinator.auth.errors import PermissionDeniedError
+from amends_coordinator.auth.policy import require_plan
+from amends_coordinator.auth.principals import Entry, Principal
+from amends_coordinator.core.model.plan import NO_CALL, Plan, StepPlan
+from amends_coordinator.core.model.states import StepKind
+
+pytestmark = pytest.mark.security
+
+
+def initiator(*calls):
+    return Principal("web", (Entry(name="web", roles="initiator", definitions="*", calls=calls, jwt_subjects="web"),))
+
+
+def test_fan_out_needs_the_grant_of_its_compensation():
+    item = StepPlan(
+        name="reserve",
+        kind=StepKind.COMPENSATABLE,
+        after=(),
+        action=replace(NO_CALL, method="shop.Stock/Reserve"),
+        compensation=replace(NO_CALL, method="shop.Payments/Refund"),
+    )
+    plan = Plan(name="order", version="1", steps=(item.fanned_out(1, lambda _: 1),), timeout_us=1)
+    require_plan(initiator("shop.Stock", "shop.Payments"), plan)
+    with pytest.raises(PermissionDeniedError, match="Payments"):
+        require_plan(initiator("shop.Stock"), plan)
