@@ -13,7 +13,14 @@ from amends._client.handle import action_intent, unpack
 from amends._client.session import Session
 from amends._definition.payloads import to_message
 from amends._formats import escape
-from amends.errors import AmendsError, DefinitionError, SagaNotRunningError, StepRejected
+from amends.errors import (
+    AmendsError,
+    DefinitionError,
+    SagaCompensated,
+    SagaCompensationFailed,
+    SagaNotRunningError,
+    StepRejected,
+)
 from amends.results import SagaFailure
 from amends.v1.saga_pb2 import RESOLUTION_DID_NOT_HAPPEN, Intent
 from amends.v1.saga_service_pb2 import AnnounceStepRequest, ReportStepRequest
@@ -122,9 +129,17 @@ async def _announce(session: Session, request: AnnounceStepRequest) -> tuple[Int
 
 
 def describe(error: BaseException) -> str:
-    """Describe an exception for the ledger. The messages of other libraries are left out: they may hold secrets."""
+    """Describe an exception for the ledger.
+
+    The messages of participants and other libraries are left out. They may hold secrets, and the audit log keeps an
+    abort's reason unencrypted.
+    """
     if isinstance(error, BaseExceptionGroup):
         return describe(cast("BaseExceptionGroup[BaseException]", error).exceptions[0])
+    if isinstance(error, StepRejected):
+        return shorten(f"StepRejected: {error.reason} at step {error.step}")
+    if isinstance(error, SagaCompensated | SagaCompensationFailed | SagaNotRunningError):
+        return type(error).__name__
     return shorten(f"{type(error).__name__}: {error}" if isinstance(error, AmendsError) else type(error).__name__)
 
 

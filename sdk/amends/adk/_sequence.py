@@ -21,7 +21,7 @@ from amends._client.open_saga import OpenSaga
 from amends._client.step_requests import DeferredStep
 from amends._definition.methods import Call, check_call
 from amends.adk._run import CURRENT, Run, digest, slug
-from amends.errors import AmendsError
+from amends.errors import AmendsError, StepRejected
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Intent, Saga
 
@@ -77,6 +77,8 @@ class SagaSequence(BaseAgent):
         if (outcome := run.saga.outcome) is None:
             return  # paused
         reason = "" if isinstance(outcome, Committed) else outcome.failure.message or outcome.reason
+        if isinstance(error, StepRejected):
+            reason = f"StepRejected: {error}"  # The abort's reason lacks the participant's message.
         last = self._end(ctx, saga_status=STATUSES[type(outcome)], saga_reason=reason, saga_abort=None)
         if reason:  # Otherwise the conversation would end with an agent's claim of success.
             last.content = types.ModelContent(f"Saga {STATUSES[type(outcome)].replace('_', ' ')}: {reason}")

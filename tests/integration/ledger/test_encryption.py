@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import LargeBinary, NullPool, create_engine, text
 from typer.testing import CliRunner
 
-from amends import ParticipantServer
+from amends import ParticipantServer, StepRejected
 from amends.cli.app import app
 from amends.v1 import operator_service_pb2 as operator_pb2
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
@@ -16,6 +16,7 @@ from amends_coordinator.ledger.sql.encryption import ENCRYPTED_COLUMNS, load_key
 from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput
 from tests.support.api.client_driven import NamedSteps, RawClient, packed
+from tests.support.client.orders import drop
 from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.sagas import full, plan_of
 from tests.support.scenarios.coordinator import embedded_coordinator
@@ -67,6 +68,10 @@ async def test_canary_never_reaches_the_database(store, tmp_path):
             await node.client.run(
                 steps("a", "rejected"), ScenarioInput(note=CANARY), saga_id="declared", metadata={"x-tenant": CANARY}
             )
+            with pytest.raises(StepRejected):  # the SDK derives the abort's reason from this error
+                async with node.client.open() as saga, saga.effect("e", undo=drop) as effect:
+                    effect.reject(CANARY)
+            assert saga.outcome.failure.message == "StepRejected: REJECTED at step e"
             driver = await RawClient(node.channel).open()
             await driver.execute("a", request=packed(DoRequest(name=CANARY)))
             await driver.announce("b")
