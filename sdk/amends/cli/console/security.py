@@ -8,6 +8,7 @@ from __future__ import annotations
 import hmac
 import re
 import secrets
+from collections.abc import MutableMapping
 
 from cachetools import TTLCache
 from starlette.datastructures import Headers, MutableHeaders
@@ -56,7 +57,7 @@ class Sessions:
     """Maps cookies to bearer tokens. A browser that has not signed in has a cookie too, for its CSRF token."""
 
     def __init__(self, config: Config) -> None:
-        self.tokens = TTLCache[str, str](MAX_SESSIONS, SESSION_LIFETIME_S)
+        self.tokens: MutableMapping[str, str] = TTLCache[str, str](MAX_SESSIONS, SESSION_LIFETIME_S)
         self._key, self._https = secrets.token_bytes(32), config.https
         # Browsers share cookies between the ports of a host.
         self._cookie = "__Host-amends" if config.https else f"amends-{config.port}"

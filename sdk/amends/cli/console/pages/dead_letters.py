@@ -30,7 +30,8 @@ FILTERS = {
 async def dead_letter_list(visit: Visit) -> Response:
     request = _filters(visit)
     request.page_token = visit.query.get("page", "")
-    return visit.render("dead_letters", page=await visit.api.call(visit.api.operator.ListDeadLetters, request))
+    page = await visit.api.call(visit.api.operator.ListDeadLetters, request)
+    return visit.render("dead_letters", page=page)
 
 
 async def bulk(visit: Visit, *, verb: str) -> Response:
