@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from threading import Lock
 from typing import TYPE_CHECKING
 
-from sqlalchemy import and_, func, insert, select, update
+from cachetools import LRUCache, cached
+from sqlalchemy import and_, bindparam, func, insert, select, update
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
@@ -21,7 +23,7 @@ from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from sqlalchemy import Connection, RowMapping
+    from sqlalchemy import Connection, Insert, RowMapping, Table
 
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.core.model.saga import Failure
@@ -31,6 +33,22 @@ if TYPE_CHECKING:
 
 _OWNER_COLUMNS = frozenset({"version", "written_by"})
 """Columns that a command does not copy from its decision."""
+
+# Statements are built once, because a bulk retry runs them thousands of times.
+_SAGA = schema.saga.c
+_LOCK = (
+    select(
+        _SAGA.version,
+        _SAGA.state,
+        _SAGA.abort_requested,
+        _SAGA.client_session,
+        _SAGA.point_of_no_return_passed,
+        _SAGA.failure_time.is_(None).label("is_without_failure"),
+    )
+    .where(_SAGA.id == bindparam("row_id"))
+    .with_for_update(key_share=True, skip_locked=True)
+)
+_CHANGE = update(schema.saga).where(_SAGA.id == bindparam("row_id")).values(version=_SAGA.version + 1)
 
 
 class SagaLockedError(LedgerError):
@@ -57,13 +75,13 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
     _change_saga(connection, write.saga.id, {name: value for name, value in columns if name not in _OWNER_COLUMNS})
     intents = encrypt(schema.intent, encode.INTENT_COLUMNS, encode.intents(write.saga, write.intents, _identity).whole)
     if intents:
-        put = dialect.insert_or_update(schema.intent, key=encode.INTENT_KEY, changed=encode.INTENT_CHANGES)
+        put = _upsert(dialect, schema.intent, encode.INTENT_KEY, encode.INTENT_CHANGES)
         connection.execute(put, _named(encode.INTENT_COLUMNS, intents))
     letters = encrypt(
         schema.dead_letter, encode.DEAD_LETTER_COLUMNS, encode.dead_letters(write.saga, write.dead_letters, _identity)
     )
     if letters:
-        put = dialect.insert_or_update(schema.dead_letter, key=("id",), changed=encode.DEAD_LETTER_CHANGES)
+        put = _upsert(dialect, schema.dead_letter, ("id",), encode.DEAD_LETTER_CHANGES)
         connection.execute(put, _named(encode.DEAD_LETTER_COLUMNS, letters))
     put_audit(connection, audit)
     return version + 1
@@ -161,27 +179,22 @@ def put_dead_letters(
     return opened
 
 
+@cached(LRUCache[object, object](2), lock=Lock())
+def _upsert(dialect: SqlDialect, table: Table, key: Sequence[str], changed: Sequence[str]) -> Insert:
+    return dialect.insert_or_update(table, key=key, changed=changed)
+
+
 def _locked(connection: Connection, saga_id: SagaId) -> RowMapping | None:
     """Lock and return the saga's row, or None if it is missing."""
     saga = schema.saga
-    columns = (
-        saga.c.version,
-        saga.c.state,
-        saga.c.abort_requested,
-        saga.c.client_session,
-        saga.c.point_of_no_return_passed,
-        saga.c.failure_time.is_(None).label("is_without_failure"),
-    )
-    found = select(*columns).where(saga.c.id == saga_id).with_for_update(key_share=True, skip_locked=True)
-    row = connection.execute(found).mappings().first()
+    row = connection.execute(_LOCK, {"row_id": saga_id}).mappings().first()
     if row is None and connection.execute(select(saga.c.id).where(saga.c.id == saga_id)).first() is not None:
         raise SagaLockedError(f"saga {saga_id}: another session keeps its row locked")
     return row
 
 
 def _change_saga(connection: Connection, saga_id: SagaId, changes: dict[str, object]) -> None:
-    saga = schema.saga
-    connection.execute(update(saga).where(saga.c.id == saga_id).values(version=saga.c.version + 1, **changes))
+    connection.execute(_CHANGE, {"row_id": saga_id, **changes})
 
 
 def is_audited(connection: Connection, audit: AuditEntry) -> bool:
