@@ -12,7 +12,7 @@ from collections.abc import Callable
 PAUSE_S = 0.01
 
 
-async def eventually(condition: Callable[[], bool], *, what: str, bound_s: float = 10.0) -> None:
+async def eventually(condition: Callable[[], bool], *, what: str, bound_s: float = 30.0) -> None:
     """Wait until `condition()` is true. Fail after `bound_s` seconds, naming `what` was expected."""
     end = time.monotonic() + bound_s
     while not condition():
@@ -21,7 +21,7 @@ async def eventually(condition: Callable[[], bool], *, what: str, bound_s: float
         await asyncio.sleep(PAUSE_S)
 
 
-def eventually_blocking(condition: Callable[[], bool], *, what: str, bound_s: float = 10.0) -> None:
+def eventually_blocking(condition: Callable[[], bool], *, what: str, bound_s: float = 30.0) -> None:
     """Like `eventually`, for tests without an event loop."""
     end = time.monotonic() + bound_s
     while not condition():

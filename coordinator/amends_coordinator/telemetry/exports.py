@@ -23,7 +23,7 @@ from opentelemetry.exporter.otlp.proto.http import Compression
 from opentelemetry.exporter.otlp.proto.http import metric_exporter as http_metrics
 from opentelemetry.exporter.otlp.proto.http import trace_exporter as http_traces
 from opentelemetry.sdk.metrics import MeterProvider
-from opentelemetry.sdk.metrics.export import ConsoleMetricExporter, PeriodicExportingMetricReader
+from opentelemetry.sdk.metrics.export import ConsoleMetricExporter, MetricReader, PeriodicExportingMetricReader
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import SynchronousMultiSpanProcessor
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
@@ -76,7 +76,7 @@ class Exports:
             raise ExportError(f"invalid OTEL_* variable: {redact_headers(str(error))}") from error
         local = LocalAggregates(enabled=not config.prometheus_port)
         self._prometheus = _PrometheusEndpoint(config) if config.prometheus_port else None
-        readers = [] if self._prometheus is None else [self._prometheus.reader]
+        readers: list[MetricReader] = [] if self._prometheus is None else [self._prometheus.reader]
         spans += [ConsoleSpanExporter()] if config.console_traces else []
         metrics += [ConsoleMetricExporter()] if config.console_metrics else []
         self._exporters = spans + metrics

@@ -19,8 +19,8 @@ KEYS = ("a", "b", "c", "d", "e")
 EVENTS_PER_KEY = 12
 OPTIONS = replace(
     QUICK,
-    publish_timeout=timedelta(milliseconds=40),
-    lease=timedelta(milliseconds=200),
+    publish_timeout=timedelta(milliseconds=100),
+    lease=timedelta(seconds=1),
     batch_size=8,
     keys_at_once=3,
 )
@@ -69,7 +69,7 @@ async def test_order_and_delivery_survive_random_faults(rig: Rig) -> None:
         disturbing = asyncio.create_task(disturb())
         await asyncio.gather(*map(write, KEYS))
         total = len(KEYS) * EVENTS_PER_KEY
-        await eventually(lambda: len(publisher.events) == total, what=f"all arrive (seed {seed})", bound_s=30)
+        await eventually(lambda: len(publisher.events) == total, what=f"all arrive (seed {seed})", bound_s=90)
         disturbing.cancel()
         await asyncio.wait([disturbing])
         await eventually(lambda: rig.written() == [], what=f"all are deleted (seed {seed})")

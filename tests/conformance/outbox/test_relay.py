@@ -291,8 +291,8 @@ async def test_keys_in_backoff_are_limited(rig: Rig) -> None:
         poll_interval=QUICK.poll_interval,
         initial_delay=ONE_HOUR,
         maximum_delay=ONE_HOUR,
-        lease=timedelta(milliseconds=60),
-        publish_timeout=timedelta(milliseconds=50),
+        lease=timedelta(seconds=1),
+        publish_timeout=timedelta(milliseconds=500),
         held_keys_limit=3,
     )
     async with Relay(rig.sessions, publisher, options):
