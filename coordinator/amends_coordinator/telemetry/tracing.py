@@ -189,6 +189,8 @@ def _saga_spans(saga: Saga) -> Iterator[_SpanData]:
     yield root._replace(end_time=blocked_time, attributes=blocked, events=events[:split])
     if events[split:] or current != blocked:
         rest = root._replace(name=f"{name} (continued)", start_time=blocked_time, events=events[split:])
+        # Adoption changes `updated_time`, which would give a replayed span a second id.
+        rest = rest._replace(end_time=saga.ended_time or saga.progress_time)
         yield rest._replace(span_id=blake2b(repr(rest).encode(), digest_size=8).hexdigest())
 
 
