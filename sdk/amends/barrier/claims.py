@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
@@ -212,12 +213,15 @@ def _undone_verdict(action: Row, call: GuardedCall) -> Verdict:
 def refusal_of(row: Row) -> Rejected:
     """Return the rejection stored in a row."""
     code = grpc.StatusCode[row.code or grpc.StatusCode.FAILED_PRECONDITION.name]
+    metadata: dict[str, str] = {}
+    with suppress(ValueError):  # another implementation of the barrier may leave plain text here
+        metadata = json.loads(row.abort_reason or b"{}")
     return Rejected(
         row.message or "",
         reason=row.reason or "REJECTED",
         code=code,
         sealed=True,
-        metadata=json.loads(row.abort_reason or b"{}"),
+        metadata=metadata,
     )
 
 
