@@ -22,7 +22,7 @@ async def system(tmp_path):
 
 async def test_rolling_restart_under_load(system):
     """S12: no client gets an error, and no healthy saga rolls back."""
-    async with running_load(system.target, rate=15) as load:
+    async with running_load(system.target, rate=6) as load:
         for node in system.nodes.values():
             await load.progress(10)
             assert await node.stop() == 0

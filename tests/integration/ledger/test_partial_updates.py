@@ -26,7 +26,7 @@ from tests.support.ledger.databases import Fault, dialect, faulty, make_file, op
 from tests.support.ledger.sagas import NODE, advanced, after, full, intent, new, saga, stored, write
 from tests.support.waiting import eventually
 
-NEVER_CHANGE = {"id", "plan", "input", "labels", "created_time", "traceparent", "tracestate", "baggage"}
+NEVER_CHANGE = {"id", "plan", "input", "labels", "created_time", "traceparent", "tracestate", "baggage", "metadata"}
 ROWS_OF_THEIR_OWN = {"intents"}
 
 

@@ -48,7 +48,10 @@ async def test_a_batch_takes_two_round_trips(postgres_ledger, tmp_path, size):
         connections[-1].untrace()
     batches = len(connections) - earlier
     await ledger.close()
-    assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == 2 * batches
+    messages = (tmp_path / "trace").read_bytes()
+    preparations = messages.count(b'"COMMIT" 0')  # psycopg prepares COMMIT once per connection
+    assert preparations <= 1
+    assert messages.count(b"ReadyForQuery") - preparations == 2 * batches
     assert 1 <= batches <= 4  # decisions reach the writer in groups of 32
 
 

@@ -121,7 +121,7 @@ def resolve_all(
     dry_run: DryRun = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Record the same outcome for every open dead letter that matches. Safe to interrupt and repeat."""
+    """Resolve all matching dead letters with one outcome. Safe to interrupt and repeat."""
     _reject_empty_filters(context)
     found = read_enum("RESOLUTION", Resolution.DESCRIPTOR, resolution)
     command = pb.ResolveDeadLetterRequest(resolution=found, reason=reason, claimed_actor=login_name())
