@@ -22,7 +22,7 @@ from tests.support.faults.bank_world import RENT, BankWorld
 
 class LeakyWorld(BankWorld):
     async def check(self, end):
-        assert self._number("bank-a", "SELECT minor_units FROM account") == 0, "money is gone"
+        assert self._scalar("bank-a", "SELECT minor_units FROM account") == 0, "money is gone"
 
 
 @pytest.mark.fault_matrix(FaultMatrix(transfer, input=RENT, world=LeakyWorld), every=2)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from amends import SagaClient
+from amends._client.loop_thread import is_spurious_wakeup
 from amends.v1 import registry_service_pb2, registry_service_pb2_grpc, saga_service_pb2_grpc
 from amends_coordinator.bootstrap import serve
 from amends_coordinator.settings import Settings
@@ -35,7 +36,8 @@ class LoopErrors:
         # after that test's loop has closed, the error is reported on this loop.
         if "PollerCompletionQueue" in context["message"] and str(context.get("exception")) == "Event loop is closed":
             return
-        self.reports.append(context)
+        if not is_spurious_wakeup(context["message"], context.get("exception")):
+            self.reports.append(context)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
