@@ -36,10 +36,10 @@ class Requests:
         rng = self._rng
         method = rng.choice(METHODS)
         request = self._plausible(method.input_type)
-        original = request.SerializeToString(deterministic=True)
+        original = request.SerializePartialToString(deterministic=True)
         for _ in range(rng.choice((0, 1, 1, 1, 2, 3))):
             mutate(rng, request)
-        data = request.SerializeToString(deterministic=True)
+        data = request.SerializePartialToString(deterministic=True)
         if rng.random() < 0.1:
             data = corrupt(rng, data)
         if method.name == "RegisterParticipant":
@@ -56,7 +56,7 @@ class Requests:
             request.instance.address = self._address
         if request.HasField("connection"):
             request.connection.target = self._address
-        return request.SerializeToString(deterministic=True)
+        return request.SerializePartialToString(deterministic=True)
 
     def _plausible(self, descriptor):
         rng, kind = self._rng, descriptor.name.removesuffix("Request")
