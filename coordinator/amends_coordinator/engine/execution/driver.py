@@ -33,7 +33,7 @@ from amends_coordinator.engine.execution.pauses import PAUSE_US, PauseDetector
 from amends_coordinator.engine.execution.quotas import pending_quota_names, quota_name
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
 from amends_coordinator.engine.execution.uptime import UptimeTracker
-from amends_coordinator.ports.ledger import LedgerUnavailableError, StoredSaga, SupersededError, Write
+from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError, StoredSaga, SupersededError, Write
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -542,7 +542,8 @@ class Driver:
         if error is None:
             return
         if self._running is None or self._failure is not None:
-            self._context.telemetry.driver_failed(self._saga.id, error)
+            if not isinstance(error, NodeFencedError):  # the node reports that once, for all its sagas
+                self._context.telemetry.driver_failed(self._saga.id, error)
             return
         self._failure = error
         self._running.cancel()
