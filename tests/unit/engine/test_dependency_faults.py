@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from amends import Retry
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import Outcome, SagaState
+from amends_coordinator.engine.execution.driver import Driver
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
@@ -288,6 +289,26 @@ async def test_fenced_node_cancels_its_calls_and_stops() -> None:
         with pytest.raises(NodeFencedError):
             await stage.running
         assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
+
+
+async def test_fencing_is_not_reported_as_a_driver_failure(monkeypatch) -> None:
+    """S7: a driver's task may meet the fence after the driver has begun to stop."""
+    call = Driver._call
+
+    async def fenced():
+        raise NodeFencedError("fenced")
+
+    async def call_with_fenced_tasks(driver, active):
+        for name in "ab":
+            driver._spawn(fenced(), name)
+        await call(driver, active)
+
+    monkeypatch.setattr(Driver, "_call", call_with_fenced_tasks)
+    async with rig(MemoryLedger(), answer=lambda _: asyncio.Future()) as stage:
+        await stage.start("s", "a")
+        with pytest.raises(NodeFencedError):
+            await stage.running
+        assert stage.telemetry.failures == []
 
 
 async def test_stop_answers_waiters_without_the_ledger() -> None:
