@@ -148,10 +148,13 @@ def _unimplemented(name: str, boundary: RequestBoundary) -> Any:
 def parse_request(request_class: type[Request], data: bytes) -> Request:
     """Parse a request, or raise `InvalidRequestError`."""
     try:
-        return request_class.FromString(data)
+        request = request_class.FromString(data)
     except DecodeError:
         wanted = request_class.DESCRIPTOR.full_name
         raise InvalidRequestError((Violation("", f"the request is not a valid {wanted}"),)) from None
+    if not request.IsInitialized():  # descriptors are proto2; without a required field they cannot be serialized again
+        raise InvalidRequestError((Violation("", "a descriptor in the request lacks a required field"),))
+    return request
 
 
 class RequestTracker:

@@ -54,6 +54,17 @@ async def test_unparsable_request_is_invalid_argument(served: Served, method: Me
     assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
 
 
+@pytest.mark.parametrize(
+    "method", [each for each in METHODS if "descriptors" in each.input_type.fields_by_name], ids=lambda each: each.name
+)
+async def test_descriptor_without_a_required_field_is_invalid_argument(served, method):
+    request = GetMessageClass(method.input_type)()
+    request.descriptors.file.add().options.uninterpreted_option.add().name.add()
+    refusal = await refused(call(served.channel, method, request.SerializePartialToString()))
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert "required field" in refusal.message
+
+
 async def test_unexpected_error_is_logged_and_masked(served: Served, capsys: pytest.CaptureFixture[str]) -> None:
     """Covers L2."""
     served.ledger.fault = ZeroDivisionError("the secret of the ledger")
