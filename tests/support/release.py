@@ -1,4 +1,4 @@
-"""Extracts the first release from git history, so that tests can run its code."""
+"""Extracts a release from git history, so that tests can run its code."""
 
 import os
 import shutil
@@ -7,17 +7,18 @@ from pathlib import Path
 
 import pytest
 
-RELEASE = "3eac61c"
+FIRST_RELEASE = "3eac61c"
+SECOND_RELEASE = "bc7ef4f"
 CHECKOUT = Path(__file__).resolve().parents[2]
 
 
-def extract_release(folder: Path) -> Path:
-    """Write the release's files to `folder`. Skip the test in a checkout without history."""
+def extract_release(folder: Path, commit: str = FIRST_RELEASE) -> Path:
+    """Write a release's files to `folder`. Skip the test in a checkout without history."""
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
     archive = folder / "release.zip"
-    if subprocess.run(["git", "archive", "-o", archive, RELEASE], cwd=CHECKOUT, check=False).returncode:
-        pytest.skip(f"commit {RELEASE} is not in this checkout's history")
+    if subprocess.run(["git", "archive", "-o", archive, commit], cwd=CHECKOUT, check=False).returncode:
+        pytest.skip(f"commit {commit} is not in this checkout's history")
     shutil.unpack_archive(archive, folder)
     return folder
 

@@ -1,10 +1,20 @@
-"""Provides the source tree of the first release."""
+"""Provides the source trees of the releases."""
 
 import pytest
 
-from tests.support.release import extract_release
+from tests.support.release import SECOND_RELEASE, extract_release
 
 
 @pytest.fixture(scope="session")
 def release(tmp_path_factory):
     return extract_release(tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture(scope="session")
+def second_release(tmp_path_factory):
+    return extract_release(tmp_path_factory.mktemp("second_release"), SECOND_RELEASE)
+
+
+@pytest.fixture(params=["release", "second_release"])
+def each_release(request):
+    return request.getfixturevalue(request.param)

@@ -1,4 +1,4 @@
-"""The SDK, CLI, settings, participant tables and protos of the first release are still there."""
+"""The SDK, CLI, settings, participant tables and protos of each release are still there."""
 
 import os
 import subprocess
@@ -19,15 +19,15 @@ def surface(tree):
     )
 
 
-def test_released_names_and_arguments_remain(release):
-    old, new = surface(release), surface(CHECKOUT)
+def test_released_names_and_arguments_remain(each_release):
+    old, new = surface(each_release), surface(CHECKOUT)
     assert {"amends.SagaClient.run takes saga_id", "amends saga start --wait", "setting lease_ttl_s"} <= old
     removed = [line for line in old - new if " required " not in line]
     newly_required = [line for line in new - old if " required " in line and line.split()[0] in old]
     assert not removed + newly_required, "\n".join(sorted(removed + newly_required))
 
 
-def test_protos_have_no_breaking_change(release):
-    command = [Path(sys.executable).with_name("buf"), "breaking", "proto", "--against", release / "proto"]
+def test_protos_have_no_breaking_change(each_release):
+    command = [Path(sys.executable).with_name("buf"), "breaking", "proto", "--against", each_release / "proto"]
     result = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
