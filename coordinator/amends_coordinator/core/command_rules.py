@@ -42,26 +42,12 @@ from amends_coordinator.core.transitions import IntentMove, SagaMove
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
-    from amends_coordinator.core.model.ids import DeadLetterId, Instant
+    from amends_coordinator.core.model.ids import DeadLetterId
     from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import DeadLetter
 
 COORDINATOR_FAULTS = frozenset({DeadLetterReason.UNREADABLE, DeadLetterReason.DRIVER_FAILED})
 """Dead letters about the coordinator itself. They can be retried but not resolved."""
-
-
-def accept_abort(saga: Saga, reason: str, now: Instant) -> Saga | None:
-    """Return the saga after an abort request, or None if the request is refused.
-
-    The rule reads only the saga row, so the ledger can apply it in one statement. A repeated abort, or one that finds
-    the saga rolling back, is accepted and changes nothing (S10).
-    """
-    if saga.state is SagaState.COMMITTED or (saga.state is SagaState.RUNNING and saga.point_of_no_return_passed):
-        return None
-    if saga.state is not SagaState.RUNNING or saga.abort_requested:
-        return saga
-    failure = saga.failure or Failure(step=None, reason="ABORTED", status_code="", message=reason, time=now)
-    return replace(saga, abort_requested=True, failure=failure, due_time=now, updated_time=now, progress_time=now)
 
 
 def needs_lookup_first(saga: Saga, letter_id: DeadLetterId) -> bool:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import client_driven, guards
+from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.backward import advance_rollback, grace_end, roll_back
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.flow import advance_flow, signal_deadlines
@@ -62,7 +63,6 @@ OVERDUE_US = 5_000_000
 
 TIMED_OUT = "TIMED_OUT"
 TIMEOUT_MESSAGE = "the saga did not end within its timeout"
-ABORTED = "ABORTED"
 KEY_EXPIRED_MESSAGE = "not retried because the idempotency key may have expired"
 
 
@@ -169,7 +169,7 @@ def _withdraw_attempts(draft: Draft, keys: Iterable[tuple[StepName, Direction]])
 def _apply_abort(draft: Draft) -> None:
     """Roll back for an accepted abort. The saga row already holds its reason."""
     if draft.saga.abort_requested and guards.abort_applies(draft.saga):
-        roll_back(draft, Failure(step=None, reason=ABORTED, status_code="", message="", time=draft.at.now))
+        roll_back(draft, abort_failure("", draft.at.now))
 
 
 def _apply_timeout(draft: Draft) -> None:

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
+from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.client_driven import require_driver
 from amends_coordinator.core.command_rules import decide_command, needs_lookup_first
 from amends_coordinator.core.commands import (
@@ -77,7 +78,7 @@ class CommandRunner:
 
     async def abort(self, saga_id: SagaId, actor: Actor, *, driver: int = 0) -> StoredSaga | None:
         now = self._context.clock.now()
-        cause = Failure(step=None, reason="ABORTED", status_code="", message=clean_text(actor.reason), time=now)
+        cause = abort_failure(clean_text(actor.reason), now)
         audit = self._audit(CommandRequest(method="AbortSaga", saga_id=saga_id, actor=actor), now, self._ids.token())
         answer = await self._shielded.run(self._request_abort(saga_id, cause, audit, driver))
         if answer is None:

@@ -7,7 +7,6 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core.command_rules import accept_abort
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import SagaState
@@ -104,10 +103,3 @@ async def test_unreadable_saga_can_be_aborted(rig: Rig) -> None:
         await ledger.request_abort(SAGA, failure=cause(), audit=entry("order-1"))
     assert len((await ledger.list_audit_entries(SAGA, limit=5, before=None)).entries) == 1
     await ledger.close()
-
-
-@pytest.mark.parametrize(("value", "accepted"), STANDS)
-def test_abort_rule_matches_core(value: Saga, accepted: bool) -> None:
-    """S10: the adapters and the core accept the same aborts."""
-    decided = accept_abort(value, cause().message, cause().time)
-    assert decided == (marked(value) if accepted else None)

@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.command_rules import accept_abort, decide_command
+from amends_coordinator.core.abort import abort_failure, accept_abort
+from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import CommandRefusedError, ResolveDeadLetter, RetryDeadLetter, Terminate
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.answer import Answer
@@ -158,7 +159,7 @@ def _other_moves(state):
 def _apply(state, cost, event):
     before, trace = state.saga, (*state.trace, event)
     if event == "abort":
-        return state._replace(saga=accept_abort(before, "", state.at.now) or before, trace=trace)
+        return state._replace(saga=accept_abort(before, abort_failure("", state.at.now)) or before, trace=trace)
     is_command = isinstance(event, Terminate | RetryDeadLetter | ResolveDeadLetter)
     saga = (decide_command if is_command else decide)(before, event).saga
     settled = [name for name in before.plan.added if _is_settled(before, name)]

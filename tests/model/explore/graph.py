@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.command_rules import accept_abort, decide_command
+from amends_coordinator.core.abort import abort_failure, accept_abort
+from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import Command, CommandRefusedError, Refusal, Signal
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.effects import IgnoreLateAnswer
@@ -262,13 +263,13 @@ class Graph:
 
     def _probe_abort(self, saga: Saga) -> None:
         """An abort is idempotent, and is refused only when it is too late."""
-        accepted = accept_abort(saga, "", Instant(0))
+        accepted = accept_abort(saga, abort_failure("", Instant(0)))
         too_late = saga.state is SagaState.COMMITTED or (
             saga.state is SagaState.RUNNING and saga.point_of_no_return_passed
         )
         if (accepted is None) is not too_late:
             self.broken.append(("S10: an abort is refused or accepted wrongly", "an abort"))
-        if accepted is not None and accept_abort(accepted, "again", Instant(1)) != accepted:
+        if accepted is not None and accept_abort(accepted, abort_failure("again", Instant(1))) != accepted:
             self.broken.append(("S10: an abort that is repeated changes something", "an abort"))
 
     def _edge(self, before: Saga, decision: Decision, cause: Event | Command, label: str) -> Edge:

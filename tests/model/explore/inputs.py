@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.command_rules import accept_abort
+from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.commands import (
     Command,
     RequestLookup,
@@ -78,7 +78,7 @@ def _is_at_rest(saga: Saga) -> bool:
 def written_by_others(saga: Saga, scenario: Scenario) -> Iterator[tuple[str, Saga]]:
     """Yield the changes made without a decision: an accepted abort and an expired deadline."""
     if scenario.aborts and not saga.abort_requested:
-        aborted = accept_abort(saga, "", Instant(0))
+        aborted = accept_abort(saga, abort_failure("", Instant(0)))
         if aborted is not None and aborted is not saga:
             yield "an abort is accepted", aborted
     if scenario.timeouts and saga.state is SagaState.RUNNING and saga.deadline_time > 0:

@@ -22,7 +22,8 @@ import re
 import textwrap
 from collections.abc import Iterator
 
-from amends_coordinator.core.command_rules import accept_abort, decide_command
+from amends_coordinator.core.abort import abort_failure, accept_abort
+from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import (
     Command,
     CommandRefusedError,
@@ -92,7 +93,7 @@ def play(saga: Saga, story: str) -> Saga:
 
 
 def _abort(saga: Saga, now_s: float) -> tuple[Saga, list[str]]:
-    aborted = accept_abort(saga, "changed my mind", at(now_s).now)
+    aborted = accept_abort(saga, abort_failure("changed my mind", at(now_s).now))
     if aborted is None:
         return saga, ["refused: PAST_POINT_OF_NO_RETURN"]
     return aborted, ["accepted" if aborted is not saga else "accepted, nothing changes"]

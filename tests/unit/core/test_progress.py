@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from amends_coordinator.core.command_rules import accept_abort, decide_command
+from amends_coordinator.core.abort import abort_failure, accept_abort
+from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import RunNow
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed, Event, Started, Woken
@@ -64,6 +65,6 @@ def test_operator_command_is_progress() -> None:
     """F01."""
     saga = after(begun(), ended(RESERVE, 1, "UNAVAILABLE", 2))
     assert progress_s(decide_command(saga, RunNow(at=at(6))).saga) == 6
-    aborted = accept_abort(saga, "enough", at(7).now)
+    aborted = accept_abort(saga, abort_failure("enough", at(7).now))
     assert aborted is not None
     assert progress_s(aborted) == 7

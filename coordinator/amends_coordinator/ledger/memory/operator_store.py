@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.abort import accept_abort
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, declared_name
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, DeadLetter
 from amends_coordinator.core.model.states import SagaState
@@ -61,13 +62,12 @@ class MemoryOperatorStore(MemoryAccess):
         saga = record.stored.saga
         if driver and (saga.client is None or saga.client.driver != driver):
             return AbortResult(accepted=False, stored=self._readable(record.stored))
-        if saga.state is SagaState.RUNNING and not (saga.abort_requested or saga.point_of_no_return_passed):
-            _change(record, _aborted(saga, failure))
+        aborted = accept_abort(saga, failure)
+        if aborted is not None and aborted is not saga:
+            _change(record, aborted)
             record.goes_first, record.waits_for = True, ""
             self.store.audit[audit.id] = audit
-        saga = record.stored.saga
-        accepted = saga.abort_requested or saga.state not in (SagaState.RUNNING, SagaState.COMMITTED)
-        return AbortResult(accepted=accepted, stored=self._readable(record.stored))
+        return AbortResult(accepted=aborted is not None, stored=self._readable(record.stored))
 
     async def put_dead_letter(
         self, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant
@@ -213,17 +213,6 @@ def _merged_signal(saga: Saga, write: Write) -> Saga | None:
         return None
     intents[new.key] = replace(old or new, response=new.response, updated_time=new.updated_time)
     return replace(saga, intents=tuple(intents.values()), due_time=write.saga.updated_time)
-
-
-def _aborted(saga: Saga, failure: Failure) -> Saga:
-    return replace(
-        saga,
-        abort_requested=True,
-        failure=failure if saga.failure is None else saga.failure,
-        due_time=failure.time,
-        updated_time=failure.time,
-        progress_time=failure.time,
-    )
 
 
 def _group_of_one(found: FoundLetter) -> LetterGroup:

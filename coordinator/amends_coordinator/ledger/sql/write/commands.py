@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from cachetools import LRUCache, cached
 from sqlalchemy import and_, bindparam, func, insert, select, update
 
+from amends_coordinator.core.abort import AbortVerdict, abort_changes, judge_abort
 from amends_coordinator.core.model.ids import DeadLetterId, Instant
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
 from amends_coordinator.core.model.states import SagaState
@@ -116,19 +117,14 @@ def request_abort(
         raise UnreadableSagaError(f"saga {saga_id} is in state {row['state']!r}, which this release doesn't know")
     if driver and json.loads(row["client_session"] or "{}").get("driver") != driver:
         return is_audited(connection, audit)  # an earlier run of this task may have committed before the resume
-    state = SagaState(row["state"])
-    if state is not SagaState.RUNNING or row["abort_requested"]:
-        return state is not SagaState.COMMITTED
-    if row["point_of_no_return_passed"]:
-        return False
-    changes: dict[str, object] = {
-        "abort_requested": True,
-        "due_time": failure.time,
-        "updated_time": failure.time,
-        "progress_time": failure.time,
-        "goes_first": True,
-        "waits_for": "",
-    }
+    verdict = judge_abort(
+        SagaState(row["state"]),
+        abort_requested=row["abort_requested"],
+        point_of_no_return_passed=row["point_of_no_return_passed"],
+    )
+    if verdict is not AbortVerdict.MARK:
+        return verdict is AbortVerdict.UNCHANGED
+    changes = abort_changes(failure.time) | {"goes_first": True, "waits_for": ""}
     if row["is_without_failure"]:
         changes |= {
             "failure_step": failure.step,

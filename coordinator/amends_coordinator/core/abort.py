@@ -1,0 +1,55 @@
+"""The rule for abort requests (S10). Both ledgers and the model checker apply it.
+
+The rule reads only the saga's row, so a saga whose other rows are unreadable can still be aborted.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core.model.saga import Failure
+from amends_coordinator.core.model.states import SagaState
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.saga import Saga
+
+
+class AbortVerdict(Enum):
+    """What an abort request does."""
+
+    MARK = "accepted, and the saga is marked for its driver"
+    UNCHANGED = "accepted, but the saga was aborted before or rolls back already"
+    REFUSED = "the saga is past its point of no return"
+
+
+def judge_abort(state: SagaState, *, abort_requested: bool, point_of_no_return_passed: bool) -> AbortVerdict:
+    """Decide an abort request from the columns of a saga's row."""
+    if state is SagaState.COMMITTED:
+        return AbortVerdict.REFUSED
+    if state is not SagaState.RUNNING or abort_requested:
+        return AbortVerdict.UNCHANGED
+    return AbortVerdict.REFUSED if point_of_no_return_passed else AbortVerdict.MARK
+
+
+def abort_failure(message: str, now: Instant) -> Failure:
+    """Return the cause that an abort request stores."""
+    return Failure(step=None, reason="ABORTED", status_code="", message=message, time=now)
+
+
+def abort_changes(now: Instant) -> dict[str, object]:
+    """Return the fields that `AbortVerdict.MARK` sets, besides the failure. The saga's columns have the same names."""
+    return {"abort_requested": True, "due_time": now, "updated_time": now, "progress_time": now}
+
+
+def accept_abort(saga: Saga, failure: Failure) -> Saga | None:
+    """Return the saga after an abort request, or None if the request is refused. An earlier failure is kept (S8)."""
+    verdict = judge_abort(
+        saga.state, abort_requested=saga.abort_requested, point_of_no_return_passed=saga.point_of_no_return_passed
+    )
+    if verdict is AbortVerdict.MARK:
+        return replace(saga, failure=saga.failure or failure, **abort_changes(failure.time))
+    return saga if verdict is AbortVerdict.UNCHANGED else None
