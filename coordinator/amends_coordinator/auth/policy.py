@@ -49,10 +49,8 @@ def require_start(principal: Principal | None, definition: str) -> None:
 def require_plan(principal: Principal | None, plan: Plan) -> None:
     """Authorize the calls of a resolved plan. Method annotations can add calls that the request did not name."""
     if principal is not None and Role.OPERATOR not in principal.roles:
-        for step in (each.calling for each in plan.by_name.values()):
-            for call in (step.action, step.compensation, step.lookup):
-                if call is not None and call.method:
-                    principal.require("calls", call.method.partition("/")[0])
+        for call in plan.calls():
+            principal.require("calls", call.method.partition("/")[0])
 
 
 def require_calls(principal: Principal, request: Message) -> None:

@@ -184,7 +184,7 @@ def _announce_compensations(draft: Draft, statuses: dict[StepName, UndoStatus]) 
         state = statuses[step.name]
         is_blocked = any(name in blocked for name in draft.plan.dependents[step.name])
         is_ready = state is UndoStatus.OWED and not is_blocked and not (halted and not _branch_started(draft, step))
-        if is_ready and (step.fan_out is None or guards.has_free_slot(step.fan_out, running[declared_name(step.name)])):
+        if is_ready and (step.item_of is None or guards.has_free_slot(step.item_of, running[declared_name(step.name)])):
             running[declared_name(step.name)] += 1
             draft.announce(
                 new_intent(draft, step, Direction.COMPENSATION), deadline_of(draft, step, Direction.COMPENSATION)

@@ -27,6 +27,7 @@ from amends_coordinator.core.draft import INFORMATIONAL, Draft
 from amends_coordinator.core.flow import record_signal, stop_flow
 from amends_coordinator.core.forward import is_done
 from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.plan import SignalPlan
 from amends_coordinator.core.model.saga import Failure, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -303,7 +304,9 @@ def _terminate_forward(draft: Draft, step: StepPlan) -> None:
     action = draft.intent(step.name, Direction.ACTION)
     if action is None:
         _park_terminated(draft, new_intent(draft, step, Direction.ACTION))
-    elif action.state is IntentState.QUEUED or (action.state is IntentState.WAITING and step.signal is not None):
+    elif action.state is IntentState.QUEUED or (
+        action.state is IntentState.WAITING and isinstance(step.form, SignalPlan)
+    ):
         _park_terminated(draft, action)
     elif action.state in (IntentState.PENDING, IntentState.UNKNOWN):
         _stop_lookup(draft, step)

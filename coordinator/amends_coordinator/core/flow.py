@@ -9,13 +9,20 @@ stores the item count, from which `Draft` derives one ordinary step per item.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, assert_never
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.forward import is_done, pass_point_of_no_return
 from amends_coordinator.core.model.ids import Instant, item_name
-from amends_coordinator.core.model.plan import MAX_ITEMS
+from amends_coordinator.core.model.plan import (
+    MAX_ITEMS,
+    ForEachPlan,
+    PollPlan,
+    SignalPlan,
+    SingleCallPlan,
+    UndoOnlyPlan,
+)
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
 from amends_coordinator.core.model.states import ACTION, PENDING, RUNNING, DeadLetterReason, IntentState
 from amends_coordinator.core.settle import fail_step, new_intent
@@ -25,7 +32,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.commands import Signal
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.ids import StepName
-    from amends_coordinator.core.model.plan import ForEachPlan, SignalPlan, StepPlan
+    from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import Failure, Intent
 
 QUEUED, WAITING = IntentState.QUEUED, IntentState.WAITING
@@ -40,10 +47,15 @@ def advance_flow(draft: Draft, steps: tuple[StepPlan, ...]) -> Failure | None:
         failure = None if queued is None else _start(draft, step, queued)
         action = draft.intent(step.name, ACTION)
         if action is not None and action.state is WAITING:
-            if step.signal is not None:
-                failure = _advance_wait(draft, step, step.signal, action)
-            elif step.for_each is not None:
-                _advance_items(draft, step.for_each, action)
+            match step.form:
+                case SignalPlan():
+                    failure = _advance_wait(draft, step, step.form, action)
+                case ForEachPlan():
+                    _advance_items(draft, step.form, action)
+                case SingleCallPlan() | PollPlan() | UndoOnlyPlan():
+                    pass  # these never wait
+                case _:
+                    assert_never(step.form)
         if failure is not None:
             return failure
     return None
@@ -54,7 +66,7 @@ def stop_flow(draft: Draft) -> None:
     if not draft.plan.has_flow:
         return
     for step in draft.plan.steps:
-        if step.undo_only and (queued := _queued(draft, step)) is not None:
+        if isinstance(step.form, UndoOnlyPlan) and (queued := _queued(draft, step)) is not None:
             _start(draft, step, queued)
     for action in draft.actions:
         if action.state in (QUEUED, WAITING):
@@ -105,17 +117,22 @@ def _start(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
     pass_point_of_no_return(draft, step)  # even if the step is skipped, because later steps are never rejected
     if step.when is not None and not step.when(draft.payloads):
         draft.move(action, IntentMove.SKIP)
-    elif step.undo_only:
-        draft.move(action, IntentMove.COMPLETE)
-    elif step.signal is not None:
-        draft.move(action, IntentMove.WAIT, last_error="")
-    elif step.for_each is None:
-        _schedule(draft, action)
-    elif (count := step.for_each.count(draft.payloads)) <= MAX_ITEMS:
-        draft.move(action, IntentMove.WAIT, request=b"%d" % count)
-        draft.expand_plan()
-    else:
-        return fail_step(draft, step, action, "TOO_MANY_ITEMS", f"the list has {count} items; the limit is {MAX_ITEMS}")
+        return None
+    match step.form:
+        case SingleCallPlan() | PollPlan():
+            _schedule(draft, action)
+        case UndoOnlyPlan():
+            draft.move(action, IntentMove.COMPLETE)
+        case SignalPlan():
+            draft.move(action, IntentMove.WAIT, last_error="")
+        case ForEachPlan():
+            if (count := step.form.count(draft.payloads)) > MAX_ITEMS:
+                message = f"the list has {count} items; the limit is {MAX_ITEMS}"
+                return fail_step(draft, step, action, "TOO_MANY_ITEMS", message)
+            draft.move(action, IntentMove.WAIT, request=b"%d" % count)
+            draft.expand_plan()
+        case _:
+            assert_never(step.form)
     return None
 
 

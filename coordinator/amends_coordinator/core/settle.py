@@ -14,6 +14,7 @@ from msgspec import structs
 from amends_coordinator.core import guards
 from amends_coordinator.core.budget import Charge, backoff_us, charge, stalled
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.plan import PollPlan
 from amends_coordinator.core.model.saga import Failure, Intent
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, OnUnknown, Outcome, StepKind
 from amends_coordinator.core.transitions import IntentMove
@@ -21,7 +22,7 @@ from amends_coordinator.core.transitions import IntentMove
 if TYPE_CHECKING:
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.answer import Answer
-    from amends_coordinator.core.model.plan import PollPlan, StepPlan
+    from amends_coordinator.core.model.plan import StepPlan
 
 
 def apply_rejected_if(step: StepPlan, answer: Answer) -> Answer:
@@ -40,8 +41,8 @@ def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) 
     """Apply an action's answer."""
     if answer.outcome is Outcome.SUCCEEDED:
         aborts = answer.abort_reason is not None and guards.soft_abort_applies(draft.plan, step)
-        if step.poll is not None and not aborts and not step.poll.is_done(answer.response or b""):
-            return _poll_again(draft, step, step.poll, intent)
+        if isinstance(step.form, PollPlan) and not aborts and not step.form.is_done(answer.response or b""):
+            return _poll_again(draft, step, step.form, intent)
         return _action_succeeded(draft, step, intent, answer)
     if answer.outcome is not Outcome.NOT_SENT and answer.status_code in step.action.already_done_codes:
         # An effect exists. The lookup tells whether it is ours; if not, this was a refusal.

@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError, EncodeError
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import StepName, declared_name
+from amends_coordinator.core.model.plan import SignalPlan
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.bindings.builders import (
     BindingScope,
@@ -145,7 +146,7 @@ class CompiledDefinition:
 
     def canonical_signal(self, step: str, type_name: str, value: bytes) -> bytes:
         """Reserialize a signal so that equal signals have equal bytes. Raises `PayloadError` if it is invalid."""
-        waits = [each.name for each in self.plan.steps if each.signal is not None]
+        waits = [each.name for each in self.plan.steps if isinstance(each.form, SignalPlan)]
         if step not in waits:
             raise PayloadError(f"{self.name} has no signal {quote(step)}; its signals: {listing(waits)}", path="step")
         wanted = self._types[StepName(step), Direction.ACTION].response
@@ -246,7 +247,7 @@ def _requests(
         name = StepName(step.name)
         is_on_compensated = name not in main_steps
         for direction, call in calls_of(step):
-            call_plan = plan.by_name[name].calling.call(direction)
+            call_plan = plan.by_name[name].declared.call(direction)
             own = frozenset({name} if call_plan.by_key or direction is Direction.LOOKUP else ())
             place = BindingTarget(
                 target=types[name, direction].request,

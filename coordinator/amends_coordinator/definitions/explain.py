@@ -110,7 +110,7 @@ def explain(resolved: pb.SagaDefinition) -> Explanation:
 
 def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> Iterator[StepExplanation]:
     for index, step in enumerate(steps):
-        planned = plan.by_name[StepName(step.name)].calling
+        planned = plan.by_name[StepName(step.name)].declared
         yield StepExplanation(
             path=f"{path}[{index}]",
             name=step.name,
@@ -313,7 +313,7 @@ def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterat
     polled |= {name for step in polls for name in (step.name, step.for_each.step_response.step)}
     for path, steps in (("steps", resolved.steps), ("on_compensated", resolved.on_compensated)):
         for index, step in enumerate(steps):
-            for field, text in _step_warnings(step, plan.by_name[StepName(step.name)].calling, schema):
+            for field, text in _step_warnings(step, plan.by_name[StepName(step.name)].declared, schema):
                 if not (field == "action.method" and step.name in polled):
                     yield Violation(f"{path}[{index}].{field}", text)
 

@@ -15,6 +15,7 @@ from amends_coordinator.core.model.plan import (
     NO_CALL,
     NOTHING_TO_UNDO_CODES,
     REJECTED_CODES,
+    UNDO_ONLY,
     CallPlan,
     Plan,
     PollPlan,
@@ -82,18 +83,19 @@ def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
         at_most_once=step.at_most_once,
         response_read=step.name in read,
         best_effort=step.best_effort,
-        undo_only=step.undo_only,
     )
 
 
 def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema) -> StepPlan:
-    if step.HasField("poll"):
+    if step.undo_only:
+        plan = replace(plan, form=UNDO_ONLY)
+    elif step.HasField("poll"):
         is_done = response_test(step.poll.until, schema.method(step.action.method).output_type)
-        plan = replace(plan, poll=PollPlan(interval_us=step.poll.interval.ToMicroseconds(), is_done=is_done))
-    if step.HasField("signal"):
+        plan = replace(plan, form=PollPlan(interval_us=step.poll.interval.ToMicroseconds(), is_done=is_done))
+    elif step.HasField("signal"):
         signal, message = step.signal, schema.message(step.signal.message_type)
         rejects = response_test(signal.rejected_if, message) if signal.HasField("rejected_if") else None
-        plan = replace(plan, signal=SignalPlan(timeout_us=signal.timeout.ToMicroseconds(), rejects=rejects))
+        plan = replace(plan, form=SignalPlan(timeout_us=signal.timeout.ToMicroseconds(), rejects=rejects))
     if step.HasField("for_each"):
         items = flow.items(step.name)
         plan = plan.fanned_out(step.for_each.concurrency, lambda payloads: len(items(payloads)))

@@ -228,7 +228,7 @@ def _attempt_spans(saga: Saga, intent: Intent) -> Iterator[_SpanData]:
     if intent.state is IntentState.PENDING and _runs_after_end(saga, intent.step):
         return
     step = saga.plan.by_name[intent.step]
-    if intent.direction is Direction.ACTION and (intent.bypassed or step.signal or step.for_each or step.undo_only):
+    if intent.direction is Direction.ACTION and (intent.bypassed or not step.has_action):
         yield _step_span(saga, intent)
     # An intent keeps only its latest participant and error. A dead letter keeps its error unchanged.
     errors = {

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from amends_coordinator.core.model.ids import declared_name
-from amends_coordinator.core.model.plan import StepPlan
+from amends_coordinator.core.model.plan import UNDO_ONLY, ForEachPlan, PollPlan, SignalPlan, StepPlan
 from amends_coordinator.core.model.saga import STEP_DONE, Intent
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
 from tests.model.explore.rules import Move
@@ -14,12 +14,14 @@ def flow_violations(move: Move) -> Iterator[str]:
     saga = move.saga
     for step in saga.plan.steps:
         action = saga.intent(step.name, ACTION)
-        if action is not None and (step.has_flow or step.best_effort or step.poll or action.bypassed):
+        if action is not None and (
+            step.has_flow or step.best_effort or isinstance(step.form, PollPlan) or action.bypassed
+        ):
             yield from _outcome(move, step, action)
             yield from _wait(move, step, action)
-            if step.for_each:
+            if isinstance(step.form, ForEachPlan):
                 yield from _items(move, step, action)
-        elif step.undo_only and saga.state is not SagaState.RUNNING:
+        elif step.form == UNDO_ONLY and saga.state is not SagaState.RUNNING:
             yield f"S4: the undo-only step {step.name} was never recorded"
 
 
@@ -35,14 +37,14 @@ def _outcome(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
     blocking -= {DeadLetterReason.TERMINATED, DeadLetterReason.ABORT_TOO_LATE}
     if step.best_effort and (blocking or action.state is IntentState.REJECTED):
         yield f"L1: the best-effort step {step.name} stopped the saga"
-    if step.poll and action.state is IntentState.SUCCEEDED and action.response != b"done":
+    if isinstance(step.form, PollPlan) and action.state is IntentState.SUCCEEDED and action.response != b"done":
         yield f"S3: {step.name} succeeded before its operation finished"
 
 
 def _wait(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
     if action.state in (IntentState.WAITING, IntentState.QUEUED) and move.saga.state is not SagaState.RUNNING:
         yield f"L1: {step.name} is {action.state} in a saga that is {move.saga.state}"
-    if not step.signal or action.state is IntentState.RESOLVED:
+    if not isinstance(step.form, SignalPlan) or action.state is IntentState.RESOLVED:
         return
     before = move.before.intent(step.name, ACTION)
     if before is not None and before.response not in (None, action.response):
@@ -59,11 +61,11 @@ def _wait(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
 def _items(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
     calls = [intent for intent in move.saga.intents if intent.step.startswith(f"{step.name}.")]
     done = sum(call.direction is ACTION and call.state in STEP_DONE for call in calls)
-    if action.state is IntentState.SUCCEEDED and done != step.for_each.count(move.saga.payloads):
+    if action.state is IntentState.SUCCEEDED and done != step.form.count(move.saga.payloads):
         yield f"S3: {step.name} succeeded before all its items"
     # An operator's retries and calls that cannot be sent may exceed the limit. A new call may not.
     is_new = any(
         call.in_flight and move.before.intent(*call.key) is None for call in calls if call.direction != "LOOKUP"
     )
-    if is_new and sum(call.in_flight and not call.unsent_us for call in calls) > step.for_each.concurrency:
+    if is_new and sum(call.in_flight and not call.unsent_us for call in calls) > step.form.concurrency:
         yield f"L2: {step.name} exceeds its concurrency"

@@ -27,6 +27,7 @@ from amends_coordinator.core.model.events import (
     Woken,
 )
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.plan import SignalPlan
 from amends_coordinator.core.model.states import Resolution, SagaState
 from tests.model.explore.canonical import NODE
 from tests.model.explore.shapes import FAR_US, GRACE_US, TICK_US
@@ -105,7 +106,7 @@ def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
                 )
         if scenario.resolves:
             yield RunNow(at=NOW)
-    for step in (each for each in saga.plan.steps if each.signal):
+    for step in (each for each in saga.plan.steps if isinstance(each.form, SignalPlan)):
         yield from (Signal(at=NOW, step=step.name, payload=payload) for payload in (b"yes", b"no"))
     if scenario.terminate:
         yield Terminate(at=NOW, reason="")

@@ -13,6 +13,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.plan import UNDO_ONLY, PollPlan
 from amends_coordinator.core.model.states import Direction, Guarantee, Outcome, StepKind
 from tests.model.answers import (
     MISWIRED,
@@ -76,7 +77,7 @@ class Participant:
         self._responses: dict[tuple[int, Direction], tuple[tuple[Answer, int], ...]] = {}
         self._arrivals: dict[int, tuple[tuple[str, int], ...]] = {}
         self._changes: dict[tuple[int, str], int] = {}
-        self.start = self._number(_performed(Truth()) if step.undo_only else Truth())
+        self.start = self._number(_performed(Truth()) if step.form == UNDO_ONLY else Truth())
 
     def responses(self, number: int, direction: Direction) -> tuple[tuple[Answer, int], ...]:
         """Return each possible answer to a call, with the next state."""
@@ -162,7 +163,7 @@ class Participant:
         if self.step.kind is StepKind.READ_ONLY:
             yield from self._done(truth)
             yield REFUSED, truth
-            if self.step.poll:
+            if isinstance(self.step.form, PollPlan):
                 yield UNFINISHED, truth
             return
         if direction is Direction.LOOKUP and self.scenario.elsewhere:

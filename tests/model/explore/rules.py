@@ -22,6 +22,7 @@ from amends_coordinator.core.model.effects import (
 )
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed
 from amends_coordinator.core.model.ids import declared_name
+from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,
@@ -168,7 +169,7 @@ def _starts_a_branch_while_halted(move: Move, name: StepName) -> bool:
 def settled(saga: Saga, step: StepPlan) -> bool:
     """Whether the rows say that a step needs no more compensation."""
     action = saga.intent(step.name, Direction.ACTION)
-    if action is None or step.kind is StepKind.READ_ONLY or step.for_each:
+    if action is None or step.kind is StepKind.READ_ONLY or isinstance(step.form, ForEachPlan):
         return True
     if action.state in (IntentState.REJECTED, IntentState.DROPPED, IntentState.SKIPPED):
         return True
@@ -216,7 +217,7 @@ def nothing_is_held_back(move: Move) -> Iterator[str]:
         if not happened or step.compensation is None or saga.intent(step.name, Direction.COMPENSATION) is not None:
             continue
         siblings = [each for each in saga.pending if declared_name(each.step) == declared_name(step.name)]
-        if step.fan_out and len(siblings) >= step.fan_out.concurrency:
+        if step.item_of and len(siblings) >= step.item_of.concurrency:
             continue
         if all(unblocks_predecessors(saga, later) for later in _dependents(saga, step.name)):
             yield f"nothing holds back the compensation of {step.name}, and it does not begin"

@@ -12,6 +12,7 @@ from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.plan import (
     MAX_ITEMS,
     NO_CALL,
+    UNDO_ONLY,
     CallPlan,
     Plan,
     PollPlan,
@@ -135,11 +136,11 @@ def plan_of(scenario: Scenario) -> Plan:
 def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
     step = replace(step, best_effort="~" in marks)
     if letter == "U":
-        step = replace(step, action=NO_CALL, lookup=None, lookup_seals=False, undo_only=True)
+        step = replace(step, action=NO_CALL, lookup=None, lookup_seals=False, form=UNDO_ONLY)
     elif letter == "W":
-        step = replace(step, action=NO_CALL, signal=SignalPlan(timeout_us=2 * TICK_US, rejects=b"no".__eq__))
+        step = replace(step, action=NO_CALL, form=SignalPlan(timeout_us=2 * TICK_US, rejects=b"no".__eq__))
     elif letter == "L":
-        step = replace(step, poll=PollPlan(interval_us=TICK_US, is_done=b"done".__eq__))
+        step = replace(step, form=PollPlan(interval_us=TICK_US, is_done=b"done".__eq__))
     if size := marks.strip("?!~"):
         count = MAX_ITEMS + 1 if size == "+" else int(size)
         step = step.fanned_out(max(1, count - 1), lambda _: count)
@@ -148,7 +149,7 @@ def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
 
 def with_items(plan: Plan) -> Plan:
     """Return the plan with every item that its fan-outs can run."""
-    counts = [plan.by_name[name].for_each.count(None) for name in plan.fan_outs]
+    counts = [plan.by_name[name].form.count(None) for name in plan.fan_outs]
     return plan.expanded(tuple(count if count <= MAX_ITEMS else 0 for count in counts)) if counts else plan
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, assert_never
 
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, Metadata, StepName, declared_name, item_name
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Set
+    from collections.abc import Callable, Iterator, Mapping, Set
 
 REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"})
 """Codes that gRPC libraries never generate, so they are the participant's own refusal."""
@@ -101,6 +101,16 @@ class Payloads(NamedTuple):
     actions: Mapping[StepName, StoredCall]
 
 
+@dataclass(frozen=True, slots=True)
+class SingleCallPlan:
+    """An ordinary step, whose action succeeds once."""
+
+
+@dataclass(frozen=True, slots=True)
+class UndoOnlyPlan:
+    """A step that has only a compensation, for work that was done before the saga started."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ForEachPlan:
     """A fan-out. `item` is the plan of each item, and `count` reads the length of the list."""
@@ -126,6 +136,12 @@ class PollPlan:
     is_done: Callable[[bytes], bool] = field(compare=False)
 
 
+StepForm: TypeAlias = SingleCallPlan | PollPlan | SignalPlan | UndoOnlyPlan | ForEachPlan
+"""How a step runs. A `match` on a form ends in `assert_never`, so that the type checker finds a missing case."""
+
+SINGLE_CALL, UNDO_ONLY = SingleCallPlan(), UndoOnlyPlan()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepPlan:
     """One step.
@@ -138,7 +154,7 @@ class StepPlan:
         at_most_once: The action is not retried after an unknown outcome.
         response_read: A later step, the compensation or the saga's output reads the action's response.
         when: A pure function that decides whether the step runs.
-        fan_out: The fan-out that this step is an item of.
+        item_of: The fan-out that this step is an item of.
     """
 
     name: StepName
@@ -156,21 +172,41 @@ class StepPlan:
     response_read: bool = False
     when: Callable[[Payloads], bool] | None = field(default=None, compare=False)
     best_effort: bool = False
-    undo_only: bool = False
-    for_each: ForEachPlan | None = None
-    fan_out: ForEachPlan | None = None
-    signal: SignalPlan | None = None
-    poll: PollPlan | None = None
+    form: StepForm = SINGLE_CALL
+    item_of: ForEachPlan | None = None
 
     @property
     def has_flow(self) -> bool:
         """Whether `core.flow` starts this step."""
-        return self.undo_only or any(each is not None for each in (self.when, self.for_each, self.fan_out, self.signal))
+        return self.when is not None or self.item_of is not None or not self.has_action
 
     @property
-    def calling(self) -> StepPlan:
-        """The plan that has this step's calls: its own, or that of its items."""
-        return self if self.for_each is None else self.for_each.item
+    def has_action(self) -> bool:
+        """Whether the step's own intent stands for a call or a client's effect."""
+        match self.form:
+            case SingleCallPlan() | PollPlan():
+                return True
+            case SignalPlan() | UndoOnlyPlan() | ForEachPlan():
+                return False
+            case _:
+                assert_never(self.form)
+
+    @property
+    def declared(self) -> StepPlan:
+        """The plan with the options that the definition gives this step. A fan-out keeps them in its item."""
+        match self.form:
+            case ForEachPlan():
+                return self.form.item
+            case SingleCallPlan() | PollPlan() | SignalPlan() | UndoOnlyPlan():
+                return self
+            case _:
+                assert_never(self.form)
+
+    def calls(self) -> Iterator[tuple[Direction, CallPlan]]:
+        """Yield every call that the step can send to a participant, including those of a fan-out's items."""
+        step = self.declared
+        plans = (ACTION, step.action), (Direction.COMPENSATION, step.compensation), (Direction.LOOKUP, step.lookup)
+        return ((direction, call) for direction, call in plans if call is not None and call.method)
 
     def fanned_out(self, concurrency: int, count: Callable[[Payloads], int]) -> StepPlan:
         """Return a fan-out whose items each run this step."""
@@ -181,7 +217,7 @@ class StepPlan:
             action=NO_CALL,
             participant=self.participant,
             best_effort=self.best_effort,
-            for_each=ForEachPlan(item=self, concurrency=concurrency, count=count),
+            form=ForEachPlan(item=self, concurrency=concurrency, count=count),
         )
 
     def call(self, direction: Direction) -> CallPlan:
@@ -199,9 +235,9 @@ class _StepIndex(dict[StepName, StepPlan]):
 
     def __missing__(self, name: StepName) -> StepPlan:
         group = self.get(declared_name(name))
-        if group is None or group.for_each is None:
+        if group is None or not isinstance(group.form, ForEachPlan):
             raise KeyError(name)
-        return replace(group.for_each.item, name=name, fan_out=group.for_each)
+        return replace(group.form.item, name=name, item_of=group.form)
 
 
 @dataclass(frozen=True)
@@ -216,6 +252,10 @@ class Plan:
     on_compensated: tuple[StepPlan, ...] = ()
     source: StoredDefinition | None = field(default=None, compare=False, repr=False)
     """Set on a step template, so that it can be compiled again without a ledger read."""
+
+    def calls(self) -> Iterator[CallPlan]:
+        """Yield every call that a saga of this plan can send to a participant."""
+        return (call for step in self.by_name.values() for _, call in step.calls())
 
     def descendants_of(self, name: StepName) -> Set[StepName]:
         """Return the steps that must be compensated before this one."""
@@ -232,7 +272,7 @@ class Plan:
 
     @cached_property
     def fan_outs(self) -> tuple[StepName, ...]:
-        return tuple(step.name for step in self.steps if step.for_each is not None) if self.has_flow else ()
+        return tuple(step.name for step in self.steps if isinstance(step.form, ForEachPlan)) if self.has_flow else ()
 
     @cached_property
     def expanded(self) -> Callable[[tuple[int, ...]], Plan]:
@@ -248,15 +288,15 @@ class Plan:
 
     @cached_property
     def has_idempotency_window(self) -> bool:
-        calls = [call for step in self.by_name.values() for call in (step.action, step.compensation, step.lookup)]
-        return any(call is not None and call.idempotency_window_us > 0 for call in calls)
+        return any(call.idempotency_window_us > 0 for call in self.calls())
 
     @cached_property
     def first_steps(self) -> tuple[StepPlan, ...]:
         return tuple(
-            step.calling
+            step.declared
             for step in self.steps
-            if step.calling.action.method and all(self.by_name[name].undo_only for name in step.after)
+            if step.declared.action.method
+            and all(isinstance(self.by_name[name].form, UndoOnlyPlan) for name in step.after)
         )
 
     @cached_property
