@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports import ledger as ledgers
     from amends_coordinator.ports.clock import Ids
     from amends_coordinator.ports.engine import StartRequest
+    from amends_coordinator.ports.ledger.waiting import WaitReason
 
     StartFuture: TypeAlias = asyncio.Future[ledgers.Started]
     DriverWork: TypeAlias = Coroutine[object, object, None]
@@ -121,7 +122,7 @@ class Starter:
             self._inserting -= 1
 
     async def _enqueue(
-        self, saga: Saga, definition: CompiledDefinition, waits_for: str, *, notify: Callable[[], None]
+        self, saga: Saga, definition: CompiledDefinition, waits_for: WaitReason | None, *, notify: Callable[[], None]
     ) -> Inserted:
         """Insert a saga without an owner. The sweeper claims it when there is capacity."""
         started = await self._insert(saga, definition, owner=None, waits_for=waits_for)
@@ -180,7 +181,7 @@ class Starter:
         definition: CompiledDefinition,
         *,
         owner: NodeId | None,
-        waits_for: str,
+        waits_for: WaitReason | None,
     ) -> ledgers.Started:
         new = NewSaga(
             saga=saga,

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.ports.ledger import ClaimQuota
+    from amends_coordinator.ports.ledger.waiting import WaitReason
 
 CRASH_LOOP_ERROR = "several nodes in a row crashed while running this saga; fix the cause, then retry the dead letter"
 
@@ -18,10 +19,10 @@ class ClaimSelector:
         self._limit = limit
         self._held = held
         self._room = room
-        self._waiting: dict[str, int] = {}
+        self._waiting: dict[WaitReason, int] = {}
         self.picked: dict[SagaId, None] = {}
-        self.saturated: set[str] = {name for name, left in room.left.items() if left <= 0}
-        """The participants whose quota is full."""
+        self.saturated: set[WaitReason] = {queue for queue, left in room.left.items() if left <= 0}
+        """The queues from which no more sagas fit."""
 
     @property
     def wanted(self) -> int:
@@ -32,12 +33,12 @@ class ClaimSelector:
         """The number of sagas that would be skipped as held or already picked."""
         return len(self._held) + len(self.picked)
 
-    def offer(self, saga_id: SagaId, waits_for: str) -> bool:
-        """Take a saga if it fits, and return whether it did. An empty `waits_for` bypasses the quota."""
+    def offer(self, saga_id: SagaId, waits_for: WaitReason | None) -> bool:
+        """Take a saga if it fits, and return whether it did. A saga in no queue bypasses `room`."""
         if self.wanted <= 0 or saga_id in self._held or saga_id in self.picked or waits_for in self.saturated:
             return False
         self.picked[saga_id] = None
-        if waits_for:
+        if waits_for is not None:
             count = self._waiting[waits_for] = self._waiting.get(waits_for, 0) + 1
             if count >= self._room.left.get(waits_for, self._room.each):
                 self.saturated.add(waits_for)

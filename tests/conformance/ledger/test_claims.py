@@ -7,9 +7,12 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import ClaimQuota, Ledger
+from amends_coordinator.ports.ledger.waiting import from_column, quota_queue
 from tests.support.ledger.commands import cause, entry
 from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
+
+BANK = quota_queue("bank")
 
 
 async def test_claim_prioritises_rollbacks(ledger: Ledger) -> None:
@@ -41,7 +44,7 @@ async def test_claim_prioritises_released_sagas(rig: Rig) -> None:
 async def _waiting(ledger: Ledger, *waits_for: str) -> None:
     """Store sagas "order-0", "order-1", … that are due in this order and wait for these participants."""
     for number, name in enumerate(waits_for):
-        await ledger.start(replace(new(saga(f"order-{number}", due_time=after(number))), waits_for=name))
+        await ledger.start(replace(new(saga(f"order-{number}", due_time=after(number))), waits_for=from_column(name)))
 
 
 async def _claimed(ledger: Ledger, *, limit: int = 10, room: ClaimQuota, at: int = 1_000) -> list[str]:
@@ -52,11 +55,11 @@ async def _claimed(ledger: Ledger, *, limit: int = 10, room: ClaimQuota, at: int
 async def test_claim_respects_quota(ledger: Ledger) -> None:
     """L2: sagas over one participant's quota hide no others."""
     await _waiting(ledger, "bank", "bank", "bank", "bank", "bank", "shop", "", "shop", "shop")
-    room = ClaimQuota(each=2, left={"bank": 1})
+    room = ClaimQuota(each=2, left={BANK: 1})
     assert await _claimed(ledger, room=room) == ["order-1", "order-5", "order-6", "order-7"]
     assert await _claimed(ledger, room=room, limit=2) == ["order-1", "order-5"]
-    assert await _claimed(ledger, room=ClaimQuota(each=2, left={"bank": 0})) == ["order-5", "order-6", "order-7"]
-    assert await _claimed(ledger, room=ClaimQuota(each=0, left={"bank": 2}), limit=3) == [
+    assert await _claimed(ledger, room=ClaimQuota(each=2, left={BANK: 0})) == ["order-5", "order-6", "order-7"]
+    assert await _claimed(ledger, room=ClaimQuota(each=0, left={BANK: 2}), limit=3) == [
         "order-1",
         "order-2",
         "order-5",
@@ -69,10 +72,10 @@ async def test_decision_updates_waits_for(ledger: Ledger) -> None:
     """L2: the quota applies to the participant of the next call."""
     await _waiting(ledger, "", "bank", "")
     value = saga("order-1")
-    await ledger.append(replace(write(advanced(value, "authorize", time=after(5)), 1), waits_for=""))
+    await ledger.append(replace(write(advanced(value, "authorize", time=after(5)), 1), waits_for=None))
     value = saga("order-2")
-    await ledger.append(replace(write(advanced(value, "authorize", time=after(6)), 1), waits_for="bank"))
-    assert await _claimed(ledger, room=ClaimQuota(each=9, left={"bank": 0})) == ["order-1"]
+    await ledger.append(replace(write(advanced(value, "authorize", time=after(6)), 1), waits_for=BANK))
+    assert await _claimed(ledger, room=ClaimQuota(each=9, left={BANK: 0})) == ["order-1"]
 
 
 async def test_timeout_bypasses_quota(ledger: Ledger) -> None:
@@ -80,8 +83,8 @@ async def test_timeout_bypasses_quota(ledger: Ledger) -> None:
     await _waiting(ledger, "", "bank")
     for saga_id, is_passed in (("order-2", False), ("order-3", True)):
         late = replace(saga(saga_id), deadline_time=after(50), point_of_no_return_passed=is_passed)
-        await ledger.start(replace(new(late), waits_for="bank"))
-    room = ClaimQuota(each=9, left={"bank": 0})
+        await ledger.start(replace(new(late), waits_for=BANK))
+    room = ClaimQuota(each=9, left={BANK: 0})
     assert await _claimed(ledger, room=room, at=49) == []
     assert await _claimed(ledger, room=room, at=50) == ["order-2"]
 
@@ -90,7 +93,7 @@ async def test_abort_bypasses_quota(ledger: Ledger) -> None:
     """S10: an aborted saga is claimed even if its participant's quota is full."""
     await _waiting(ledger, "", "bank")
     await ledger.request_abort(SagaId("order-1"), failure=cause(), audit=entry("order-1"))
-    assert await _claimed(ledger, room=ClaimQuota(each=9, left={"bank": 0})) == ["order-1"]
+    assert await _claimed(ledger, room=ClaimQuota(each=9, left={BANK: 0})) == ["order-1"]
 
 
 async def test_sagas_written_in_the_future_are_rescheduled(ledger: Ledger) -> None:

@@ -13,7 +13,8 @@ from amends_coordinator.ports.ledger import (
     ParticipantRow,
     SupersededError,
 )
-from amends_coordinator.ports.ledger.cluster import ISOLATED, SUSPECTED, SlotClaim
+from amends_coordinator.ports.ledger.cluster import SlotClaim
+from amends_coordinator.ports.ledger.waiting import ISOLATED, SUSPECTED
 from tests.support.ledger.rigs import MemoryRig, PostgresRig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
 
@@ -101,11 +102,11 @@ async def test_repeated_crashes_isolate_a_saga_and_then_dead_letter_it(rig, ledg
     """L2."""
     for name in ("bystander", "poison"):
         await ledger.start(new(saga(name), owner=None))
-    for number, queue in enumerate(["", "", "", SUSPECTED, ISOLATED, ISOLATED]):
+    for number, queue in enumerate([None, None, None, SUSPECTED, ISOLATED, ISOLATED]):
         node = await opened(rig, f"crashing-{number}")
         if queue:
             assert len(await claim(node, room=ClaimQuota(each=9, left={queue: 0}))) == 1
-        assert [each.waits_for for each in await claim(node)] == ["", queue]
+        assert [each.waits_for for each in await claim(node)] == [None, queue]
         await node.clear_crashes(["bystander"])
         rig.fence(f"crashing-{number}")
         await node.close()

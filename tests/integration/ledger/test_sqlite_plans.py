@@ -19,6 +19,7 @@ from amends_coordinator.ledger.sql.sqlite import direct
 from amends_coordinator.ledger.sql.write import tasks
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota
 from amends_coordinator.ports.ledger.filters import SagaFilter
+from amends_coordinator.ports.ledger.waiting import quota_queue
 from tests.support.docs.pages import CHECKOUT
 from tests.support.ledger.databases import dialect, make_file, open_file, query
 from tests.support.ledger.sagas import NODE, advanced, after, full, new, plan_of, saga, write
@@ -80,7 +81,7 @@ async def test_multi_row_updates_never_scan(tmp_path, analysed_rows):
 
 def test_claims_use_the_index_of_due_sagas(tmp_path: Path) -> None:
     path = make_file(tmp_path)
-    for room in (UNLIMITED_QUOTA, ClaimQuota(each=5, left={"bank": 0, "shop": 0})):
+    for room in (UNLIMITED_QUOTA, ClaimQuota(each=5, left={quota_queue("bank"): 0, quota_queue("shop"): 0})):
 
         def claim(connection: Connection, room: ClaimQuota = room) -> object:
             return tasks.claim(connection, NODE, now=after(1), limit=5, held=frozenset(), room=room)

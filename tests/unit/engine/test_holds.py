@@ -5,7 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from tests.support.engine.rig import NOT_SENT, stored
@@ -34,7 +35,12 @@ async def test_hold_pauses_calls_on_every_node_without_cost(cluster, key):
     await asyncio.sleep(60)
     assert (cluster.saga(), first.running_sagas, first.participants.sides("s")) == (held, 0, ["a/action#1"])
     (intent,) = held.pending
-    assert (intent.last_error, intent.spent_us, intent.unsent_us, intent.refusals) == (f"{key.queue}: test", 0, 0, 0)
+    assert (intent.last_error, intent.spent_us, intent.unsent_us, intent.refusals) == (
+        f"{key.queue.name}: test",
+        0,
+        0,
+        0,
+    )
     assert await second.engine.commands.release_hold(key, ACTOR)
     assert (await first.end("s")).saga.state is SagaState.COMMITTED
 
@@ -113,4 +119,20 @@ async def test_hold_withdraws_a_call_that_waits_for_a_slot(cluster, monkeypatch)
     await asyncio.sleep(1)
     await node.engine.commands.place_hold(PARTICIPANT, ACTOR)
     await asyncio.sleep(1)
+    assert cluster.saga().intents[0].last_error == "on hold (participant steps): test"
+
+
+@in_cluster
+async def test_participant_error_that_reads_like_a_hold_is_not_one(cluster):
+    """The saga joins the hold's queue only after an attempt has met the hold."""
+
+    async def fails(request):
+        await asyncio.sleep(1)
+        return Answer(outcome=Outcome.UNKNOWN, status_code="INTERNAL", message="on hold by the fraud team")
+
+    node = await cluster.add(fails)
+    await start(node)
+    await asyncio.sleep(0.5)
+    await node.engine.commands.place_hold(PARTICIPANT, ACTOR)
+    await asyncio.sleep(10)
     assert cluster.saga().intents[0].last_error == "on hold (participant steps): test"

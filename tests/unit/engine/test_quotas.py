@@ -16,6 +16,7 @@ from amends_coordinator.engine.execution import quotas
 from amends_coordinator.engine.execution.quotas import QuotaReservation, Quotas
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, StartRequest
+from amends_coordinator.ports.ledger.waiting import quota_queue
 from amends_coordinator.ports.participants import FULL
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import LOST, NOT_SENT, Rig, rig, stored, succeed
@@ -213,7 +214,7 @@ def nothing() -> None:
 
 def free(room: Quotas, name: str) -> int:
     found = room.room(is_served=lambda _: False).room
-    return found.left.get(name, found.each)
+    return found.left.get(quota_queue(name), found.each)
 
 
 def test_consecutive_failures_throttle_and_each_reply_adds_a_slot() -> None:
@@ -243,7 +244,7 @@ def test_throttle_ends_when_a_service_gains_a_participant() -> None:
         room.record_answer("shop.v1.ShopService", NOT_SENT)
     assert free(room, "shop.v1.ShopService") == quotas.PROBE_LIMIT
     found = room.room(is_served=lambda name: name == "shop.v1.ShopService").room
-    assert found.left.get("shop.v1.ShopService", found.each) == 100
+    assert found.left.get(quota_queue("shop.v1.ShopService"), found.each) == 100
 
 
 def test_reservation_holds_one_slot_per_participant_until_released() -> None:
@@ -256,8 +257,8 @@ def test_reservation_holds_one_slot_per_participant_until_released() -> None:
     third.move(("bank", "shop"))
     assert (first.denied, second.denied, third.denied) == ((), (), ("bank",))
     assert (third.admits("shop"), third.admits("bank"), first.blocks_others) == (True, False, True)
-    assert (first.waits_for(first.names), second.waits_for(second.names)) == ("", "bank")
-    assert third.waits_for(("shop", "bank")) == "", "there is room in the shop"
+    assert (first.waits_for(first.names), second.waits_for(second.names)) == (None, quota_queue("bank"))
+    assert third.waits_for(("shop", "bank")) is None, "there is room in the shop"
     second.move(("bank",))
     assert not made
     second.move(("shop",))
@@ -275,9 +276,9 @@ def test_backlog_stays_set_for_a_saga_queued_during_a_claim() -> None:
     room = Quotas(10, on_slots_freed=nothing)
     room.mark_backlog(("bank",))
     looked = room.room(is_served=lambda _: False)
-    room.claimed(looked, {"bank": 10}, complete=True)
+    room.claimed(looked, {quota_queue("bank"): 10}, complete=True)
     assert room.is_backlogged("bank"), "it took all that there was room for: there may be more"
-    room.claimed(looked, {"bank": 9}, complete=False)
+    room.claimed(looked, {quota_queue("bank"): 9}, complete=False)
     assert room.is_backlogged("bank"), "it was cut short"
     room.mark_backlog(("bank",))
     room.claimed(looked, {}, complete=True)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.engine.execution.quotas import EARLY_SWEEP_FRACTION, Quotas
 from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
+from amends_coordinator.ports.ledger.waiting import WaitReason, quota_queue
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
@@ -141,10 +142,11 @@ class Sweeper:
             held=self._supervisor.held,
             room=self._context.holds.restrict(self._supervisor.probation.restrict(room.room)),
         )
-        taken: Counter[str] = Counter()
+        taken: Counter[WaitReason] = Counter()
         for stored in claimed:
             names = await self._adopt(stored)
-            taken[stored.waits_for or (names[0] if len(names) == 1 else "")] += 1
+            if queue := stored.waits_for or (quota_queue(names[0]) if len(names) == 1 else None):
+                taken[queue] += 1
         self._quotas.claimed(room, taken, complete=len(claimed) < limit)
         return len(claimed)
 

@@ -384,7 +384,7 @@ class Driver:
     async def _append(self, decision: Decision) -> int:
         """Retry the write through an outage, so that a received answer is never lost."""
         records, names = decision.records, pending_quota_names(decision.saga)
-        hold_queue = self._context.holds.queue_of(decision.saga) if self._context.holds.active else ""
+        hold_queue = self._context.holds.queue_of(decision.saga) if self._context.holds.active else None
         write = Write(
             saga=decision.saga,
             seen_version=self._version,
@@ -496,6 +496,9 @@ class Driver:
             request = call_request(self._saga, intent, effect, self._definition, context.settings, now)
             held = context.holds.answer(self._saga, request) if context.holds.active else None
             answer = held or await self._send(request)
+            if held is None and answer.outcome is Outcome.NOT_SENT and context.holds.active:
+                held = context.holds.answer(self._saga, request)  # a new hold may have withdrawn the call
+                answer = held or answer
             interrupted |= held is not None  # time under a hold is not charged
         except asyncio.CancelledError:
             if call.absorb_cancellation():

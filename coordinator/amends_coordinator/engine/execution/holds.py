@@ -17,15 +17,16 @@ from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.engine.execution.requests import service_of
-from amends_coordinator.ports.ledger.holds import ON_HOLD, Hold, HoldKey, HoldScope
+from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import ClaimQuota
     from amends_coordinator.ports.ledger.holds import HoldStore
+    from amends_coordinator.ports.ledger.waiting import WaitReason
     from amends_coordinator.ports.participants import CallRequest, Directory
 
 
@@ -69,7 +70,7 @@ class ActiveHolds:
         hold = self.covering(saga.plan.name, request.participant or self._stopped_participant(request.method))
         if hold is None:
             return None
-        return Answer(outcome=Outcome.NOT_SENT, message=clean_text(f"{hold.key.queue}: {hold.reason}"))
+        return Answer(outcome=Outcome.NOT_SENT, message=clean_text(f"{hold.key.queue.name}: {hold.reason}"))
 
     def _stopped_participant(self, method: str) -> str:
         """Find the held participant that last served a method. An attempt names none while all instances are down."""
@@ -78,17 +79,22 @@ class ActiveHolds:
         known = (name for name in names if not may_serve(name, ""))  # an unknown participant may serve anything
         return next((name for name in known if may_serve(name, service_of(method))), "")
 
-    def queue_of(self, saga: Saga) -> str:
-        """Return the queue of the hold that alone blocks a saga, or "" if there is none."""
-        queues: set[str] = set()
+    def queue_of(self, saga: Saga) -> WaitReason | None:
+        """Return the queue of the hold that alone blocks a saga, or None if there is none."""
+        queues: set[WaitReason] = set()
         for intent in saga.intents:
             if intent.in_flight or intent.next_attempt_time is not None:
                 hold = self.covering(saga.plan.name, intent.participant)
-                if hold is None or not (intent.waiting and intent.last_error.startswith(ON_HOLD)):
-                    return ""
+                if hold is None or not _waits_after_unsent_attempt(intent):
+                    return None
                 queues.add(hold.key.queue)
-        return queues.pop() if len(queues) == 1 else ""
+        return queues.pop() if len(queues) == 1 else None
 
     def restrict(self, room: ClaimQuota) -> ClaimQuota:
         """Exclude the queues of active holds from a claim."""
         return replace(room, left={**room.left, **{key.queue: 0 for key in self.active}})
+
+
+def _waits_after_unsent_attempt(intent: Intent) -> bool:
+    """A call joins a hold's queue only after an attempt met the hold, so that its last error names the hold."""
+    return intent.waiting and bool(intent.attempts) and intent.attempts[-1].outcome is Outcome.NOT_SENT

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from amends_coordinator.ports.ledger.cluster import ISOLATED, SUSPECTED
+from amends_coordinator.ports.ledger.waiting import ISOLATED, SUSPECTED
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,7 +50,7 @@ class Probation:
     def restrict(self, room: ClaimQuota) -> ClaimQuota:
         """Add the free places of the crash queues to a claim's quota."""
         queues = [stored.waits_for for stored in self._adopted.values()]
-        free = {name: limit - queues.count(name) for name, limit in QUEUE_LIMITS.items()}
+        free = {queue: limit - queues.count(queue) for queue, limit in QUEUE_LIMITS.items()}
         return replace(room, left={**room.left, **free})
 
     async def flush(self, ledger: Ledger) -> None:

@@ -17,6 +17,7 @@ from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.ports.ledger import ClaimQuota
+from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason, quota_queue
 from amends_coordinator.ports.participants import FULL
 
 if TYPE_CHECKING:
@@ -135,25 +136,25 @@ class Quotas:
         for name, quota in self._quotas.items():
             if quota.unanswered and is_served(name):
                 quota.unanswered = quota.throttle = 0
-        left = {name: max(0, self._limit(quota) - quota.held) for name, quota in self._quotas.items()}
+        left = {quota_queue(name): max(0, self._limit(quota) - quota.held) for name, quota in self._quotas.items()}
         return ClaimSlots(ClaimQuota(each=self._normal_limit, left=left), self._generation)
 
-    def claimed(self, room: ClaimSlots, taken: dict[str, int], *, complete: bool) -> None:
+    def claimed(self, room: ClaimSlots, taken: dict[WaitReason, int], *, complete: bool) -> None:
         """Update the backlog flags after a claim.
 
         Args:
             room: The free slots that the claim was given.
-            taken: The number of claimed sagas per participant.
+            taken: The number of claimed sagas per queue.
             complete: The claim was not cut short by its overall limit.
         """
-        for name, count in taken.items():
-            if count >= room.room.left.get(name, room.room.each):
-                self._quotas.setdefault(name, Quota()).backlogged = True
+        for queue, count in taken.items():
+            if queue.kind is WaitKind.QUOTA and count >= room.room.left.get(queue, room.room.each):
+                self._quotas.setdefault(queue.name, Quota()).backlogged = True
         if not complete or room.generation != self._generation:
             return
         for name, quota in tuple(self._quotas.items()):
-            left = room.room.left.get(name, room.room.each)
-            if quota.backlogged and taken.get(name, 0) < left:
+            queue = quota_queue(name)
+            if quota.backlogged and taken.get(queue, 0) < room.room.left.get(queue, room.room.each):
                 quota.backlogged = False
                 if quota.is_unused:
                     del self._quotas[name]
@@ -215,13 +216,14 @@ class QuotaReservation:
         """Whether other sagas wait for a slot that this one holds."""
         return any(self._quotas.is_backlogged(name) for name in self.names)
 
-    def waits_for(self, names: tuple[str, ...]) -> str:
-        """Return the participant to store as `Write.waits_for`.
+    def waits_for(self, names: tuple[str, ...]) -> WaitReason | None:
+        """Return the queue to store as `Write.waits_for`.
 
         A saga with several participants continues at those with free slots. If none has any, it queues for the first.
         Otherwise it would be loaded and unloaded in a loop, delaying other sagas.
         """
-        return names[0] if len(names) == 1 or (names and all(map(self._is_contended, names))) else ""
+        is_queued = len(names) == 1 or (names and all(map(self._is_contended, names)))
+        return quota_queue(names[0]) if is_queued else None
 
     def record_answer(self, name: str, answer: Answer) -> None:
         self._quotas.record_answer(name, answer)

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.ledger.memory.store import MemoryAccess
-from amends_coordinator.ports.ledger.cluster import CRASH_QUEUES, ClusterView, Member, RegistryChanges
+from amends_coordinator.ports.ledger.cluster import ClusterView, Member, RegistryChanges
+from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -55,7 +56,7 @@ class MemoryClusterStore(MemoryAccess):
         for record in filter(None, map(self.store.records.get, ids)):
             record.stored = replace(record.stored, crash_count=0)
             if record.is_suspect:
-                record.waits_for = ""
+                record.waits_for = None
 
     async def take_over(self, saga_id: SagaId) -> StoredSaga | None:
         node = await self._writing()
@@ -70,7 +71,7 @@ class MemoryClusterStore(MemoryAccess):
 
     async def due_versions(self, now: Instant) -> dict[SagaId, int]:
         await self._reading()
-        found = (record.stored for record in self.store.records.values() if not record.waits_for)
+        found = (record.stored for record in self.store.records.values() if record.waits_for is None)
         return {
             stored.saga.id: stored.version
             for stored in found
@@ -102,7 +103,7 @@ class MemoryClusterStore(MemoryAccess):
                     crashes = stored.crash_count + 1 if record.crash_progress_time == saga.progress_time else 1
                     record.crash_progress_time = saga.progress_time
                     record.stored = replace(record.stored, crash_count=crashes)
-                    queues = (name for count, name in CRASH_QUEUES.items() if crashes >= count)
+                    queues = (queue for count, queue in CRASH_QUEUES.items() if crashes >= count)
                     record.waits_for = next(queues, record.waits_for)
         for owner in owners:
             self.store.nodes[owner].fenced = self.store.nodes[owner].released = True

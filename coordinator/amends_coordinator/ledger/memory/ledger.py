@@ -32,8 +32,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
     WriteRefusedError,
 )
-from amends_coordinator.ports.ledger.cluster import CRASH_LOOP
-from amends_coordinator.ports.ledger.holds import ON_HOLD
+from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -138,7 +137,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 record.stored = replace(record.stored, saga=replace(record.stored.saga, due_time=None))
                 continue
             is_exempt = _has_timed_out(record.stored.saga, now) and not record.is_suspect
-            selector.offer(saga_id, "" if is_exempt else record.waits_for)
+            selector.offer(saga_id, None if is_exempt else record.waits_for)
         claimed: list[StoredSaga] = []
         for saga_id in selector.picked:
             record = self.store.records[saga_id]
@@ -296,7 +295,7 @@ def measures_of(records: Sequence[Record], now: Instant) -> Measures:
     stored = [record.stored for record in records]
     sagas = [each.saga for each in stored]
     letters = [letter.opened_time for saga in sagas for letter in saga.dead_letters if letter.closed_time is None]
-    unheld = [record.stored for record in records if not record.waits_for.startswith(ON_HOLD)]
+    unheld = [record.stored for record in records if not record.waits(WaitKind.HOLD)]
     due_times = [each.saga.due_time for each in unheld if each.owner is None and each.saga.due_time is not None]
     compensating = (saga for saga in sagas if saga.state is SagaState.COMPENSATING)
     return Measures(

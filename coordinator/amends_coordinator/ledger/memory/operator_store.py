@@ -65,7 +65,7 @@ class MemoryOperatorStore(MemoryAccess):
         aborted = accept_abort(saga, failure)
         if aborted is not None and aborted is not saga:
             _change(record, aborted)
-            record.goes_first, record.waits_for = True, ""
+            record.goes_first, record.waits_for = True, None
             self.store.audit[audit.id] = audit
         return AbortResult(accepted=aborted is not None, stored=self._readable(record.stored))
 

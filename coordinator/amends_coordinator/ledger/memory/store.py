@@ -25,8 +25,9 @@ from amends_coordinator.ports.ledger import (
     UnknownPlanError,
     Write,
 )
-from amends_coordinator.ports.ledger.cluster import CRASH_QUEUES, SlotClaim
+from amends_coordinator.ports.ledger.cluster import SlotClaim
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey
+from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,13 +46,16 @@ class Record:
     input_hash: InputHash
     participants: frozenset[str] = frozenset()
     goes_first: bool = False
-    waits_for: str = ""
+    waits_for: WaitReason | None = None
     last_write: Write | None = None
     crash_progress_time: Instant | None = None
 
     @property
     def is_suspect(self) -> bool:
-        return self.waits_for in CRASH_QUEUES.values()
+        return self.waits(WaitKind.CRASH)
+
+    def waits(self, kind: WaitKind) -> bool:
+        return self.waits_for is not None and self.waits_for.kind is kind
 
 
 @dataclass(slots=True)

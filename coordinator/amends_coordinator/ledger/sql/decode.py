@@ -40,6 +40,7 @@ from amends_coordinator.core.model.states import (
 )
 from amends_coordinator.ledger.sql.instants import InstantType, text_to_instant
 from amends_coordinator.ports.ledger import InputHash, InstanceRow, ParticipantRow, StoredSaga
+from amends_coordinator.ports.ledger.waiting import from_column
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -107,7 +108,7 @@ def stored_saga(
         version=row["version"],
         owner=None if owner is None else NodeId(owner),
         purged=InputHash(value=row["input_hash"], recipe=row["input_hash_recipe"]) if row["purged"] else None,
-        waits_for=row["waits_for"],
+        waits_for=from_column(row["waits_for"]),
         crash_count=row["crash_count"],
     )
 

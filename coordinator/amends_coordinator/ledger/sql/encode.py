@@ -17,6 +17,7 @@ from amends_coordinator.core.model.saga import NONE_LEFT_OUT, Attempt, DeadLette
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.schema import FORMAT
+from amends_coordinator.ports.ledger.waiting import to_column
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -123,7 +124,7 @@ def saga_progress(write: Write, written_by: str, instant: EncodeInstant) -> Row:
         write.seen_version + 1,
         written_by,
         instant(saga.due_time),
-        clean(write.waits_for),
+        clean(to_column(write.waits_for)),
         instant(saga.updated_time),
         instant(saga.progress_time),
         saga.id,
@@ -176,7 +177,7 @@ def _saga_changes(content: NewSaga | Write, version: int, written_by: str, insta
         instant(saga.ended_time),
         instant(saga.deadline_time),
         saga.state is not SagaState.RUNNING,
-        clean(content.waits_for),
+        clean(to_column(content.waits_for)),
         None if saga.client is None else msgspec.json.encode(saga.client).decode(),
         "" if failure is None else _metadata_to_json(failure.metadata),
     )

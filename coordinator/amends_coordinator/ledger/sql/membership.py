@@ -13,7 +13,8 @@ from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.schema import ACTIVE, FORMAT, REVISION, compatibility, intent, node, saga
 from amends_coordinator.ports.ledger import LedgerSchemaError, NodeFencedError
-from amends_coordinator.ports.ledger.cluster import CRASH_QUEUES, ClusterView, Member, SlotClaim
+from amends_coordinator.ports.ledger.cluster import ClusterView, Member, SlotClaim
+from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -28,7 +29,7 @@ SLICE = 500
 IS_UNOWNED = or_(saga.c.owner.is_(None), exists().where(node.c.node_id == saga.c.owner, node.c.released))
 """An ended saga keeps the id of its last owner, and a command can make it due after that node is gone."""
 
-IS_SUSPECT = or_(*(saga.c.waits_for == queue for queue in CRASH_QUEUES.values()))
+IS_SUSPECT = or_(*(saga.c.waits_for == queue.name for queue in CRASH_QUEUES.values()))
 _DATABASE_TIME = func.clock_timestamp(type_=InstantType())
 _UNRELEASED = select(node).where(~node.c.released).order_by(node.c.started_time, node.c.node_id)
 
@@ -97,7 +98,7 @@ def release_orphans(connection: Connection) -> bool:
     """Release a slice of the sagas of fenced nodes, and return whether there may be more."""
     owners = connection.execute(select(node.c.node_id).where(node.c.fenced, ~node.c.released)).scalars().all()
     crashes = case((saga.c.progress_time == saga.c.crash_progress_time, saga.c.crash_count + 1), else_=1)
-    queue = case(*((crashes >= count, name) for count, name in CRASH_QUEUES.items()), else_=saga.c.waits_for)
+    queue = case(*((crashes >= count, to.name) for count, to in CRASH_QUEUES.items()), else_=saga.c.waits_for)
     return bool(owners) and _release(
         connection, owners, crash_count=crashes, crash_progress_time=saga.c.progress_time, waits_for=queue
     )

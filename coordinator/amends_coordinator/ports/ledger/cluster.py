@@ -11,10 +11,6 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
     from amends_coordinator.ports.ledger.records import InstanceRow, ParticipantRow, StoredSaga
 
-SUSPECTED, ISOLATED, CRASH_LOOP = "(crash suspect)", "(crash suspect, isolated)", "(crash loop)"
-CRASH_QUEUES = {6: CRASH_LOOP, 4: ISOLATED, 3: SUSPECTED}
-"""The `waits_for` of a released saga by its minimum crash count, highest first. See `engine.execution.probation`."""
-
 
 class SlotClaim(NamedTuple):
     """How many concurrent calls a node has reserved at a participant instance, and how many it needs."""
@@ -98,7 +94,7 @@ class ClusterStore(Protocol):
         ...
 
     async def due_versions(self, now: Instant) -> dict[SagaId, int]:
-        """Return the versions of this node's due sagas with an empty `waits_for`, which is what a command leaves."""
+        """Return the versions of this node's due sagas without a `waits_for`, which is what a command leaves."""
         ...
 
     async def registry_changes(self, seen: Mapping[str, Instant]) -> RegistryChanges:

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from amends_coordinator.ports.ledger.waiting import ON_HOLD, WaitKind, WaitReason
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.ports.ledger.records import AuditEntry
-
-ON_HOLD = "on hold"
 
 
 class HoldScope(StrEnum):
@@ -30,9 +30,10 @@ class HoldKey(NamedTuple):
     target: str = ""
 
     @property
-    def queue(self) -> str:
-        """The `waits_for` of the sagas that wait for this hold's release. No participant can have this name."""
-        return f"{ON_HOLD} ({self.scope.lower()} {self.target})" if self.target else f"{ON_HOLD} (everything)"
+    def queue(self) -> WaitReason:
+        """The queue of the sagas that wait for this hold's release."""
+        covered = f"{self.scope.lower()} {self.target}" if self.target else "everything"
+        return WaitReason(WaitKind.HOLD, f"{ON_HOLD} ({covered})")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

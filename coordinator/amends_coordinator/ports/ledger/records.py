@@ -12,6 +12,7 @@ from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, I
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
+from amends_coordinator.ports.ledger.waiting import WaitReason
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -90,7 +91,7 @@ class StoredSaga(Struct, frozen=True, kw_only=True):
     version: int
     owner: NodeId | None
     purged: InputHash | None = None
-    waits_for: str = ""
+    waits_for: WaitReason | None = None
     crash_count: int = 0
 
 
@@ -111,7 +112,7 @@ class NewSaga(Struct, frozen=True, kw_only=True):
     input_hash: bytes
     input_hash_recipe: str
     participants: tuple[str, ...] = ()
-    waits_for: str = ""
+    waits_for: WaitReason | None = None
 
 
 class Started(Struct, frozen=True, kw_only=True):
@@ -130,8 +131,8 @@ class Write(Struct, frozen=True, kw_only=True):
         intents: The intents of `saga` to add or update. Others stay as stored.
         dead_letters: The dead letters of `saga` to add or update.
         steps: The steps that a client added with this decision.
-        waits_for: The participant of the next call, or empty for none or several. Operator commands leave it empty, so
-            that no quota delays them.
+        waits_for: The queue in which the saga waits once it is due, or None if no limit applies. Operator commands
+            set none, so that nothing delays them.
         is_signal: The command only stores the response of its one intent. It also applies to a newer version, if the
             saga still runs and the step still lacks its signal. A busy fan-out would otherwise win every race.
     """
@@ -141,7 +142,7 @@ class Write(Struct, frozen=True, kw_only=True):
     intents: tuple[Intent, ...] = ()
     dead_letters: tuple[DeadLetter, ...] = ()
     steps: tuple[AddedStep, ...] = ()
-    waits_for: str = ""
+    waits_for: WaitReason | None = None
     is_signal: bool = False
 
     @property
@@ -154,10 +155,10 @@ class Write(Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimQuota:
-    """How many more sagas may be loaded per participant (`Write.waits_for`): `each`, unless `left` has an entry."""
+    """How many more sagas may be loaded per queue (`Write.waits_for`): `each`, unless `left` has an entry."""
 
     each: int
-    left: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
+    left: Mapping[WaitReason, int] = field(default_factory=lambda: MappingProxyType({}))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

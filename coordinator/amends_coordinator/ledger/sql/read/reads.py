@@ -31,7 +31,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
 )
 from amends_coordinator.ports.ledger.cluster import RegistryChanges
-from amends_coordinator.ports.ledger.holds import ON_HOLD
+from amends_coordinator.ports.ledger.waiting import ON_HOLD
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -34,7 +34,7 @@ from amends_coordinator.ledger.sql.membership import IS_SUSPECT, IS_UNOWNED
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.write.commands import put_dead_letter
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
-from amends_coordinator.ports.ledger.cluster import CRASH_LOOP
+from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, from_column
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -66,17 +66,20 @@ def claim(
             # Fetch extra rows, so that sagas already held or picked cannot hide others.
             most = selector.wanted + selector.passed_over
             due = _due(goes_first=goes_first, any_saturated=bool(selector.saturated))
-            asked = {"me": node_id, "now": now, "most": most, "saturated": sorted(selector.saturated)}
+            saturated = sorted(queue.name for queue in selector.saturated)
+            asked = {"me": node_id, "now": now, "most": most, "saturated": saturated}
             found = connection.execute(due, asked).all()
             for saga_id, owner, waits_for, timed_out in found:
-                if waits_for == CRASH_LOOP:
+                if waits_for == CRASH_LOOP.name:
                     set_due_time(connection, [saga_id], None)
                     reason = DeadLetterReason.DRIVER_FAILED
                     if letter := put_dead_letter(
                         connection, saga_id, reason=reason, last_error=CRASH_LOOP_ERROR, now=now
                     ):
                         on_crash_loop(letter)
-                elif selector.offer(SagaId(saga_id), "" if timed_out else waits_for) and owner != node_id:
+                elif (
+                    selector.offer(SagaId(saga_id), None if timed_out else from_column(waits_for)) and owner != node_id
+                ):
                     unowned.append(saga_id)
             more = len(found) == most  # The next query excludes participants whose quota is now full.
     if unowned:
