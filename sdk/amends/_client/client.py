@@ -11,7 +11,7 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from uuid import UUID, uuid4
 
 import grpc
@@ -215,7 +215,7 @@ class SagaClient:
         wait_timeout: timedelta | None = None,
         labels: Mapping[str, str] | None = None,
         metadata: Mapping[str, str] | None = None,
-        resume: bool = False,
+        resume: bool | Literal["rerun"] = False,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
     ) -> OpenSaga:
         """Drive a saga from ordinary code.
@@ -233,7 +233,9 @@ class SagaClient:
             wait_timeout: How long to wait for a commit or rollback to finish. None waits indefinitely.
             labels: As for `start`.
             metadata: As for `start`.
-            resume: Take over the saga if it exists. Finished steps then return their recorded results.
+            resume: Take over the saga if it exists. Finished steps then return their recorded results. "rerun" is for
+                code that starts from the top: its commit rolls back if an earlier run left a step that this run never
+                requested. True is for code that continues midway: it commits such steps and logs a warning.
             compensation_failure_policy: Default: `CONTINUE`.
 
         Raises:
@@ -245,8 +247,10 @@ class SagaClient:
         check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
         for option, value in {"idle_timeout": idle_timeout, "timeout": timeout, "wait_timeout": wait_timeout}.items():
             check_duration(option, value)
+        if isinstance(resume, str) and resume != "rerun":  # pyright: ignore[reportUnnecessaryComparison] - user input
+            raise invalid_argument("resume", f'must be True, False or "rerun", got {resume!r}')
         if resume and saga_id is None:
-            raise invalid_argument("saga_id", "is required with resume=True")
+            raise invalid_argument("saga_id", f"is required with resume={resume!r}")
         request = build_request(
             OpenSagaRequest,
             saga_id=self._new_saga_id() if saga_id is None else saga_id_text(saga_id),
@@ -256,10 +260,11 @@ class SagaClient:
             timeout=timeout,
             labels=labels,
             metadata=metadata,
-            resume=resume,
+            resume=resume == "rerun" or resume,
             compensation_failure_policy=compensation_failure_policy and compensation_failure_policy.value,
         )
-        return OpenSaga(Session(self._connection(), request), self._new_requests(name or "saga"), wait_timeout)
+        session, requests = Session(self._connection(), request), self._new_requests(name or "saga")
+        return OpenSaga(session, requests, wait_timeout, rerun=resume == "rerun")
 
     def handle(
         self, saga: Saga[Any, Out] | str, saga_id: str | UUID, *, output: type[Out] | None = None

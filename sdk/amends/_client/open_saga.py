@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any, Self, Unpack, cast, overload
 
+import grpc
+
+from amends._client.claims import Claims
 from amends._client.effect import CLEANUP_TIMEOUT_S, SagaEffect, U, announced, describe, shorten
 from amends._client.handle import (
     action_intent,
@@ -34,17 +38,20 @@ from amends._client.step_requests import (
 )
 from amends._client.transport import PROBE_WAIT_S
 from amends._definition.methods import Call, MethodLike
+from amends._formats import cut
 from amends.errors import (
     AmendsError,
     CoordinatorUnavailableError,
     DefinitionError,
     DriverReplacedError,
+    PastPointOfNoReturnError,
     SagaNotRunningError,
     StepRejected,
+    StepsOpenError,
 )
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Intent, Saga
-from amends.v1.saga_service_pb2 import AbortSagaRequest
+from amends.v1.saga_service_pb2 import AbortSagaRequest, CommitSagaRequest
 
 
 class OpenSaga(SagaReferences):
@@ -58,13 +65,18 @@ class OpenSaga(SagaReferences):
         outcome: How the saga ended, or None if this client has not seen it end.
     """
 
-    def __init__(self, session: Session, requests: StepRequests, wait_timeout: timedelta | None) -> None:
+    def __init__(
+        self, session: Session, requests: StepRequests, wait_timeout: timedelta | None, *, rerun: bool = False
+    ) -> None:
         super().__init__(requests.scope)
         self.saga_id = session.saga_id
         self.outcome: Committed[None] | Compensated | CompensationFailed | None = None
         self._session, self._requests, self._wait_timeout = session, requests, wait_timeout
         self._entered = self._exited = False
         self._decided = False  # the saga is committing, rolling back or detached
+        self._claims, self._rerun = Claims(), rerun
+        # If the block catches the failure of its own `commit` or `abort`, the exit repeats that request.
+        self._finish: Callable[[], Awaitable[object]] = self.commit
 
     def __repr__(self) -> str:
         return f"<open saga {self.saga_id!r}>"
@@ -73,7 +85,7 @@ class OpenSaga(SagaReferences):
         if self._entered:
             raise DefinitionError(f"saga {self.saga_id!r} can be entered only once; call client.open() again")
         self._entered = True
-        await self._session.open()
+        self._claims.inherit(await self._session.open())
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -84,7 +96,7 @@ class OpenSaga(SagaReferences):
                 await self._abort_after(error)
                 return
             try:
-                await self.commit()
+                await self._finish()
             except BaseException as failed:
                 await self._abort_after(failed)
                 raise
@@ -125,14 +137,19 @@ class OpenSaga(SagaReferences):
             TooManyStepsError: The saga is at its step limit.
         """
         session, execute = self._running(), self._requests.execute(name, method, request, undo, lookup, options)
-        with session.transport.notices.waiting_for(self.saga_id):
+        with (
+            session.transport.notices.waiting_for(self.saga_id),
+            self._claims.requesting(name, may_outlive=not options.get("read_only")),
+        ):
             while True:
                 response, sent_s = await session.send_timed(session.rpcs.ExecuteStep, execute, f"step {name!r} of")
                 if response.HasField("saga_failure"):
                     raise session.not_running(response.saga_failure)
                 if response.HasField("rejection"):
+                    self._claims.claim([name])
                     raise StepRejected(failure_of(response.rejection))
                 if response.intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED):
+                    self._claims.claim([name])
                     return unpack(response.intent.response, method.method.response, f"the response of step {name!r}")
                 await asyncio.sleep(max(0.0, sent_s + PROBE_WAIT_S - session.now()))  # never poll in a tight loop
 
@@ -193,21 +210,15 @@ class OpenSaga(SagaReferences):
             then: Steps that follow in order. Each is retried until it succeeds.
 
         Raises:
-            SagaCompensated: The pivot was rejected, or the saga was already rolling back.
+            SagaCompensated: The pivot was rejected, the saga was already rolling back, or a run with `resume="rerun"`
+                left a step unclaimed.
             SagaCompensationFailed: The same, and the rollback needs an operator.
             StepsOpenError: A step has no outcome yet.
             WaitTimeoutError: `wait_timeout` expired. The saga continues.
         """
         session, request = self._running(), self._requests.commit(pivot, then)
-        try:
-            saga = (await session.send(session.rpcs.CommitSaga, request, "committing")).saga
-        except SagaNotRunningError:
-            saga = await session.read()
-            if saga.point_of_no_return_passed:
-                raise  # an earlier run committed with other steps
-        outcome = await self._wait(saga)
-        if not isinstance(outcome, Committed):
-            raise rollback_error(outcome)
+        self._finish = partial(self._commit, request)
+        await self._commit(request)
         if pivot is None:
             return None
         found = await session.read()
@@ -221,7 +232,23 @@ class OpenSaga(SagaReferences):
             PastPointOfNoReturnError: The saga can no longer roll back.
             WaitTimeoutError: `wait_timeout` expired. The rollback continues.
         """
-        return cast("Compensated | CompensationFailed", await self._wait(await self._request_abort(reason)))
+        finish, self._finish = self._finish, partial(self.abort, reason)
+        try:
+            saga = await self._request_abort(reason)
+        except PastPointOfNoReturnError:
+            self._finish = finish
+            raise
+        return cast("Compensated | CompensationFailed", await self._wait(saga))
+
+    def keep(self, *names: str) -> None:
+        """Claim steps of an earlier run without requesting them again, so that the commit keeps them.
+
+        Use it with `resume` where your code skips finished work. Names that the saga does not have are ignored.
+        """
+        for name in cast("tuple[object, ...]", names):
+            if not isinstance(name, str):
+                raise DefinitionError(f"keep takes step names, got a {type(name).__name__}; use keep(*names)")
+        self._claims.claim(names)
 
     def detach(self) -> None:
         """Stop driving the saga, so that leaving the block neither commits nor aborts.
@@ -231,10 +258,52 @@ class OpenSaga(SagaReferences):
         self._decided = True
         self._session.stop_heartbeat()
 
-    def _announced(
+    @asynccontextmanager
+    async def _announced(
         self, name: str, undo: MethodOrCall[U, Any], options: EffectOptions
-    ) -> AbstractAsyncContextManager[SagaEffect[U]]:
-        return announced(self._running(), self._requests.announce(name, undo, options), undo.method.request)
+    ) -> AsyncGenerator[SagaEffect[U]]:
+        session, request = self._running(), self._requests.announce(name, undo, options)
+        with self._claims.requesting(name, may_outlive=False):
+            async with announced(session, request, undo.method.request) as effect:
+                self._claims.claim([name])
+                yield effect
+
+    async def _commit(self, request: CommitSagaRequest) -> None:
+        session = self._session
+        await asyncio.sleep(0)  # a call in a task that was only just created must count as running
+        if running := self._claims.running:
+            raise StepsOpenError(
+                f"saga {self.saga_id!r} cannot commit until these steps have an outcome: {', '.join(running)}",
+                reason="STEPS_OPEN",
+                status_code=grpc.StatusCode.FAILED_PRECONDITION,
+            )
+        self._claims.claim(step.name for step in request.steps)
+        unclaimed = await self._check_unclaimed()
+        try:
+            saga = (await session.send(session.rpcs.CommitSaga, request, "committing")).saga
+        except SagaNotRunningError:
+            saga = await session.read()
+            if saga.point_of_no_return_passed:
+                raise  # an earlier run committed with other steps
+        if unclaimed and not saga.HasField("failure"):
+            session.transport.notices.warn(
+                f"saga {self.saga_id!r} commits steps that this run never requested or awaited: "
+                f'{cut(", ".join(unclaimed), 1_000)}; claim them with saga.keep(), or roll back with resume="rerun"'
+            )
+        outcome = await self._wait(saga)
+        if not isinstance(outcome, Committed):
+            raise rollback_error(outcome)
+
+    async def _check_unclaimed(self) -> list[str]:
+        """Return the unclaimed steps that a commit would keep. A rerun rolls back instead, if it still can."""
+        if not self._claims.unclaimed():
+            return []
+        saga = await self._session.read()
+        unclaimed, recorded = self._claims.unclaimed(saga), {intent.step for intent in saga.intents}
+        if unclaimed and self._rerun and not saga.point_of_no_return_passed:
+            reason = f"this run never requested or awaited these steps: {', '.join(unclaimed)}"
+            raise rollback_error(await self.abort(reason))
+        return [name for name in unclaimed if name in recorded]
 
     def _running(self) -> Session:
         if not self._entered:

@@ -20,7 +20,7 @@ from amends.errors import (
     SagaNotRunningError,
 )
 from amends.v1.saga_pb2 import Failure, Saga
-from amends.v1.saga_service_pb2 import KeepSagaAliveRequest, OpenSagaRequest
+from amends.v1.saga_service_pb2 import KeepSagaAliveRequest, OpenSagaRequest, OpenSagaResponse
 
 HEARTBEATS_PER_TIMEOUT = 4
 MIN_HEARTBEAT_DEADLINE_S = 1.0
@@ -42,7 +42,7 @@ class Session:
         self._heartbeat: asyncio.Task[None] | None = None
         self.now = asyncio.get_running_loop().time
 
-    async def open(self) -> None:
+    async def open(self) -> OpenSagaResponse:
         """Become the saga's driver and start the heartbeat."""
         response = await self.send(self.rpcs.OpenSaga, self._open_request, "opening")
         if not response.driver and not self._open_request.resume:
@@ -60,6 +60,7 @@ class Session:
             self._outage_limit_s = max(self._outage_limit_s, idle_s)
             beat = self._beat(idle_s / HEARTBEATS_PER_TIMEOUT)
             self._heartbeat = asyncio.create_task(beat, name=f"keep saga {self.saga_id} alive")
+        return response
 
     async def read(self) -> Saga:
         """Fetch the saga with its step results. `GetSaga` would mask their sensitive fields."""

@@ -269,6 +269,10 @@ class SyncOpenSaga(SagaReferences):
         """See `OpenSaga.abort`."""
         return self._loop.run(lambda: self._async.abort(reason))
 
+    def keep(self, *names: str) -> None:
+        """See `OpenSaga.keep`."""
+        self._loop.call(lambda: self._async.keep(*names))
+
     def detach(self) -> None:
         """See `OpenSaga.detach`."""
         self._loop.call(self._async.detach)

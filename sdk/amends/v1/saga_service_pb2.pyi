@@ -906,21 +906,27 @@ class OpenSagaResponse(_message.Message):
 
     SAGA_FIELD_NUMBER: _builtins.int
     DRIVER_FIELD_NUMBER: _builtins.int
+    READ_ONLY_STEPS_FIELD_NUMBER: _builtins.int
     driver: _builtins.int
     """The driver number to send with every later request. 0: another client drives the saga."""
     @_builtins.property
     def saga(self) -> _saga_pb2.Saga:
         """The saga."""
 
+    @_builtins.property
+    def read_only_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The saga's read-only steps. Any other step that succeeded has an effect, which a commit keeps."""
+
     def __init__(
         self,
         *,
         saga: _saga_pb2.Saga | None = ...,
         driver: _builtins.int = ...,
+        read_only_steps: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "saga", b"saga"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "read_only_steps", b"read_only_steps", "saga", b"saga"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

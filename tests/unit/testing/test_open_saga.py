@@ -9,51 +9,13 @@ import pytest
 
 import amends
 from amends import Committed, Compensated, CompensationFailed, DefinitionError, SagaCompensated, StepRejected
-from amends.testing import Rehearsal, run
 from amends.v1.saga_pb2 import Saga
 from amends_coordinator.engine.client_driven import ClientRunner
 from amends_coordinator.ports.engine import SagaBusyError
-from tests.support.client.orders import STEPS, Item, Receipt, Store, drop, place_order, take
+from tests.support.client.orders import STEPS, Item, Receipt, drop, place_order, take
+from tests.support.client.rehearsed import raised, rehearsed
 from tests.support.client.travel import Charge, Mail, Refund
 from typed.v1 import typed_pb2 as travel
-from typed.v1.typed_pb2_grpc import TravelServiceServicer
-
-
-class Travel(TravelServiceServicer):
-    def __init__(self, log):
-        self.log = log
-
-    async def Charge(self, request, context):
-        return travel.ChargeResponse(charge_id=request.reference)
-
-    async def Refund(self, request, context):
-        self.log.append(f"refund {request.charge_id}")
-        return travel.RefundResponse()
-
-    async def Mail(self, request, context):
-        self.log.append(f"mail {request.email} {request.template}")
-        return travel.MailResponse()
-
-    Quote = Book = CancelBooking = FindBooking = Issue = Watch = Mail  # never called
-
-
-def rehearsed(test):
-    async def main():
-        store = Store()
-        async with Rehearsal({**store.participants(), "travel": [Travel(store.log)]}) as store.rehearsal:
-            await test(store.rehearsal.client, store)
-
-    return lambda: run(main)
-
-
-async def raised(manager, body):
-    """Run `body` inside `manager`, and return the exception that leaves the block."""
-    try:
-        async with manager as value:
-            await body(value)
-    except Exception as error:  # noqa: BLE001 - the caller checks its type
-        return error
-    pytest.fail("nothing was raised")
 
 
 @rehearsed

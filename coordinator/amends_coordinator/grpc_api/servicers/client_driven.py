@@ -19,7 +19,7 @@ from amends_coordinator.core.guards import has_outcome
 from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.states import ACTION, Direction, Outcome
+from amends_coordinator.core.model.states import ACTION, Direction, Outcome, StepKind
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.client_driven import (
     RequestedSteps,
@@ -178,6 +178,7 @@ class ClientDrivenService:
         return pb.OpenSagaResponse(
             saga=mapping.saga_with_rows(stored, await self._definitions.of(stored), ledger_name=self._ledger_name),
             driver=session.driver if request.resume or session.token == token else 0,
+            read_only_steps=[step.name for step in stored.saga.plan.steps if step.kind is StepKind.READ_ONLY],
         )
 
     async def ExecuteStep(self, request: pb.ExecuteStepRequest, _: Context) -> pb.ExecuteStepResponse:

@@ -1,0 +1,60 @@
+"""Tracks which steps one run of a client knows about, so that a commit includes no step by accident."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager
+
+from amends.errors import CoordinatorUnavailableError
+from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
+from amends.v1.saga_service_pb2 import OpenSagaResponse
+
+
+class Claims:
+    """The steps that a run has claimed, by receiving their outcome or with `keep`.
+
+    A step is unclaimed if an earlier run added it, or if this run stopped waiting for it.
+    """
+
+    def __init__(self) -> None:
+        self._claimed: set[str] = set()
+        self._unseen: dict[str, None] = {}
+        self._running: Counter[str] = Counter()
+
+    @property
+    def running(self) -> list[str]:
+        """The steps that a task of this run is waiting for or performing."""
+        return list(+self._running)
+
+    def inherit(self, opened: OpenSagaResponse) -> None:
+        """Record the steps of earlier runs that may have an effect."""
+        harmless = {*opened.read_only_steps, *_rejected(opened.saga)}
+        self._unseen |= {each.step: None for each in opened.saga.intents if each.step not in harmless}
+
+    def claim(self, names: Iterable[str]) -> None:
+        self._claimed.update(names)
+
+    @contextmanager
+    def requesting(self, name: str, *, may_outlive: bool) -> Generator[None]:
+        """Mark a step as running. `may_outlive` says that it can still take effect after the block is interrupted."""
+        self._running[name] += 1
+        try:
+            yield
+        except (asyncio.CancelledError, CoordinatorUnavailableError):
+            if may_outlive:
+                self._unseen[name] = None
+            raise
+        finally:
+            self._running[name] -= 1
+
+    def unclaimed(self, saga: Saga | None = None) -> list[str]:
+        """Return the unclaimed steps, without those that `saga` shows as rejected."""
+        known = self._claimed if saga is None else self._claimed | _rejected(saga)
+        return [name for name in self._unseen if name not in known]
+
+
+def _rejected(saga: Saga) -> set[str]:
+    actions = (each for each in saga.intents if each.direction == DIRECTION_ACTION)
+    return {each.step for each in actions if each.state == Intent.STATE_REJECTED}

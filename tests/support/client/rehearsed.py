@@ -1,0 +1,62 @@
+"""Runs client-driven sagas against the real engine, on virtual time."""
+
+import asyncio
+from unittest.mock import patch
+
+import pytest
+
+from amends._client.transport import Transport
+from amends.testing import Rehearsal, run
+from tests.support.client.orders import Store
+from typed.v1 import typed_pb2 as travel
+from typed.v1.typed_pb2_grpc import TravelServiceServicer
+
+
+class Travel(TravelServiceServicer):
+    def __init__(self, log):
+        self.log = log
+
+    async def Charge(self, request, context):
+        return travel.ChargeResponse(charge_id=request.reference)
+
+    async def Refund(self, request, context):
+        self.log.append(f"refund {request.charge_id}")
+        return travel.RefundResponse()
+
+    async def Mail(self, request, context):
+        self.log.append(f"mail {request.email} {request.template}")
+        return travel.MailResponse()
+
+    Quote = Book = CancelBooking = FindBooking = Issue = Watch = Mail  # never called
+
+
+def rehearsed(test):
+    async def main():
+        store = Store()
+        async with Rehearsal({**store.participants(), "travel": [Travel(store.log)]}) as store.rehearsal:
+            await test(store.rehearsal.client, store)
+
+    return lambda: run(main)
+
+
+async def raised(manager, body):
+    """Run `body` inside `manager`, and return the exception that leaves the block."""
+    try:
+        async with manager as value:
+            await body(value)
+    except Exception as error:  # noqa: BLE001 - the caller checks its type
+        return error
+    pytest.fail("nothing was raised")
+
+
+def delayed(kind, *, before_s=0, after_s=0):
+    """Delay each request of one type on its way to the coordinator, and its response on the way back."""
+    call_once = Transport.call_once
+
+    async def slow(self, rpc, request, **options):
+        await asyncio.sleep(before_s * isinstance(request, kind))
+        response = await call_once(self, rpc, request, **options)
+        await asyncio.sleep(after_s * isinstance(request, kind))
+        return response
+
+    return patch.object(Transport, "call_once", slow)
