@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Generator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -118,6 +118,17 @@ class PostgresServer:
         """Turn this standby into a primary."""
         self._administer("SELECT pg_promote()")
 
+    def configure(self, name: str, value: str) -> None:
+        """Change a server-wide setting and wait until new sessions have it."""
+        self._administer(f"ALTER SYSTEM SET {name} = '{value}'")
+        self._administer("SELECT pg_reload_conf()")
+
+        def is_applied() -> bool:
+            with closing(self.connect("postgres")) as connection:
+                return connection.execute("SELECT current_setting(%s)", (name,)).fetchone() == (value,)
+
+        eventually_blocking(is_applied, what=f"{name} is {value}", bound_s=START_BOUND_S)
+
     @contextmanager
     def frozen(self) -> Generator[None]:
         """Suspend the server and its sessions while their connections stay open (Linux)."""
@@ -153,8 +164,7 @@ class PostgresServer:
         assert copying.wait(START_BOUND_S) == 0, self.log()
 
     def _require_standby(self) -> None:
-        self._administer("ALTER SYSTEM SET synchronous_standby_names = '*'")
-        self._administer("SELECT pg_reload_conf()")
+        self.configure("synchronous_standby_names", "*")
         with closing(self.connect("postgres")) as connection:
             eventually_blocking(
                 lambda: ("sync",) in connection.execute("SELECT sync_state FROM pg_stat_replication").fetchall(),
@@ -210,6 +220,15 @@ class PostgresServer:
             if folder.is_dir():
                 shutil.copytree(folder, self.folder / folder.name, symlinks=True)
         return self.folder / package.name
+
+
+@contextmanager
+def replicated_servers(package: Path) -> Generator[tuple[PostgresServer, PostgresServer]]:
+    """Run a primary and its synchronous standby."""
+    with ExitStack() as cleanup:
+        cleanup.callback((primary := PostgresServer(package)).stop)
+        cleanup.callback((standby := PostgresServer(package, primary=primary)).stop)
+        yield primary, standby
 
 
 class _EndWithParent:

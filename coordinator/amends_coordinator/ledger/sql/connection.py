@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
     from sqlalchemy.engine import Dialect
 
-    from amends_coordinator.ledger.sql.dialect import SqlDialect
+    from amends_coordinator.ledger.sql.dialect import Server, SqlDialect
 
 T = TypeVar("T")
 Begin: TypeAlias = "Callable[[Connection], None]"
@@ -43,6 +43,8 @@ class WriteConnection:
         self._engine = dialect.writer_engine()
         self._connection: Connection | None = None
         self._interrupt: Callable[[], None] | None = None
+        self.server: Server | None = None
+        """The server of the last commit."""
 
     @property
     def compiler(self) -> Dialect:
@@ -87,6 +89,7 @@ class WriteConnection:
         except DBAPIError as error:
             self.drop()
             raise unavailable(self._dialect, error) from error
+        self.server = self._dialect.server(connection)
         return result
 
     def _undo(self, connection: Connection, error: Exception) -> None:

@@ -50,6 +50,18 @@ class BatchRows(NamedTuple):
     steps: Sequence[Row]
 
 
+class Server(NamedTuple):
+    """The database server that runs a transaction.
+
+    Attributes:
+        identity: Differs between servers, and changes when one restarts.
+        is_synchronous: Whether its commits wait for a standby.
+    """
+
+    identity: str
+    is_synchronous: bool
+
+
 class Lock(Protocol):
     """Exclusive access to the ledger for one process."""
 
@@ -169,6 +181,13 @@ class SqlDialect(Protocol):
 
     def begin_read(self, connection: Connection) -> None:
         """Begin a read-only transaction with a consistent snapshot."""
+        ...
+
+    def server(self, connection: Connection) -> Server | None:
+        """Return the server of the transaction that began last, or None if the database has no replicas.
+
+        With a server, `begin_read` has already taken the snapshot.
+        """
         ...
 
     def wait_briefly(self, connection: Connection) -> None:

@@ -152,16 +152,12 @@ class SqlLedger:
             if lock is not None:
                 lock.release()
             raise
+        writer = Writer(self._dialect, node, retry_timeout_s=self._retry_timeout_s, batch_written=self._batch_written)
         access = _Access(
             node=node,
             lock=lock,
-            writer=Writer(
-                self._dialect,
-                node,
-                retry_timeout_s=self._retry_timeout_s,
-                batch_written=self._batch_written,
-            ),
-            pool=ReadPool(self._dialect, connections=self._read_connections),
+            writer=writer,
+            pool=ReadPool(self._dialect, connections=self._read_connections, confirm=writer.confirm_read),
             plans=PlanCache(plans),
         )
 

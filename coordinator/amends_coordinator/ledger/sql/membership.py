@@ -6,13 +6,13 @@ import json
 import time
 from typing import TYPE_CHECKING
 
-from sqlalchemy import case, exists, false, func, or_, select, text, true, update
+from sqlalchemy import bindparam, case, exists, false, func, or_, select, text, true, update
 
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.schema import ACTIVE, FORMAT, REVISION, compatibility, intent, node, saga
-from amends_coordinator.ports.ledger import LedgerSchemaError, NodeFencedError
+from amends_coordinator.ports.ledger import LedgerSchemaError, LedgerUnavailableError, NodeFencedError
 from amends_coordinator.ports.ledger.cluster import ClusterView, Member, SlotClaim
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
@@ -31,6 +31,9 @@ IS_UNOWNED = or_(saga.c.owner.is_(None), exists().where(node.c.node_id == saga.c
 
 IS_SUSPECT = or_(*(saga.c.waits_for == queue.name for queue in CRASH_QUEUES.values()))
 _DATABASE_TIME = func.clock_timestamp(type_=InstantType())
+_LOCK_OWN_ROW = (
+    select(node.c.node_id).where(node.c.node_id == bindparam("me")).with_for_update(read=True, key_share=True)
+)
 _UNRELEASED = select(node).where(~node.c.released).order_by(node.c.started_time, node.c.node_id)
 
 
@@ -49,6 +52,12 @@ def register(connection: Connection, dialect: SqlDialect, node_id: NodeId, lease
 
 def heartbeat(connection: Connection, node_id: NodeId, now: Instant) -> None:
     connection.execute(update(node).where(node.c.node_id == node_id).values(heartbeat_time=now))
+
+
+def lock_own_row(connection: Connection, node_id: NodeId) -> None:
+    """Make the commit wait for the standby, which a transaction that neither writes nor locks does not do."""
+    if connection.execute(_LOCK_OWN_ROW, {"me": node_id}).first() is None:
+        raise LedgerUnavailableError(f"the ledger has no row for node {node_id}, which is about to rejoin; retry")
 
 
 def put_slots(connection: Connection, node_id: NodeId, slots: Mapping[str, SlotClaim]) -> None:

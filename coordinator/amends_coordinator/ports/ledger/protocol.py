@@ -2,7 +2,8 @@
 
 One conformance suite (tests/conformance/ledger) holds every adapter to these guarantees:
 
-* Durability (S11): a method's effect is on disk when it returns.
+* Durability (S11): a method's effect is on disk when it returns, and on any synchronous standby. So is every row that
+  it read, except in `cluster`.
 * Atomicity: the saga row, intents and dead letters of one write are applied together.
 * Optimistic locking: a write applies only if the saga still has the `version` that the decision saw, and the writer is
   its `owner`. A rejected write affects no other.

@@ -7,6 +7,8 @@ Settings and locks last for one transaction, so a transaction pooler can pass th
 
 Server-side timeouts derive from the lease. A node that freezes inside a transaction therefore cannot block its own
 fencing, or any row, for longer. The client also closes a connection whose server stays silent for that long.
+
+Every transaction asks which server it runs on, because a reload or a pooler can change that under an open connection.
 """
 
 from __future__ import annotations
@@ -22,16 +24,16 @@ import msgspec
 import psycopg
 from psycopg import sql
 from psycopg.pq import ExecStatus
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.dialects.postgresql import insert as postgresql_insert
 from sqlalchemy.exc import DataError, DBAPIError, NotSupportedError, OperationalError, ProgrammingError
 from sqlalchemy.pool import NullPool, QueuePool
 from sqlalchemy.schema import CreateSchema
 
-from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind
+from amends_coordinator.ledger.sql.dialect import DatabaseErrorKind, Server
 from amends_coordinator.ledger.sql.encryption import PLAINTEXT
 from amends_coordinator.ledger.sql.instants import instant_to_text
-from amends_coordinator.ledger.sql.postgresql import pipeline
+from amends_coordinator.ledger.sql.postgresql import pipeline, primary
 from amends_coordinator.ledger.sql.postgresql.advisory_lock import lock_for_migration
 from amends_coordinator.ledger.sql.postgresql.arrays import Arrays
 from amends_coordinator.ledger.sql.postgresql.batch_statement import batch_statement
@@ -59,6 +61,9 @@ RESPONSE_SLACK_S = 1.0
 REPLAN_INTERVAL_S = 1.0
 """Cached plans, including those of foreign keys, are discarded this often. Any index suits a nearly empty table."""
 
+SLOW_HOST_GRACE_S = 1.0
+"""How long a new connection waits for the rest of a host list, once one host has answered as a primary."""
+
 _WRITE_MODE = "READ COMMITTED READ WRITE"
 _GENERIC_PLANS = ", set_config('plan_cache_mode', 'force_generic_plan', true)"
 
@@ -67,7 +72,7 @@ _LOCKED = frozenset({"55P03", "57014"})  # lock timeout, statement timeout
 _DATA_CLASSES = frozenset({"21", "22", "23", "54"})  # cardinality, data, constraints, limits of the program
 _NO_DATABASE = re.compile(r'database ".*" does not exist')
 _REASONS = {
-    "25006": "the server is read-only and may be a standby",
+    "25006": "the server is read-only, so it is a standby or a former primary",
     "28000": "the server does not authorise this user",
     "28P01": "password authentication failed",
     "3D000": "there is no such database: make it with createdb",
@@ -81,6 +86,11 @@ _REASONS = {
 _MAY_IDLE = "SET LOCAL idle_in_transaction_session_timeout = 0"
 _DURABLE_COMMIT = (
     "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
+)
+# The start time tells servers apart, and needs no privilege.
+_SERVER_STATE = (
+    "extract(epoch FROM pg_postmaster_start_time())::text, current_setting('synchronous_standby_names') <> '', "
+    + primary.MAY_BE_READ_ONLY
 )
 _SCHEMA_IS_USABLE = text("SELECT has_schema_privilege(oid, 'USAGE') FROM pg_namespace WHERE nspname = :schema")
 # The first schema on the search path that holds a ledger, or else the schema in which the role creates tables.
@@ -146,6 +156,7 @@ class PostgresqlDialect:
             )
         if create:
             connection.exec_driver_sql(f"SET LOCAL statement_timeout = 0; {_MAY_IDLE}")
+            connection.info["commit_timeout_s"] = None  # A standby may need long to receive a migration.
             lock_for_migration(connection, schema=self._schema, place=self.place)
             # IF NOT EXISTS needs the CREATE privilege even when the schema exists.
             if connection.execute(_SCHEMA_IS_USABLE, {"schema": self._schema}).scalar() is None:
@@ -185,11 +196,16 @@ class PostgresqlDialect:
                 statements.insert(1, ("DISCARD PLANS", ()))
             connection.begin()  # Begins SQLAlchemy's transaction state and sends nothing.
             try:
-                result = pipeline.execute(driver.pgconn, statements, connection.info.get("prepared"))
+                results = pipeline.execute(driver.pgconn, statements, connection.info.get("prepared"))
             except psycopg.Error as error:
                 raise OperationalError("BEGIN", None, error) from error
-            if result.status == ExecStatus.TUPLES_OK:
-                return msgspec.json.decode(result.get_value(0, 0) or b"[]", type=list[str])
+            if results[-1].status == ExecStatus.TUPLES_OK:
+                state, written = (result for result in results if result.status == ExecStatus.TUPLES_OK)
+                identity, is_synchronous, is_suspect = (state.get_value(0, column) or b"" for column in range(3))
+                connection.info["server"] = Server(identity.decode(), is_synchronous == b"t")
+                if is_suspect == b"t":
+                    _require_primary(connection)
+                return msgspec.json.decode(written.get_value(0, 0) or b"[]", type=list[str])
             self.roll_back(connection)
             self.begin_write(connection)
             self.wait_briefly(connection)  # The error may have been a full lock timeout.
@@ -200,14 +216,21 @@ class PostgresqlDialect:
     def begin_read(self, connection: Connection) -> None:
         self._begin(connection, "REPEATABLE READ READ ONLY")
 
+    def server(self, connection: Connection) -> Server | None:
+        server: Server = connection.info["server"]
+        return server
+
     def wait_briefly(self, connection: Connection) -> None:
         connection.exec_driver_sql(f"SET LOCAL lock_timeout = {BRIEF_LOCK_WAIT_MS}")
 
     def commit(self, connection: Connection) -> None:
         """Send COMMIT in its own round trip and check the command tag.
 
-        If someone cancels the wait for a synchronous standby, PostgreSQL reports success with only a warning. That
-        counts as a lost reply here, so the writer resends the transaction and waits for the standby again.
+        No server timeout covers the wait for a synchronous standby, and the waiting session outlives its client. The
+        wait is therefore cancelled after half a lease; slower commits could not keep the lease anyway.
+
+        Whoever cancels the wait, PostgreSQL reports success with only a warning. That counts as a lost reply here, so
+        the writer looks for the primary again and resends the transaction.
         """
         driver: Any = connection.connection.driver_connection  # SQLAlchemy does not type the psycopg connection.
         sources: list[str | None] = []
@@ -215,9 +238,14 @@ class PostgresqlDialect:
         def on_notice(notice: psycopg.errors.Diagnostic) -> None:
             sources.append(notice.source_function)  # The warning has no SQLSTATE of its own, and its text is localised.
 
+        def cancel() -> None:
+            with suppress(psycopg.Error):  # The server is unreachable, so the watchdog ends the wait.
+                driver.cancel_safe(timeout=max(self._lease_s / 2, RESPONSE_SLACK_S))
+
         driver.add_notice_handler(on_notice)
         try:
-            tag = driver.execute("COMMIT").statusmessage
+            timeout_s = connection.info.get("commit_timeout_s", self._lease_s / 2)
+            tag = pipeline.commit(driver.pgconn, timeout_s=timeout_s, cancel=cancel)
         except psycopg.Error as error:
             raise OperationalError("COMMIT", None, error) from error
         finally:
@@ -278,10 +306,20 @@ class PostgresqlDialect:
         return False
 
     def _begin(self, connection: Connection, mode: str) -> None:
-        """Begin a transaction and apply the settings, in one round trip."""
+        """Begin a transaction, apply the settings and check the server, in one round trip."""
         self._set_local = self._set_local or self._inspect_server(connection)
-        statement = f"BEGIN ISOLATION LEVEL {mode}; {self._set_local}"
-        connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+        driver: Any = connection.connection.driver_connection
+        if not connection.in_transaction():
+            connection.begin()  # Begins SQLAlchemy's transaction state and sends nothing.
+        try:  # SQLAlchemy would return only the result of BEGIN.
+            with driver.execute(f"BEGIN ISOLATION LEVEL {mode}; {self._set_local}") as cursor:
+                cursor.nextset()
+                identity, is_synchronous, is_suspect, *_ = cursor.fetchone()
+        except psycopg.Error as error:
+            raise _disconnect(connection, error) from error
+        connection.info["server"] = Server(identity, is_synchronous)
+        if is_suspect:
+            _require_primary(connection)
 
     def _inspect_server(self, connection: Connection) -> str:
         """Find the ledger's schema, and return a statement that applies the settings which this server supports."""
@@ -292,10 +330,10 @@ class PostgresqlDialect:
             for name, value in self._settings().items()
             if name in supported
         ]
-        return f"SELECT {', '.join(calls)}, {_DURABLE_COMMIT}"
+        return f"SELECT {_SERVER_STATE}, {', '.join(calls)}, {_DURABLE_COMMIT}"
 
     def _engine(self, **pool_options: Any) -> Engine:
-        return create_engine(
+        engine = create_engine(
             self._url,
             isolation_level="AUTOCOMMIT",
             hide_parameters=True,
@@ -303,6 +341,11 @@ class PostgresqlDialect:
             connect_args=self._connect_arguments(),
             **pool_options,
         )
+        event.listen(engine, "do_connect", self._connect, named=True)
+        return engine
+
+    def _connect(self, *, cparams: dict[str, Any], **_: object) -> object:
+        return primary.connect(cparams, grace_s=min(SLOW_HOST_GRACE_S, self._lease_s / 4))
 
     def _connect_arguments(self) -> dict[str, Any]:  # Any: libpq takes text and numbers
         """Return libpq options that detect dead connections. The URL can override the timeouts."""
@@ -347,6 +390,22 @@ class NotCommittedError(Exception):
 
     def __init__(self, tag: str | None) -> None:
         super().__init__(f"COMMIT returned {tag}: nothing was committed")
+
+
+def _require_primary(connection: Connection) -> None:
+    """Refuse reads on a read-only server too, because another one may have newer rows."""
+    driver: Any = connection.connection.driver_connection
+    try:
+        is_read_only = primary.is_read_only(driver)
+    except psycopg.Error as error:
+        raise _disconnect(connection, error) from error
+    if is_read_only:
+        raise _disconnect(connection, psycopg.errors.ReadOnlySqlTransaction())
+
+
+def _disconnect(connection: Connection, error: psycopg.Error) -> DBAPIError:
+    connection.invalidate()
+    return OperationalError("BEGIN", None, error, connection_invalidated=True)
 
 
 def _encode_parts(rows: BatchRows) -> dict[str, bytes]:

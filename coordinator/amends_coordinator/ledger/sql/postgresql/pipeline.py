@@ -1,4 +1,4 @@
-"""Sends several statements in one round trip, using libpq's pipeline mode.
+"""Sends statements through libpq itself: several in one round trip, or a COMMIT whose wait can be cancelled.
 
 psycopg's own `pipeline()` flushes each statement separately. A client that froze before the final Sync message would
 then hold locks in a state that no server timeout covers. Here the last statement's Execute is buffered with the Sync.
@@ -7,26 +7,30 @@ then hold locks in a state that no server timeout covers. Here the last statemen
 from __future__ import annotations
 
 import select
+import time
 from typing import TYPE_CHECKING
 
-from psycopg import OperationalError
-from psycopg.pq import ConnStatus, ExecStatus
+from psycopg import OperationalError, errors
+from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from psycopg.pq.abc import PGconn, PGresult
 
 
 def execute(
     connection: PGconn, statements: Sequence[tuple[str, Sequence[bytes]]], prepared: dict[str, bytes] | None
-) -> PGresult:
-    """Run statements with text parameters, and return the last result. After an error, the server skips the rest.
+) -> list[PGresult]:
+    """Run statements with text parameters in pipeline mode. After an error, the server skips the rest.
 
     Args:
         connection: An idle connection.
         statements: Each statement with its parameters.
         prepared: The names of the connection's prepared statements, which this call extends. None prepares nothing.
+
+    Returns:
+        The result of each statement, and of each preparation.
 
     Raises:
         OperationalError: The connection failed and must be closed.
@@ -52,12 +56,46 @@ def execute(
         elif (result := connection.get_result()) is not None:
             results.append(result)
     connection.exit_pipeline_mode()
-    return results[-2]
+    return results[:-1]
 
 
-def _wait(connection: PGconn, events: int) -> None:
-    """Block without a timeout. The writer's watchdog shuts an unresponsive socket down."""
+def commit(connection: PGconn, *, timeout_s: float | None, cancel: Callable[[], None]) -> str:
+    """Send COMMIT and return its command tag. If that takes `timeout_s`, call `cancel` and keep waiting.
+
+    Raises:
+        psycopg.Error: The commit or the connection failed, and the connection must be closed.
+    """
+    end_s = None if timeout_s is None else time.monotonic() + timeout_s
+    connection.send_query(b"COMMIT")
+    while connection.flush():
+        _wait(connection, select.POLLIN | select.POLLOUT)
+    tag = b""
+    while True:
+        if connection.is_busy():
+            if end_s is not None and time.monotonic() >= end_s:
+                end_s = None
+                cancel()
+            _wait(connection, select.POLLIN, end_s)
+        elif (result := connection.get_result()) is None:
+            return tag.decode()
+        elif result.status == ExecStatus.COMMAND_OK:
+            tag = result.command_status or b""
+        else:
+            raise _error_of(result)
+
+
+def _error_of(result: PGresult) -> errors.Error:
+    """Use only the primary message, because the detail may quote row data."""
+    message = (result.error_field(DiagnosticField.MESSAGE_PRIMARY) or result.error_message).decode(errors="replace")
+    try:
+        return errors.lookup((result.error_field(DiagnosticField.SQLSTATE) or b"").decode())(message)
+    except KeyError:
+        return OperationalError(message)
+
+
+def _wait(connection: PGconn, events: int, end_s: float | None = None) -> None:
+    """Block until the monotonic time `end_s`, if any. The writer's watchdog shuts an unresponsive socket down."""
     poll = select.poll()
     poll.register(connection.socket, events)
-    poll.poll()
+    poll.poll(None if end_s is None else max(0.0, end_s - time.monotonic()) * 1_000)
     connection.consume_input()

@@ -1,4 +1,13 @@
-"""A pool of reader threads, so that a slow query blocks neither the event loop nor the writer."""
+"""A pool of reader threads, so that a slow query blocks neither the event loop nor the writer.
+
+A replicated database can show a reader two kinds of false rows. A commit that no standby has received becomes visible
+when its wait is cancelled or the server restarts, and a failover then loses it. And an old primary keeps answering
+after its standby was promoted.
+
+A query therefore returns only after the writer has committed on the same server, later than the query's snapshot. The
+standby receives the log in order, so it then has every row of the snapshot. It also was still a standby, so no other
+server had newer rows (S11). The commit runs while the query does, and many queries share it.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +25,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-    from amends_coordinator.ledger.sql.dialect import SqlDialect
+    from amends_coordinator.ledger.sql.dialect import Server, SqlDialect
 
 T = TypeVar("T")
 
@@ -25,57 +34,85 @@ FOREVER_S = 1e6
 
 
 class ReadPool:
-    def __init__(self, dialect: SqlDialect, *, connections: int) -> None:
+    """Runs queries. `confirm` is `Writer.confirm_read`."""
+
+    def __init__(
+        self, dialect: SqlDialect, *, connections: int, confirm: Callable[[Server], asyncio.Future[bool] | None]
+    ) -> None:
         self._dialect = dialect
+        self._confirm = confirm
         self._engine = dialect.reader_engine(connections)
         self._engine.update_execution_options(keyring=dialect.keyring)
         self._bound_s = min(dialect.response_timeout_s, FOREVER_S)
         self._threads = ThreadPoolExecutor(max_workers=connections, thread_name_prefix="ledger-read")
+        self._generation = 0
+        """Connections from an earlier generation are replaced before their next query."""
 
     async def run(self, query: Callable[[Connection], T]) -> T:
         """Run a query in one transaction. Raises `LedgerUnavailableError` if the database fails."""
-        loop, running = asyncio.get_running_loop(), _RunningQuery()
-        timer = loop.call_later(self._bound_s, running.interrupt)
         try:
-            return await loop.run_in_executor(self._threads, self._execute, query, running)
-        except DBAPIError as error:
-            raise unavailable(self._dialect, error) from error
-        except SQLAlchemyError as error:
-            raise LedgerUnavailableError(f"the ledger at {self._dialect.place} can't be read: {error}") from error
-        finally:
-            timer.cancel()
+            return await self._run_once(query)
+        except _WrongServerError:
+            return await self._run_once(query)
 
     def close(self) -> None:
         """Wait for running queries, then close the connections."""
         self._threads.shutdown(wait=True)
         self._engine.dispose()
 
-    def _execute(self, query: Callable[[Connection], T], running: _RunningQuery) -> T:
+    async def _run_once(self, query: Callable[[Connection], T]) -> T:
+        loop, running = asyncio.get_running_loop(), _RunningQuery()
+        timer = loop.call_later(self._bound_s, running.interrupt)
         try:
-            return self._execute_once(query, running)
+            result = await loop.run_in_executor(self._threads, self._execute, query, running)
         except DBAPIError as error:
-            if running.was_interrupted or not error.connection_invalidated:
-                raise
-        return self._execute_once(query, running)  # The connection died while idle, and the pool has been reset.
+            failure = unavailable(self._dialect, error)
+            if error.connection_invalidated and not running.was_interrupted:
+                raise self._reconnect(running, str(failure)) from error
+            raise failure from error
+        except SQLAlchemyError as error:
+            raise LedgerUnavailableError(f"the ledger at {self._dialect.place} can't be read: {error}") from error
+        finally:
+            timer.cancel()
+        if running.confirmed is not None and not await running.confirmed:
+            raise self._reconnect(running, f"the ledger at {self._dialect.place} is changing servers; retry the call")
+        return result
 
-    def _execute_once(self, query: Callable[[Connection], T], running: _RunningQuery) -> T:
+    def _reconnect(self, failed: _RunningQuery, message: str) -> _WrongServerError:
+        self._generation = max(self._generation, failed.generation + 1)
+        return _WrongServerError(message)
+
+    def _execute(self, query: Callable[[Connection], T], running: _RunningQuery) -> T:
+        running.generation = self._generation
         with self._engine.connect() as connection:
+            if connection.info.setdefault("generation", running.generation) < running.generation:
+                connection.invalidate()  # It reconnects when it is next used.
+                connection.info["generation"] = running.generation
             running.callback = self._dialect.interrupter(connection)
             try:
                 self._dialect.begin_read(connection)
+                if (server := self._dialect.server(connection)) is not None:
+                    running.confirmed = self._confirm(server)
                 return query(connection)
             finally:
                 running.callback = None
 
 
+class _WrongServerError(LedgerUnavailableError):
+    """The connection died, or its server is no longer the primary. A new connection may succeed."""
+
+
 class _RunningQuery:
-    """Lets the event loop break the connection of a running query."""
+    """What the event loop and a reader thread share about one query."""
 
     def __init__(self) -> None:
         self.callback: Callable[[], None] | None = None
         self.was_interrupted = False
+        self.generation = 0
+        self.confirmed: asyncio.Future[bool] | None = None
 
     def interrupt(self) -> None:
+        """Break the query's connection."""
         self.was_interrupted = True
         if (callback := self.callback) is not None:
             callback()

@@ -136,6 +136,9 @@ class SqliteDialect:
     def begin_read(self, connection: Connection) -> None:
         connection.exec_driver_sql("BEGIN")
 
+    def server(self, connection: Connection) -> None:
+        """A file has no replicas."""
+
     def commit(self, connection: Connection) -> None:
         direct.commit(connection)
 

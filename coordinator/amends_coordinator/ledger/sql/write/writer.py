@@ -14,6 +14,10 @@ Failure handling:
   batch is bisected, and the blocked decision is then sent alone with a short lock timeout.
 * If the database stops responding, a watchdog closes the connection.
 * If this node is fenced, the whole batch gets `NodeFencedError`.
+
+Batches and fenced tasks lock this node's row, so their commits wait for a synchronous standby even if a resend finds
+nothing left to write. Such a commit also confirms the reads that began before it (see `read.pool`). Reads get a
+transaction of their own only if no other commit comes first.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 import structlog
 
 from amends_coordinator.ledger.sql.connection import Begin, DataRefusedError, LockWaitError, WriteConnection
+from amends_coordinator.ledger.sql.membership import lock_own_row
 from amends_coordinator.ledger.sql.write.batch import (
     Applied,
     Batch,
@@ -51,7 +56,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
     from amends_coordinator.core.model.ids import NodeId
-    from amends_coordinator.ledger.sql.dialect import SqlDialect
+    from amends_coordinator.ledger.sql.dialect import Server, SqlDialect
     from amends_coordinator.ledger.sql.write.batch import DecisionRows
 
 T = TypeVar("T")
@@ -99,8 +104,20 @@ class _Task:
     """Whether it goes ahead of other tasks. A backlog must not delay heartbeats."""
 
 
+@dataclass(eq=False, slots=True)
+class _Read:
+    """A snapshot on `server` that waits for a later commit."""
+
+    future: asyncio.Future[bool]
+    queued_time_s: float
+    server: Server
+
+
 class _Stop:
     """Tells the thread to exit."""
+
+
+_Item: TypeAlias = Decision | _Task | _Read
 
 
 class Writer:
@@ -122,11 +139,12 @@ class Writer:
         self._connection = WriteConnection(dialect)
         self._statements = Statements(dialect, self._connection.compiler)
         self._loop = asyncio.get_running_loop()
-        self._pending: list[Decision | _Task | _Stop] = []
-        self._queue: queue.SimpleQueue[list[Decision | _Task | _Stop]] = queue.SimpleQueue()
+        self._pending: list[_Item | _Stop] = []
+        self._queue: queue.SimpleQueue[list[_Item | _Stop]] = queue.SimpleQueue()
         self._decisions = DecisionQueue()
         self._tasks: deque[_Task] = deque()
-        self._in_progress: Sequence[Decision | _Task] = ()
+        self._reads: list[_Read] = []
+        self._in_progress: Sequence[_Item] = ()
         self._running = True
         self._stopping = threading.Event()
         self._batch_number = 0
@@ -160,6 +178,19 @@ class Writer:
         self._put(_Task(future, time.monotonic(), task, needs_fence=False, urgent=True, wait_briefly=wait_briefly))
         return future
 
+    def confirm_read(self, server: Server) -> asyncio.Future[bool] | None:
+        """Confirm a snapshot that was just taken on `server`. Any thread may call this.
+
+        Returns:
+            A future that resolves after the next commit, to whether that ran on the same server. None if the server
+            has no synchronous standby and also took the last commit.
+        """
+        if not server.is_synchronous and server == self._connection.server:
+            return None
+        read = _Read(self._loop.create_future(), time.monotonic(), server)
+        self._loop.call_soon_threadsafe(self._put_read, read)
+        return read.future
+
     async def stop(self) -> None:
         """Finish the queued writes, or fail them if the database is down, and stop the thread."""
         self._stopping.set()
@@ -175,15 +206,20 @@ class Writer:
             self._connection.interrupt()
         self._watchdog = self._loop.call_later(CHECK_INTERVAL_S, self._check_response)
 
-    def _put(self, item: Decision | _Task) -> None:
+    def _put(self, item: _Item) -> None:
         if self._stopping.is_set():
-            item.future.set_exception(LedgerUnavailableError("the ledger is closed: open it again before using it"))
+            _set_all([(item.future, LedgerUnavailableError("the ledger is closed: open it again before using it"))])
         else:
             if not self._pending:
                 self._loop.call_soon(self._flush)
             self._pending.append(item)
             if len(self._pending) >= EARLY_FLUSH_COUNT:
                 self._flush()
+
+    def _put_read(self, read: _Read) -> None:
+        # A query that failed or was cancelled never awaits its future.
+        read.future.add_done_callback(lambda future: future.cancelled() or future.exception())
+        self._put(read)
 
     def _flush(self) -> None:
         """Pass the pending writes to the thread together, so that they share a batch."""
@@ -194,14 +230,15 @@ class Writer:
     # ---- everything below runs in the thread ----
 
     def _run(self) -> None:
-        while self._running or self._decisions or self._tasks:
-            self._collect(0.0 if self._tasks else self._decisions.pause_s(time.monotonic()))
+        while self._running or self._decisions or self._tasks or self._reads:
+            self._collect(0.0 if self._tasks or self._reads else self._decisions.pause_s(time.monotonic()))
             try:
                 self._work()
             except Exception as error:  # noqa: BLE001 - a bug must not end the thread and hang every caller
                 _log.exception("ledger writer failed")
                 self._connection.drop()
-                self._fail(self._in_progress, LedgerUnavailableError(f"the ledger's writer failed: {error!r}"))
+                failed, self._reads = [*self._in_progress, *self._reads], []
+                self._fail(failed, LedgerUnavailableError(f"the ledger's writer failed: {error!r}"))
         self._connection.close()
 
     def _collect(self, wait_s: float | None) -> None:
@@ -220,11 +257,14 @@ class Writer:
                     self._tasks.insert(
                         sum(task.urgent for task in self._tasks) if item.urgent else len(self._tasks), item
                     )
+                elif isinstance(item, _Read):
+                    self._reads.append(item)
                 else:
                     self._running = False
 
     def _work(self) -> None:
-        """Run one task, then one batch, then one isolated decision."""
+        """Run one task, then one batch, then one isolated decision. Then confirm the reads that these did not."""
+        oldest_read = self._reads[:1]
         if self._tasks:
             task = self._tasks.popleft()
             self._in_progress = (task,)
@@ -238,6 +278,16 @@ class Writer:
             self._in_progress = (alone,)
             self._send(self._new_batch([alone]), wait_briefly=True)
         self._in_progress = ()
+        if oldest_read and oldest_read == self._reads[:1]:
+            self._commit_for_reads()
+
+    def _commit_for_reads(self) -> None:
+        try:
+            self._transact(lambda connection: lock_own_row(connection, self._node), wait_briefly=False)
+        except LedgerUnavailableError as error:
+            self._back_off(error)
+        except LockWaitError as error:
+            self._back_off(_locked(error))
 
     def _new_batch(self, decisions: list[Decision], *, is_open: bool = False) -> Batch:
         self._batch_number += 1
@@ -360,7 +410,9 @@ class Writer:
         while True:
             try:
                 result = self._transact(
-                    lambda connection: self._guarded(connection, task), wait_briefly=task.wait_briefly
+                    lambda connection: self._guarded(connection, task),
+                    wait_briefly=task.wait_briefly,
+                    confirms_reads=task.needs_fence,
                 )
             except LedgerUnavailableError as error:
                 self._back_off(error)
@@ -370,13 +422,7 @@ class Writer:
                 self._fail([task], error)
                 return
             except LockWaitError as error:
-                self._fail(
-                    [task],
-                    LedgerUnavailableError(
-                        f"another database session has locked the rows ({error}); end that session's "
-                        "transaction; then retry"
-                    ),
-                )
+                self._fail([task], _locked(error))
                 return
             except Exception as error:  # noqa: BLE001 - whatever it is, it came from this task's data
                 self._fail(
@@ -392,16 +438,40 @@ class Writer:
             Transaction(connection, self._statements, self._node).require_unfenced()
         return task.run(connection)
 
-    def _transact(self, work: Callable[[Connection], T], *, wait_briefly: bool, begin: Begin | None = None) -> T:
+    def _transact(
+        self,
+        work: Callable[[Connection], T],
+        *,
+        wait_briefly: bool,
+        begin: Begin | None = None,
+        confirms_reads: bool = True,
+    ) -> T:
+        """Run a transaction. With `confirms_reads`, `work` must lock this node's row."""
+
+        def work_and_collect(connection: Connection) -> T:
+            result = work(connection)
+            self._collect(0.0)  # The commit confirms every read that has begun by now.
+            return result
+
         began_s = self._sent_time_s = time.monotonic()
         try:
-            result = self._connection.transact(work, wait_briefly=wait_briefly, begin=begin)
+            result = self._connection.transact(work_and_collect, wait_briefly=wait_briefly, begin=begin)
         finally:
             self._sent_time_s = None
         self._took_s = time.monotonic() - began_s
         self._pause_s = _FIRST_PAUSE_S
         self._statistics.commits += 1
+        if confirms_reads and self._reads:
+            self._confirm_reads()
         return result
+
+    def _confirm_reads(self) -> None:
+        reads, self._reads = self._reads, []
+        server = self._connection.server
+        results = [(read.future, server is not None and read.server.identity == server.identity) for read in reads]
+        if not all(is_same for _, is_same in results):
+            self._connection.drop()  # Either side may be on the old primary, so both reconnect.
+        self._deliver(results)
 
     def _back_off(self, error: LedgerUnavailableError) -> None:
         """Sleep before the next attempt, and fail queued writes that have timed out."""
@@ -412,6 +482,7 @@ class Writer:
         self._collect(0.0)
         self._fail(self._decisions.remove(self._is_expired), error)
         self._tasks = deque(self._drop_expired(self._tasks, error))
+        self._reads = self._drop_expired(self._reads, error)
 
     def _drop_expired(self, items: Iterable[Waiting], error: LedgerError) -> list[Waiting]:
         """Fail the items that have timed out and return the others."""
@@ -420,21 +491,21 @@ class Writer:
         self._fail(expired, error)
         return [item for item in found if item not in expired]
 
-    def _is_expired(self, item: Decision | _Task) -> bool:
+    def _is_expired(self, item: _Item) -> bool:
         return self._stopping.is_set() or item.queued_time_s <= time.monotonic() - self._retry_timeout_s
 
-    def _fail(self, items: Iterable[Decision | _Task], error: LedgerError) -> None:
+    def _fail(self, items: Iterable[_Item], error: LedgerError) -> None:
         self._deliver([(item.future, error) for item in items])
 
-    def _deliver(self, results: list[tuple[asyncio.Future[Any], object]]) -> None:
+    def _deliver(self, results: Sequence[tuple[asyncio.Future[Any], object]]) -> None:
         if results and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(_set_all, results)
 
 
-Waiting = TypeVar("Waiting", Decision, _Task)
+Waiting = TypeVar("Waiting", Decision, _Task, _Read)
 
 
-def _set_all(results: list[tuple[asyncio.Future[Any], object]]) -> None:
+def _set_all(results: Sequence[tuple[asyncio.Future[Any], object]]) -> None:
     for future, result in results:
         if future.done():
             continue  # The caller was cancelled.
@@ -442,6 +513,12 @@ def _set_all(results: list[tuple[asyncio.Future[Any], object]]) -> None:
             future.set_exception(result)
         else:
             future.set_result(result)
+
+
+def _locked(error: LockWaitError) -> LedgerUnavailableError:
+    return LedgerUnavailableError(
+        f"another database session has locked the rows ({error}); end that session's transaction; then retry"
+    )
 
 
 def _refusal(decision: Decision, error: Exception) -> WriteRefusedError:

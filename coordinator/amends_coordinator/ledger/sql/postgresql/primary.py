@@ -1,0 +1,87 @@
+"""Finds the current primary, and tells a server that may be used from one that was replaced.
+
+libpq takes the first host that calls itself a primary, and an old primary keeps doing so until someone stops it. Each
+promotion starts a new timeline, so the writable host with the highest timeline is the current one.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+from contextlib import closing
+from itertools import cycle
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+MAY_BE_READ_ONLY = "pg_is_in_recovery() OR current_setting('default_transaction_read_only')::boolean"
+"""A cheap test for every transaction. Only if it is true does `is_read_only` need to run."""
+
+_IS_READ_ONLY = """
+SELECT pg_is_in_recovery()
+    OR setting = 'on' AND source IN ('configuration file', 'command line', 'environment variable')
+FROM pg_settings WHERE name = 'default_transaction_read_only'
+"""
+_TIMELINE = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+_PER_HOST = ("host", "hostaddr", "port")
+
+
+def is_read_only(connection: psycopg.Connection[Any]) -> bool:
+    """Return whether the server is a standby, or a primary that an operator made read-only before a switchover.
+
+    The default of a role or database is overridden instead. The standby shares it, so it cannot mark the old primary.
+    """
+    return connection.execute(_IS_READ_ONLY).fetchone() == (True,)
+
+
+def connect(options: Mapping[str, Any], *, grace_s: float) -> psycopg.Connection[Any]:  # Any: libpq options and rows
+    """Connect to the host with the highest timeline, or to the first of several such hosts.
+
+    All hosts are asked at once. After the first writable one has answered, the others get `grace_s` more seconds.
+    """
+    hosts = _split_hosts(options)
+    if len(hosts) == 1:
+        return psycopg.connect(**options)
+    answers: queue.SimpleQueue[tuple[int, str | Exception]] = queue.SimpleQueue()
+    for index, host in enumerate(hosts):
+        threading.Thread(target=_ask, args=(host, index, answers), name="ledger-find-primary", daemon=True).start()
+    timelines: dict[int, str] = {}
+    errors: dict[int, Exception] = {}
+    end_s: float | None = None
+    for _ in hosts:
+        try:
+            index, answer = answers.get(timeout=None if end_s is None else max(0.0, end_s - time.monotonic()))
+        except queue.Empty:
+            break
+        if isinstance(answer, Exception):
+            errors[index] = answer
+        else:
+            timelines[index] = answer
+            if answer and end_s is None:
+                end_s = time.monotonic() + grace_s
+    if not timelines:
+        raise psycopg.OperationalError("; ".join(str(errors[index]) for index in sorted(errors)))
+    return psycopg.connect(**hosts[max(sorted(timelines), key=timelines.__getitem__)])
+
+
+def _ask(options: Mapping[str, Any], index: int, answers: queue.SimpleQueue[tuple[int, str | Exception]]) -> None:
+    """Answer with the timeline as eight hexadecimal digits, or with "", which sorts first, for a read-only server."""
+    try:
+        with closing(psycopg.connect(**options, autocommit=True)) as connection:
+            timeline = "" if is_read_only(connection) else connection.execute(_TIMELINE).fetchall()[0][0]
+    except Exception as error:  # noqa: BLE001 - the caller waits for an answer, and reports it
+        answers.put((index, error))
+    else:
+        answers.put((index, timeline))
+
+
+def _split_hosts(options: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the options of each host. As in libpq, a single port applies to all hosts."""
+    lists = {name: str(options[name]).split(",") for name in _PER_HOST if name in options}
+    count = max((len(values) for values in lists.values()), default=1)
+    rows = zip(range(count), *map(cycle, lists.values()), strict=False)
+    return [{**options, **dict(zip(lists, values, strict=True))} for _, *values in rows]

@@ -1,0 +1,262 @@
+"""The ledger on a real primary and its synchronous standby: switchovers, promotions and a missing standby."""
+
+import asyncio
+import inspect
+import socket
+from contextlib import AsyncExitStack, ExitStack, suppress
+
+import pytest
+
+from amends_coordinator.core.model.states import DeadLetterReason
+from amends_coordinator.ledger.factory import dialect_of, upgrade
+from amends_coordinator.ledger.sql.ledger import SqlLedger
+from amends_coordinator.ports.ledger import Ledger, LedgerUnavailableError, LetterFilter, ParticipantRow
+from amends_coordinator.ports.ledger.filters import SagaFilter
+from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
+from tests.support.forwarder import forwarder
+from tests.support.ledger.commands import cause, entry
+from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, write
+from tests.support.ledger.servers import ask
+from tests.support.pgbouncer import pgbouncer
+from tests.support.postgres import NOT_TESTED, find_package, replicated_servers
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+
+LEASE_S = 1.0
+BOUND_S = 30
+SESSIONS = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'amends'"
+
+
+@pytest.fixture
+def servers():
+    with replicated_servers(find_package() or pytest.skip(NOT_TESTED)) as (primary, standby):
+        upgrade(primary.url("postgres"))
+        yield primary, standby
+
+
+@pytest.fixture
+async def open_node(servers):
+    async with AsyncExitStack() as cleanup:
+
+        async def open_at(url, node=NODE):
+            ledger = SqlLedger(dialect_of(url, lease_s=LEASE_S), retry_timeout_s=LEASE_S / 2)
+            await retried(lambda: ledger.open(node, plans=plan_of))
+            cleanup.push_async_callback(ledger.abandon)
+            await retried(lambda: ledger.put_definition(DEFINITION))
+            return ledger
+
+        yield open_at
+
+
+@pytest.fixture(params=["host list", "moved name"])
+def route(request, servers):
+    """A ledger URL, and a function that promotes the standby. The old primary stays first in the host list."""
+    primary, standby = servers
+    with forwarder(primary.port) as name:
+
+        def promote():
+            standby.promote()
+            name.target = standby.port
+
+        ports = (primary.port, standby.port) if request.param == "host list" else (name.port,)
+        yield url_of(*ports), promote
+
+
+def url_of(*ports):
+    return f"postgresql://postgres@{','.join(f'127.0.0.1:{port}' for port in ports)}/postgres"
+
+
+async def retried(call):
+    """Repeat a call through an outage, as the engine and the SDK do."""
+    async with asyncio.timeout(BOUND_S):
+        while True:
+            with suppress(LedgerUnavailableError):
+                return await call()
+
+
+async def start(ledger, saga_id):
+    return await retried(lambda: ledger.start(new(saga(saga_id))))
+
+
+async def load_on_every_connection(ledger, saga_id):
+    return await asyncio.gather(*(retried(lambda: ledger.load(saga_id)) for _ in range(10)))
+
+
+def saga_ids(server):
+    return [row[0] for row in ask(server.url("postgres"), "SELECT id FROM saga ORDER BY id")]
+
+
+async def test_planned_switchover(servers, route, open_node):
+    """S11: a read-only server gets no write and answers no read, even if its commits wait for nobody."""
+    (primary, standby), (url, promote) = servers, route
+    writer, reader = await open_node(url), await open_node(url, "node-2")
+    await start(writer, "before")
+    await load_on_every_connection(reader, "before")
+    primary.configure("default_transaction_read_only", "on")
+    primary.configure("synchronous_standby_names", "")
+    with pytest.raises(LedgerUnavailableError, match="read-only"):
+        await writer.start(new(saga("during")))
+    with pytest.raises(LedgerUnavailableError, match="read-only"):
+        await writer.put_definition(DEFINITION)
+    promote()
+    assert (await start(writer, "later")).started
+    assert None not in await load_on_every_connection(reader, "later")
+    assert (saga_ids(primary), saga_ids(standby)) == (["before"], ["before", "later"])
+
+
+async def test_promotion_beside_a_running_primary(servers, route, open_node):
+    """S11: nothing marks the old primary, but it has no standby. Nodes leave it, even those that only read."""
+    (_, standby), (url, promote) = servers, route
+    writer, reader = await open_node(url), await open_node(url, "node-2")
+    await start(writer, "before")
+    for ledger in (writer, reader):
+        await load_on_every_connection(ledger, "before")
+    promote()
+    await start(writer, "later")
+    assert saga_ids(standby) == ["before", "later"]
+    for ledger in (writer, reader, await open_node(url, "node-3")):
+        assert None not in await load_on_every_connection(ledger, "later")
+
+
+async def test_readers_follow_the_writer_without_a_synchronous_standby(servers, open_node):
+    """The old primary still commits, so only the writer's move shows that it is outdated."""
+    primary, standby = servers
+    with forwarder(primary.port) as name:
+        ledger = await open_node(url_of(name.port))
+        await load_on_every_connection(ledger, "later")
+        primary.configure("synchronous_standby_names", "")
+        standby.promote()
+        name.target = standby.port
+        ask(
+            primary.url("postgres"),
+            "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE query = 'COMMIT'",
+        )
+        await start(ledger, "later")
+        assert saga_ids(standby) == ["later"]
+        assert None not in await load_on_every_connection(ledger, "later")
+
+
+HOLD = Hold(key=HoldKey(HoldScope.EVERYTHING), reason="", actor="ada", claimed_actor="", created_time=after(1))
+PARTICIPANT = ParticipantRow(name="stock", services=(), descriptors=b"", created_time=after(1), updated_time=after(1))
+STEP = write(advanced(saga("old"), "authorize", time=after(1)), 1)
+CALLS = {
+    "start": lambda ledger: ledger.start(new(saga("new"))),
+    "append": lambda ledger: ledger.append(STEP),
+    "append_command": lambda ledger: ledger.append_command(write(saga("commanded"), 1), entry("commanded", 1)),
+    "request_abort": lambda ledger: ledger.request_abort("aborted", failure=cause(), audit=entry("aborted", 2)),
+    "put_dead_letter": lambda ledger: ledger.put_dead_letter(
+        "aborted", reason=DeadLetterReason.UNREADABLE, last_error="", now=after(1)
+    ),
+    "place_hold": lambda ledger: ledger.place_hold(HOLD, entry("old", 3)),
+    "release_hold": lambda ledger: ledger.release_hold(HoldKey(HoldScope.PARTICIPANT, "stock"), entry("old", 4)),
+    "put_definition": lambda ledger: ledger.put_definition(DEFINITION),
+    "put_participant": lambda ledger: ledger.put_participant(PARTICIPANT, None),
+    "remove_instance": lambda ledger: ledger.remove_instance("stock", "gone"),
+    "remove_participant": lambda ledger: ledger.remove_participant("gone"),
+    "claim": lambda ledger: ledger.claim(now=after(0), limit=1, held=frozenset()),
+    "take_over": lambda ledger: ledger.take_over("new"),
+    "heartbeat": lambda ledger: ledger.heartbeat(after(1)),
+    "put_slots": lambda ledger: ledger.put_slots({}),
+    "clear_crashes": lambda ledger: ledger.clear_crashes([]),
+    "reschedule_future": lambda ledger: ledger.reschedule_future(after(9)),
+    "release_orphans": lambda ledger: ledger.release_orphans(),
+    "purge": lambda ledger: ledger.purge(ended_before=after(0), limit=1),
+    "load": lambda ledger: ledger.load("new"),
+    "write_counts": lambda ledger: ledger.write_counts(["old"]),
+    "due_versions": lambda ledger: ledger.due_versions(after(1)),
+    "list_sagas": lambda ledger: ledger.list_sagas(SagaFilter(), limit=9, before=None),
+    "count_by_state": lambda ledger: ledger.count_by_state(),
+    "count_outcomes": lambda ledger: ledger.count_outcomes([after(0), after(9)]),
+    "measure": lambda ledger: ledger.measure(after(1)),
+    "get_definition": lambda ledger: ledger.get_definition(DEFINITION.name, None),
+    "list_definitions": lambda ledger: ledger.list_definitions(limit=9, before=None),
+    "participants": lambda ledger: ledger.participants(),
+    "registry_changes": lambda ledger: ledger.registry_changes({}),
+    "load_dead_letter": lambda ledger: ledger.load_dead_letter("aborted/-/-/1"),
+    "list_dead_letters": lambda ledger: ledger.list_dead_letters(LetterFilter(), limit=9, after=None),
+    "group_dead_letters": lambda ledger: ledger.group_dead_letters(LetterFilter()),
+    "list_audit_entries": lambda ledger: ledger.list_audit_entries(None, limit=9, before=None),
+    "list_holds": lambda ledger: ledger.list_holds(),
+    "list_nodes": lambda ledger: ledger.list_nodes(),
+}
+MEMBERSHIP = {"open", "close", "cluster", "fence"}
+"""A node acts on these only through later writes."""
+
+
+async def test_nothing_is_acknowledged_from_unreplicated_rows(servers, open_node):
+    """S1, S11: a restart makes waiting commits visible. No read or resend returns until the standby has them."""
+    primary, standby = servers
+    assert set(CALLS) | MEMBERSHIP >= {name for name, _ in inspect.getmembers(Ledger, inspect.iscoroutinefunction)}
+    ledger = await open_node(primary.url("postgres"))
+    for saga_id in ("old", "commanded", "aborted"):
+        await start(ledger, saga_id)
+    standby.kill()
+    for name in ("start", "append", "append_command", "request_abort", "place_hold"):
+        with pytest.raises(LedgerUnavailableError):
+            await CALLS[name](ledger)
+    primary.kill()
+    primary.start()
+    assert "new" in saga_ids(primary)
+    results = await asyncio.gather(*(call(ledger) for call in CALLS.values()), return_exceptions=True)
+    assert [name for name, got in zip(CALLS, results, strict=True) if not isinstance(got, LedgerUnavailableError)] == []
+    standby.start()
+    assert await retried(lambda: ledger.load("new")) is not None
+    for call in CALLS.values():
+        await retried(lambda call=call: call(ledger))
+    primary.kill()
+    standby.promote()
+    assert "new" in saga_ids(standby)
+
+
+@pytest.mark.parametrize("pooled", [False, pytest.param(True, marks=pytest.mark.infrastructure)])
+async def test_missing_standby_leaks_no_connections(servers, open_node, pooled):
+    """A session that waits for a standby outlives its client, unless the client cancels the wait."""
+    primary, standby = servers
+    url = primary.url("postgres")
+    with ExitStack() as cleanup:
+        ledger = await open_node(cleanup.enter_context(pgbouncer(primary, url, pool_size=20)) if pooled else url)
+        await start(ledger, "before")
+        assert None not in await load_on_every_connection(ledger, "before")
+        standby.kill()
+        for number in range(4):
+            with pytest.raises(LedgerUnavailableError, match="standby"):
+                await ledger.start(new(saga(f"during-{number}")))
+            assert ask(url, f"{SESSIONS} AND wait_event = 'SyncRep'") == [(0,)]
+        assert ask(url, SESSIONS)[0][0] <= 6
+        standby.start()
+        assert None not in await load_on_every_connection(ledger, "before")
+
+
+async def test_reads_share_commits(servers, open_node):
+    """Reads add no transaction while the writer is busy, and none at all without a synchronous standby."""
+    primary, _ = servers
+    ledger = await open_node(primary.url("postgres"))
+
+    async def write_forever(name):
+        for number in range(1_000_000):
+            await start(ledger, f"{name}-{number}")
+
+    before = ledger.statistics
+    writers = [asyncio.create_task(write_forever(name)) for name in "abcd"]
+    await asyncio.gather(*(retried(lambda: ledger.load("a-0")) for _ in range(200)))
+    for task in writers:
+        task.cancel()
+    await asyncio.wait(writers)
+    now = ledger.statistics
+    assert (now.commits - now.batches) - (before.commits - before.batches) < 100
+    primary.configure("synchronous_standby_names", "")
+    await retried(lambda: ledger.heartbeat(after(1)))
+    commits = ledger.statistics.commits
+    await load_on_every_connection(ledger, "a-0")
+    assert ledger.statistics.commits == commits
+
+
+async def test_silent_host_does_not_delay_the_connection(postgres_ledger, postgres):
+    """The first host accepts connections and never answers, like a frozen primary."""
+    with socket.create_server(("127.0.0.1", 0), backlog=16) as silent:
+        hosts = f"127.0.0.1:{silent.getsockname()[1]},127.0.0.1:{postgres.port}"
+        url = postgres_ledger.replace(f"127.0.0.1:{postgres.port}", hosts)
+        ledger = SqlLedger(dialect_of(f"{url}?connect_timeout=100", lease_s=2))
+        async with asyncio.timeout(BOUND_S):
+            await ledger.open(NODE, plans=plan_of)
+            await ledger.close()
