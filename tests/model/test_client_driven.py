@@ -15,10 +15,23 @@ CLIENT_RULES = (
     (guards, "client_handles_rejection", False, "S12"),
     (guards, "client_awaits_call", False, "S12"),
     (guards, "report_is_usable", None, "S11"),
+    (guards, "is_retried_announcement", False, "S12"),
+    (guards, "may_repeat_effect", True, "S2"),
+    (guards, "failure_is_current", True, "S4"),
+    (guards, "is_only_attempt", True, "S4"),
+    (client_driven, "_roll_back_for", None, "S3"),
     (client_driven, "adopt_session", None, "S12"),
     (client_driven, "effect_deadline", 1, "S5"),
 )
+RESUMED = {
+    "may_repeat_effect": ClientScenario("E", 1),
+    "failure_is_current": ClientScenario("E", 2, request_ids=True),
+    "is_only_attempt": ClientScenario("K", 2),
+}
+"""The scenarios of the rules that need a second driver."""
 SLICE = (
+    ClientScenario("K", 2, request_ids=True),
+    ClientScenario("E", 2, request_ids=True),
     ClientScenario("CK", 1),
     ClientScenario("EC", 1, FailurePolicy.HALT),
     ClientScenario("CCC", 0),
@@ -41,4 +54,5 @@ def test_violation_is_found_without_a_rule(module, name, result, promise, monkey
         return action.state in ("PENDING", "UNKNOWN")
 
     monkeypatch.setattr(module, name, ignores_the_compensation if name == "report_is_usable" else lambda *_: result)
-    assert promise in {trace.partition(":")[0] for trace in explore_client(ClientScenario("KC", 1)).broken}
+    broken = explore_client(RESUMED.get(name, ClientScenario("KC", 1))).broken
+    assert promise in {trace.partition(":")[0] for trace in broken}

@@ -1,8 +1,12 @@
 """Decides the requests and timeouts of client-driven sagas.
 
 A client adds steps to the saga's `ClientPlan`. The ordinary rules then retry, look up and compensate them, except that
-a rejected step does not start a rollback. An effect that the client performs is an action without a method: its only
+a rejected step does not start a rollback. An effect that the client performs is an action without a method: its
 attempt stays in flight, across coordinator restarts, until the client reports it or its timeout expires.
+
+A resumed run may announce an effect that is still in flight. With a `by_key` compensation that begins another attempt,
+whose failure cannot disprove the earlier one. That failure, or a second announcement without `by_key`, abandons the
+effect: the saga rolls back, and the earlier run has the abort grace period to report.
 
 Every request is idempotent, so the engine may submit one again when it cannot tell whether it was written.
 """
@@ -65,7 +69,7 @@ def apply_request(draft: Draft, request: ClientRequest) -> None:
             if request.token != session.token and not draft.saga.state.ended:
                 draft.change(client=replace(session, driver=session.driver + 1, token=request.token))
         case AddStep():
-            _add_step(draft, request.step)
+            _add_step(draft, request)
         case Report():
             _report(draft, request)
         case Commit():
@@ -96,6 +100,15 @@ def announced_effect(saga: Saga, name: StepName) -> StepPlan:
     return saga.plan.by_name[name]
 
 
+def not_open(saga: Saga) -> CommandRefusedError:
+    """Return the refusal for a saga that takes no more steps."""
+    if saga.failure is not None:
+        cause = f"it failed with {saga.failure.reason}"
+    else:
+        cause = "its commit was accepted" if saga.point_of_no_return_passed else "it timed out"
+    return CommandRefusedError(Refusal.SAGA_ENDED, f"saga {saga.id} is no longer open, because {cause}")
+
+
 def restart_idle_timeout(draft: Draft) -> None:
     """Count the idle timeout from now, if the saga has one."""
     session = draft.saga.client
@@ -118,8 +131,9 @@ def apply_timeouts(draft: Draft) -> None:
         message = f"the client sent no request for {_session(draft).idle_timeout_us / 1e6:g} s"
         roll_back(draft, Failure(step=None, reason=IDLE_TIMEOUT, status_code="", message=message, time=draft.at.now))
     for intent in draft.pending:
-        if intent.by_client and draft.at.now >= effect_deadline(draft.saga, intent):
-            _give_up_effect(draft, intent, "the client did not report the effect within its timeout")
+        if intent.by_client and draft.at.now >= give_up_time(draft, intent):
+            late = "the client did not report the effect within its timeout"
+            _give_up_effect(draft, intent, intent.last_error if is_abandoned(intent) else late)
 
 
 def idle_due_time(draft: Draft) -> Instant | None:
@@ -135,6 +149,19 @@ def effect_deadline(saga: Saga, action: Intent) -> Instant:
     return Instant(action.attempt_start_time + saga.plan.by_name[action.step].action.timeout_us)
 
 
+def give_up_time(draft: Draft, action: Intent) -> Instant:
+    """Return when to stop waiting for the report of an effect in flight."""
+    deadline_time, abandoned_time = effect_deadline(draft.saga, action), action.attempts[-1].end_time
+    if abandoned_time is None:
+        return deadline_time
+    return Instant(min(deadline_time, abandoned_time + draft.at.abort_grace_us))
+
+
+def is_abandoned(action: Intent) -> bool:
+    """Whether an effect has no outcome, and no client may begin it."""
+    return not guards.has_outcome(action) and action.attempts[-1].end_time is not None
+
+
 def _idle_deadline(draft: Draft) -> Instant | None:
     if not guards.abort_applies(draft.saga) or guards.client_awaits_call(draft.pending):
         return None
@@ -143,13 +170,16 @@ def _idle_deadline(draft: Draft) -> Instant | None:
     return Instant(since + session.idle_timeout_us)
 
 
-def _add_step(draft: Draft, step: AddedStep) -> None:
+def _add_step(draft: Draft, request: AddStep) -> None:
+    step = request.step
     known = _plan(draft).added.get(step.name)
     if known is None or step.role is StepRole.EFFECT:
         _require_open(draft)
     if known is not None:
         if _identity(known) != _identity(step):
             raise _name_in_use(draft, step.name)
+        if step.role is StepRole.EFFECT:
+            _announce_again(draft, draft.plan.by_name[step.name], request)
         return
     if len(_plan(draft).added) >= MAX_STEPS:
         raise CommandRefusedError(
@@ -159,8 +189,10 @@ def _add_step(draft: Draft, step: AddedStep) -> None:
     if step.role is StepRole.EFFECT and not step.effect_timeout_us:
         step = replace(step, effect_timeout_us=_session(draft).idle_timeout_us)
     _append(draft, step)
-    if step.role is not StepRole.ON_COMPENSATED:
-        added = draft.plan.by_name[step.name]
+    added = draft.plan.by_name[step.name]
+    if step.role is StepRole.EFFECT:
+        _begin_effect(draft, new_intent(draft, added, ACTION), request)
+    elif step.role is StepRole.CALL:
         draft.announce(new_intent(draft, added, ACTION), deadline_of(draft, added, ACTION))
 
 
@@ -205,12 +237,49 @@ def _commit(draft: Draft, steps: tuple[AddedStep, ...]) -> None:
     draft.change(client=session, point_of_no_return_passed=True)
 
 
+def _begin_effect(draft: Draft, action: Intent, request: AddStep) -> None:
+    draft.announce(action, deadline_of(draft, draft.plan.by_name[action.step], ACTION))
+    action = action_of(draft, draft.plan.by_name[action.step])
+    *earlier, latest = action.attempts
+    draft.put(action, attempts=(*earlier, replace(latest, announcement=request.announcement)))
+
+
+def _announce_again(draft: Draft, step: StepPlan, request: AddStep) -> None:
+    """Let a client repeat an unreported effect under its key, or else roll back."""
+    action = action_of(draft, step)
+    if not action.in_flight or guards.is_retried_announcement(action, request):
+        return
+    message = "an earlier run began the effect and did not report it"
+    if guards.may_repeat_effect(step):
+        _begin_effect(draft, _close_as_unknown(draft, action, message), request)
+    else:
+        _abandon_effect(draft, action, f"{message}; without by_key it cannot be repeated")
+
+
 def _report(draft: Draft, report: Report) -> None:
     action = action_of(draft, announced_effect(draft.saga, report.step))
-    if report.outcome is Outcome.UNKNOWN:
-        if action.in_flight:
-            _give_up_effect(draft, action, report.message or "the client cannot tell whether the effect happened")
-    elif guards.report_is_usable(action, draft.intent(report.step, Direction.COMPENSATION)):
+    if report.outcome is Outcome.SUCCEEDED:
+        _settle_effect(draft, action, report)
+    elif not guards.failure_is_current(action, report):
+        return
+    elif not guards.is_only_attempt(action):
+        _fail_repeated_effect(draft, action, report)
+    elif report.outcome is not Outcome.UNKNOWN:
+        _settle_effect(draft, action, report)
+    elif action.in_flight:
+        _give_up_effect(draft, action, report.message or "the client cannot tell whether the effect happened")
+
+
+def _fail_repeated_effect(draft: Draft, action: Intent, report: Report) -> None:
+    if action.in_flight and not is_abandoned(action):
+        cause = f": {report.message}" if report.message else ""
+        _abandon_effect(draft, action, f"an earlier attempt may have happened, and the repeated effect failed{cause}")
+    elif action.state is IntentState.SUCCEEDED and report.outcome is Outcome.REJECTED:
+        _roll_back_for(draft, action, "LATE_REPORT", "one attempt of the effect succeeded, and another was rejected")
+
+
+def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
+    if guards.report_is_usable(action, draft.intent(report.step, Direction.COMPENSATION)):
         happened = report.outcome is Outcome.SUCCEEDED
         if action.in_flight:
             answer = Answer(outcome=report.outcome, status_code="OK" if happened else "", message=report.message)
@@ -228,6 +297,7 @@ def _report(draft: Draft, report: Report) -> None:
         draft.open_dead_letter(
             report.step, ACTION, DeadLetterReason.LATE_REPORT, message, report=report.compensation_request
         )
+        _roll_back_for(draft, action, "LATE_REPORT", message)
 
 
 def _is_new_report(draft: Draft, action: Intent, report: Report) -> bool:
@@ -240,21 +310,28 @@ def _is_new_report(draft: Draft, action: Intent, report: Report) -> bool:
 
 
 def _give_up_effect(draft: Draft, action: Intent, message: str) -> None:
-    closed = draft.close_attempt(action, Answer(outcome=Outcome.UNKNOWN, message=message))
-    failure = settle_unknown(draft, draft.plan.by_name[action.step], draft.put(closed, unsettled=True))
+    failure = settle_unknown(draft, draft.plan.by_name[action.step], _close_as_unknown(draft, action, message))
     if failure is not None and draft.saga.state is RUNNING:
         roll_back(draft, failure)
 
 
+def _abandon_effect(draft: Draft, action: Intent, message: str) -> None:
+    """Roll back, but leave the effect in flight: an earlier run may be alive and about to report it."""
+    _roll_back_for(draft, _close_as_unknown(draft, action, message), "OUTCOME_UNKNOWN", message)
+
+
+def _close_as_unknown(draft: Draft, action: Intent, message: str) -> Intent:
+    return draft.put(draft.close_attempt(action, Answer(outcome=Outcome.UNKNOWN, message=message)), unsettled=True)
+
+
+def _roll_back_for(draft: Draft, action: Intent, reason: str, message: str) -> None:
+    if guards.abort_applies(draft.saga):
+        roll_back(draft, Failure(step=action.step, reason=reason, status_code="", message=message, time=draft.at.now))
+
+
 def _require_open(draft: Draft) -> None:
-    saga = draft.saga
-    if guards.accepts_steps(saga, draft.at.now):
-        return
-    if saga.failure is not None:
-        cause = f"it failed with {saga.failure.reason}"
-    else:
-        cause = "its commit was accepted" if saga.point_of_no_return_passed else "it timed out"
-    raise CommandRefusedError(Refusal.SAGA_ENDED, f"saga {saga.id} is no longer open, because {cause}")
+    if not guards.accepts_steps(draft.saga, draft.at.now):
+        raise not_open(draft.saga)
 
 
 def _name_in_use(draft: Draft, name: StepName) -> CommandRefusedError:

@@ -299,7 +299,7 @@ def _due_time(draft: Draft) -> Instant | None:
         times.append(idle_time)
     for intent in draft.pending:
         if intent.by_client:
-            times.append(client_driven.effect_deadline(saga, intent))
+            times.append(client_driven.give_up_time(draft, intent))
         elif intent.next_attempt_time is None:
             times.append(_overdue_time(draft, intent))
             grace_time = grace_end(draft, intent) if state is not RUNNING else None

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from amends_coordinator.core.model.answer import Answer
-    from amends_coordinator.core.model.client import ClientSession
+    from amends_coordinator.core.model.client import AddStep, ClientSession, Report
     from amends_coordinator.core.model.events import AttemptEnded
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.plan import CallPlan, ForEachPlan, Plan, StepPlan
@@ -213,6 +213,30 @@ def client_awaits_call(pending: Iterable[Intent]) -> bool:
 def report_is_usable(action: Intent, compensation: Intent | None) -> bool:
     """Whether a report can still settle its effect. The request of a written compensation never changes."""
     return compensation is None and action.state in (IntentState.PENDING, IntentState.UNKNOWN, IntentState.PARKED)
+
+
+def is_retried_announcement(action: Intent, request: AddStep) -> bool:
+    """Whether an announcement has already begun an attempt. One without a stored id can only be the first driver's."""
+    known = {attempt.announcement for attempt in action.attempts}
+    return request.announcement in known or (known == {""} and request.driver == 1)
+
+
+def may_repeat_effect(step: StepPlan) -> bool:
+    """Whether a client may begin an effect that it may already have performed. Only the key makes both attempts one."""
+    return step.call(Direction.COMPENSATION).by_key
+
+
+def failure_is_current(action: Intent, report: Report) -> bool:
+    """Whether a reported failure is that of the latest attempt. An earlier attempt says nothing about a later one."""
+    latest = action.attempts[-1].announcement
+    if report.outcome is Outcome.NOT_SENT:
+        return report.request_id == latest
+    return report.request_id == latest or not (report.request_id and latest)
+
+
+def is_only_attempt(action: Intent) -> bool:
+    """Whether a client's failure covers its whole effect. An earlier attempt may have succeeded."""
+    return action.attempt == 1
 
 
 def has_free_slot(for_each: ForEachPlan, running: int) -> bool:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import Generic, NoReturn, TypeVar, cast
+from typing import Any, Generic, NoReturn, TypeVar, cast
+from uuid import uuid4
+
+import grpc
 
 from amends._client.arguments import pack
 from amends._client.handle import action_intent, unpack
@@ -15,20 +19,25 @@ from amends._definition.payloads import to_message
 from amends._formats import escape
 from amends.errors import (
     AmendsError,
+    CoordinatorUnavailableError,
     DefinitionError,
+    DriverReplacedError,
     SagaCompensated,
     SagaCompensationFailed,
     SagaNotRunningError,
+    StepNameInUseError,
     StepRejected,
 )
 from amends.results import SagaFailure
 from amends.v1.saga_pb2 import RESOLUTION_DID_NOT_HAPPEN, Intent
-from amends.v1.saga_service_pb2 import AnnounceStepRequest, ReportStepRequest
+from amends.v1.saga_service_pb2 import AnnounceStepRequest, ReportStepRequest, ReportStepResponse
 
 U = TypeVar("U")
 
 CLEANUP_TIMEOUT_S = 2.0
 """How long a cancelled task may spend on a last request. If that fails, the coordinator's timeouts take over."""
+_MAY_FOLLOW_A_LOST_RESPONSE = (CoordinatorUnavailableError, DriverReplacedError, SagaNotRunningError)
+"""After these errors, an earlier attempt of the same request may have been recorded."""
 
 
 class SagaEffect(Generic[U]):
@@ -69,7 +78,11 @@ class SagaEffect(Generic[U]):
         self._report.compensation_request.CopyFrom(packed)
 
     def reject(self, message: str) -> NoReturn:
-        """Record that the effect did not happen and never will, and raise `StepRejected`."""
+        """Record that the effect did not happen and never will, and raise `StepRejected`.
+
+        If an earlier run began this effect too, its outcome is unknown. The saga then rolls back, and the block raises
+        `SagaNotRunningError` instead.
+        """
         self._decide()
         self._report.error_message = shorten(message)
         raise _rejected(self._report.step, message)
@@ -80,37 +93,122 @@ class SagaEffect(Generic[U]):
         self._report.outcome_unknown = False
 
 
-@asynccontextmanager
-async def announced(
-    session: Session, request: AnnounceStepRequest, undo_type: type[U]
-) -> AsyncGenerator[SagaEffect[U]]:
-    """Announce an effect, and report it however the block ends. This does not interrupt the block at its timeout."""
-    intent, deadline_s = await _announce(session, request)
-    if intent.state == Intent.STATE_REJECTED or intent.resolution == RESOLUTION_DID_NOT_HAPPEN:
-        raise _rejected(request.step, intent.last_error)
-    report, doing = ReportStepRequest(step=request.step, outcome_unknown=True), f"reporting step {request.step!r} of"
-    effect = SagaEffect(session, intent, undo_type, deadline_s, report)
-    is_new = intent.state == Intent.STATE_PENDING
-    try:
-        if is_new:
-            _ = effect.remaining  # a resumed effect may have expired
-        yield effect
-        if is_new and report.outcome_unknown:
-            raise DefinitionError(f"step {request.step!r}: call effect.done(...) or effect.reject(...) in the block")
-    except BaseException as error:
-        if is_new or not report.outcome_unknown:
-            if report.outcome_unknown:
-                report.error_message = describe(error)
+class Effects:
+    """Announces and reports the effects of one run.
+
+    Each request runs in a task of its own. A cancelled caller waits `CLEANUP_TIMEOUT_S` for it and then leaves it
+    running, so that no cancellation loses what this process knows about an effect.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    @asynccontextmanager
+    async def announced(self, request: AnnounceStepRequest, undo_type: type[U]) -> AsyncGenerator[SagaEffect[U]]:
+        """Announce an effect, and report it however the block ends. The block is not interrupted at its timeout."""
+        request.request_id = uuid4().hex
+        async with self._turn(request):
+            intent, deadline_s = await self._begin(request)
+            if intent.state == Intent.STATE_REJECTED or intent.resolution == RESOLUTION_DID_NOT_HAPPEN:
+                raise _rejected(request.step, intent.last_error)
+            is_new = intent.state == Intent.STATE_PENDING
+            request_id = request.request_id if is_new else ""
+            report = ReportStepRequest(step=request.step, request_id=request_id, outcome_unknown=True)
             try:
-                async with asyncio.timeout(None if isinstance(error, Exception) else CLEANUP_TIMEOUT_S):
-                    await session.send(session.rpcs.ReportStep, report, doing)
-            except (AmendsError, TimeoutError) as unsent:
-                error.add_note(f"Step {request.step!r} could not be reported: {describe(unsent)}")
-        raise
-    if not report.outcome_unknown:
-        response = await session.send(session.rpcs.ReportStep, report, doing)
+                yield SagaEffect(self._session, intent, undo_type, deadline_s, report)
+                if is_new and report.outcome_unknown:
+                    raise DefinitionError(
+                        f"step {request.step!r}: call effect.done(...) or effect.reject(...) in the block"
+                    )
+            except BaseException as error:
+                if is_new or not report.outcome_unknown:
+                    await self._report_after(error, report, is_only_attempt=is_new and intent.attempt_count == 1)
+                raise
+            if not report.outcome_unknown:
+                await self._check(report, await _outlast_cancellation(self._session.spawn(self._send(report))))
+
+    @asynccontextmanager
+    async def _turn(self, request: AnnounceStepRequest) -> AsyncGenerator[None]:
+        """Wait for another task's block with the same name, as a repeated call waits for the call in flight."""
+        lock, timeout_s = self._turns[request.step], request.effect_timeout.ToTimedelta().total_seconds()
+        try:
+            async with asyncio.timeout((timeout_s or self._session.idle_s) + CLEANUP_TIMEOUT_S):
+                await lock.acquire()
+        except TimeoutError:
+            raise StepNameInUseError(
+                f"another block of saga {self._session.saga_id!r} still performs the effect {request.step!r}",
+                reason="STEP_NAME_IN_USE",
+                status_code=grpc.StatusCode.ALREADY_EXISTS,
+                what_to_do="Give each effect its own name.",
+            ) from None
+        try:
+            yield
+        finally:
+            lock.release()
+
+    async def _begin(self, request: AnnounceStepRequest) -> tuple[Intent, float]:
+        """Announce an effect. If its block will not run, withdraw the announcement, so that it needs no operator."""
+        session = self._session
+        announcing = session.spawn(_announce(session, request))
+        try:
+            await asyncio.wait([announcing])
+            intent, deadline_s = announcing.result()
+            if intent.state == Intent.STATE_PENDING and session.now() >= deadline_s:
+                raise TimeoutError(f"the effect {request.step!r} timed out")
+        except (asyncio.CancelledError, TimeoutError, *_MAY_FOLLOW_A_LOST_RESPONSE):
+            await asyncio.wait([session.spawn(self._withdraw(request, announcing))], timeout=CLEANUP_TIMEOUT_S)
+            raise
+        return intent, deadline_s
+
+    async def _withdraw(self, request: AnnounceStepRequest, announcing: asyncio.Task[Any]) -> None:
+        await asyncio.wait([announcing])  # the withdrawal must not overtake it
+        report = ReportStepRequest(step=request.step, request_id=request.request_id, outcome_unknown=True)
+        report.not_started, report.error_message = True, "the client was interrupted before it began the effect"
+        await self._send(report)
+
+    async def _report_after(self, error: BaseException, report: ReportStepRequest, *, is_only_attempt: bool) -> None:
+        """Report an effect whose block raised. Only a rejection that does not hold is replaced by another error."""
+        if report.outcome_unknown:
+            report.error_message = describe(error)
+        in_doubt = _is_rejection(report) and isinstance(error, Exception) and not is_only_attempt
+        sending = self._session.spawn(self._send(report))
+        try:
+            async with asyncio.timeout(None if isinstance(error, Exception) else CLEANUP_TIMEOUT_S):
+                await (_outlast_cancellation(sending) if isinstance(error, Exception) else asyncio.wait([sending]))
+            response = sending.result()
+        except (AmendsError, TimeoutError) as unsent:
+            if in_doubt:
+                raise
+            error.add_note(f"Step {report.step!r} could not be reported: {describe(unsent)}")
+            return
+        if _is_rejection(report) and isinstance(error, Exception) and response.intent.state != Intent.STATE_REJECTED:
+            await self._check(report, response)
+
+    async def _check(self, report: ReportStepRequest, response: ReportStepResponse) -> None:
+        """Raise unless the saga is running and has recorded the effect as reported."""
+        session = self._session
         if response.HasField("saga_failure"):
             raise session.not_running(response.saga_failure)
+        if _is_rejection(report) and response.intent.state != Intent.STATE_REJECTED:
+            await session.keep_alive()  # usually raises `DriverReplacedError`: a later run has repeated the effect
+            raise session.not_running()
+
+    async def _send(self, report: ReportStepRequest) -> ReportStepResponse:
+        return await self._session.send(self._session.rpcs.ReportStep, report, f"reporting step {report.step!r} of")
+
+
+async def _outlast_cancellation(task: asyncio.Task[U]) -> U:
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        await asyncio.wait([task], timeout=CLEANUP_TIMEOUT_S)
+        raise
+    return task.result()
+
+
+def _is_rejection(report: ReportStepRequest) -> bool:
+    return not report.outcome_unknown and not report.HasField("compensation_request")
 
 
 async def _announce(session: Session, request: AnnounceStepRequest) -> tuple[Intent, float]:

@@ -12,7 +12,7 @@ from typing import Any, Self, Unpack, cast, overload
 import grpc
 
 from amends._client.claims import Claims
-from amends._client.effect import CLEANUP_TIMEOUT_S, SagaEffect, U, announced, describe, shorten
+from amends._client.effect import CLEANUP_TIMEOUT_S, Effects, SagaEffect, U, describe, shorten
 from amends._client.handle import (
     action_intent,
     deadline_after,
@@ -74,7 +74,7 @@ class OpenSaga(SagaReferences):
         self._session, self._requests, self._wait_timeout = session, requests, wait_timeout
         self._entered = self._exited = False
         self._decided = False  # the saga is committing, rolling back or detached
-        self._claims, self._rerun = Claims(), rerun
+        self._claims, self._effects, self._rerun = Claims(), Effects(session), rerun
         # If the block catches the failure of its own `commit` or `abort`, the exit repeats that request.
         self._finish: Callable[[], Awaitable[object]] = self.commit
 
@@ -165,8 +165,9 @@ class OpenSaga(SagaReferences):
             name: The step's name, as for `call`.
             undo: The participant's method that undoes the effect. It receives the request passed to `done`.
             **options: `timeout` cancels the block with `TimeoutError`; the default is the idle timeout. `by_key=True`
-                declares that `undo` finds an effect with an unknown outcome by the action key; pass a call as `undo` to
-                give the request for that case. Without `by_key`, such an effect needs an operator. `participant`,
+                declares that the action key identifies the effect: a resumed run may repeat it under that key, and
+                `undo` finds it by the key if its outcome is unknown. Pass a call as `undo` to give the request for that
+                case. Without `by_key`, such an effect is never repeated and needs an operator. `participant`,
                 `undo_timeout` and `undo_retry` apply to `undo`.
 
         Raises:
@@ -262,9 +263,10 @@ class OpenSaga(SagaReferences):
     async def _announced(
         self, name: str, undo: MethodOrCall[U, Any], options: EffectOptions
     ) -> AsyncGenerator[SagaEffect[U]]:
-        session, request = self._running(), self._requests.announce(name, undo, options)
+        self._running()
+        request = self._requests.announce(name, undo, options)
         with self._claims.requesting(name, may_outlive=False):
-            async with announced(session, request, undo.method.request) as effect:
+            async with self._effects.announced(request, undo.method.request) as effect:
                 self._claims.claim([name])
                 yield effect
 

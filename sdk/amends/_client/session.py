@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, cast
+from collections.abc import Coroutine
+from typing import Any, TypeVar, cast
 
 import grpc
 
@@ -22,6 +23,8 @@ from amends.errors import (
 from amends.v1.saga_pb2 import Failure, Saga
 from amends.v1.saga_service_pb2 import KeepSagaAliveRequest, OpenSagaRequest, OpenSagaResponse
 
+T = TypeVar("T")
+
 HEARTBEATS_PER_TIMEOUT = 4
 MIN_HEARTBEAT_DEADLINE_S = 1.0
 MIN_BUSY_LIMIT_S = 60.0
@@ -33,6 +36,7 @@ class Session:
 
     Attributes:
         saga_id: The saga's id.
+        idle_s: The saga's idle timeout, once it is open.
     """
 
     def __init__(self, transport: Transport, request: OpenSagaRequest) -> None:
@@ -40,6 +44,8 @@ class Session:
         self._open_request, self._driver = request, 0
         self._outage_limit_s = transport.timeouts.unavailable_s
         self._heartbeat: asyncio.Task[None] | None = None
+        self._detached: set[asyncio.Task[Any]] = set()
+        self.idle_s = 0.0
         self.now = asyncio.get_running_loop().time
 
     async def open(self) -> OpenSagaResponse:
@@ -53,9 +59,8 @@ class Session:
                 what_to_do="Use a new id, or pass resume=True to take the saga over.",
             )
         self._driver = response.driver
+        self.idle_s = idle_s = response.saga.idle_timeout.ToTimedelta().total_seconds()  # a resume does not change it
         if _needs_client(response.saga):
-            # A resumed saga keeps its own idle timeout.
-            idle_s = response.saga.idle_timeout.ToTimedelta().total_seconds()
             # Giving up rolls the saga back, so keep trying for as long as the coordinator would wait for us.
             self._outage_limit_s = max(self._outage_limit_s, idle_s)
             beat = self._beat(idle_s / HEARTBEATS_PER_TIMEOUT)
@@ -67,10 +72,26 @@ class Session:
         self._open_request.resume = False  # a repeated request without it changes nothing
         return (await self.send(self.rpcs.OpenSaga, self._open_request, "reading")).saga
 
+    async def keep_alive(self) -> Saga:
+        """Restart the idle timeout, and return the saga without its intents."""
+        return (await self.send(self.rpcs.KeepSagaAlive, KeepSagaAliveRequest(), "checking")).saga
+
     def stop_heartbeat(self) -> None:
         if self._heartbeat is not None:
             self._heartbeat.cancel()
             self._heartbeat = None
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run requests that must outlive a cancellation of the caller. Closing the client ends them."""
+        task = asyncio.create_task(work, name=f"request of saga {self.saga_id}")
+        self._detached.add(task)
+        task.add_done_callback(self._forget)
+        return task
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._detached.discard(task)
+        if not task.cancelled():
+            task.exception()  # a caller that still waits raises it; otherwise the coordinator's timeouts take over
 
     async def send(
         self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, doing: str

@@ -1048,6 +1048,7 @@ class AnnounceStepRequest(_message.Message):
     COMPENSATION_FIELD_NUMBER: _builtins.int
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     DESCRIPTORS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
@@ -1056,6 +1057,10 @@ class AnnounceStepRequest(_message.Message):
     """Name of the step. Required."""
     participant: _builtins.str
     """The participant that serves the compensation, as `Step.participant`. Optional."""
+    request_id: _builtins.str
+    """A random string of at most 64 bytes that tells a retry of this request from a second attempt at the effect. Empty:
+    all announcements of one driver count as retries.
+    """
     @_builtins.property
     def effect_timeout(self) -> _duration_pb2.Duration:
         """How long the client may take for the effect. Unset: the saga's idle timeout."""
@@ -1080,10 +1085,11 @@ class AnnounceStepRequest(_message.Message):
         compensation: _saga_definition_pb2.Call | None = ...,
         participant: _builtins.str = ...,
         descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compensation", b"compensation", "descriptors", b"descriptors", "effect_timeout", b"effect_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation", b"compensation", "descriptors", b"descriptors", "driver", b"driver", "effect_timeout", b"effect_timeout", "participant", b"participant", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation", b"compensation", "descriptors", b"descriptors", "driver", b"driver", "effect_timeout", b"effect_timeout", "participant", b"participant", "request_id", b"request_id", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1105,8 +1111,8 @@ class AnnounceStepResponse(_message.Message):
 
     @_builtins.property
     def remaining_timeout(self) -> _duration_pb2.Duration:
-        """The rest of the effect timeout, which a repeated announcement does not extend. Count it from when the request was
-        sent, and neither begin nor continue the effect afterwards.
+        """The rest of the effect timeout, which a retry of the announcement does not extend. Count it from when the request
+        was sent, and neither begin nor continue the effect afterwards.
         """
 
     def __init__(
@@ -1134,6 +1140,8 @@ class ReportStepRequest(_message.Message):
     COMPENSATION_REQUEST_FIELD_NUMBER: _builtins.int
     OUTCOME_UNKNOWN_FIELD_NUMBER: _builtins.int
     ERROR_MESSAGE_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    NOT_STARTED_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     step: _builtins.str
@@ -1144,6 +1152,14 @@ class ReportStepRequest(_message.Message):
     """
     error_message: _builtins.str
     """Why the effect failed, at most 2 KiB. Optional."""
+    request_id: _builtins.str
+    """The `request_id` of the announcement. A failure is ignored if another announcement has begun a later attempt.
+    Optional.
+    """
+    not_started: _builtins.bool
+    """Withdraws the announcement with `request_id`: the client never began the effect. Ignored unless the latest attempt
+    is that announcement's. Requires `outcome_unknown`, which coordinators without this field apply instead.
+    """
     @_builtins.property
     def compensation_request(self) -> _any_pb2.Any:
         """The request of the effect's compensation. Unset: the effect did not happen."""
@@ -1156,10 +1172,12 @@ class ReportStepRequest(_message.Message):
         compensation_request: _any_pb2.Any | None = ...,
         outcome_unknown: _builtins.bool = ...,
         error_message: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        not_started: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compensation_request", b"compensation_request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation_request", b"compensation_request", "error_message", b"error_message", "outcome_unknown", b"outcome_unknown", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compensation_request", b"compensation_request", "error_message", b"error_message", "not_started", b"not_started", "outcome_unknown", b"outcome_unknown", "request_id", b"request_id", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -231,7 +231,8 @@ class SagaServiceServicer(object):
 
     def AnnounceStep(self, request, context):
         """Records an effect that the client is about to perform itself. Safe to retry. Fails like `ExecuteStep`, and always
-        with `SAGA_NOT_RUNNING` once the saga is committing or rolling back.
+        with `SAGA_NOT_RUNNING` once the saga is committing or rolling back. Another driver or `request_id` may repeat an
+        unreported effect only if its compensation is `by_key`. Otherwise the saga rolls back, and this request fails.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -239,7 +240,8 @@ class SagaServiceServicer(object):
 
     def ReportStep(self, request, context):
         """Reports the outcome of an announced effect. Accepted from any driver and in any saga state. A report that follows
-        the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter. Safe to retry.
+        the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter and rolls an open
+        saga back. A repeated effect cannot be rejected: its outcome is then unknown. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

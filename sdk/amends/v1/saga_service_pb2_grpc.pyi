@@ -64,11 +64,13 @@ class SagaServiceStub:
     """
     AnnounceStep: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.AnnounceStepRequest, _saga_service_pb2.AnnounceStepResponse]
     """Records an effect that the client is about to perform itself. Safe to retry. Fails like `ExecuteStep`, and always
-    with `SAGA_NOT_RUNNING` once the saga is committing or rolling back.
+    with `SAGA_NOT_RUNNING` once the saga is committing or rolling back. Another driver or `request_id` may repeat an
+    unreported effect only if its compensation is `by_key`. Otherwise the saga rolls back, and this request fails.
     """
     ReportStep: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.ReportStepRequest, _saga_service_pb2.ReportStepResponse]
     """Reports the outcome of an announced effect. Accepted from any driver and in any saga state. A report that follows
-    the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter. Safe to retry.
+    the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter and rolls an open
+    saga back. A repeated effect cannot be rejected: its outcome is then unknown. Safe to retry.
     """
     CommitSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.CommitSagaRequest, _saga_service_pb2.CommitSagaResponse]
     """Passes the point of no return. The coordinator runs the given steps without the client. Fails with `STEPS_OPEN`
@@ -211,7 +213,8 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_saga_service_pb2.AnnounceStepRequest, _abc.Awaitable[_saga_service_pb2.AnnounceStepResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.AnnounceStepResponse]:
         """Records an effect that the client is about to perform itself. Safe to retry. Fails like `ExecuteStep`, and always
-        with `SAGA_NOT_RUNNING` once the saga is committing or rolling back.
+        with `SAGA_NOT_RUNNING` once the saga is committing or rolling back. Another driver or `request_id` may repeat an
+        unreported effect only if its compensation is `by_key`. Otherwise the saga rolls back, and this request fails.
         """
 
     @_abc_1.abstractmethod
@@ -221,7 +224,8 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_saga_service_pb2.ReportStepRequest, _abc.Awaitable[_saga_service_pb2.ReportStepResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.ReportStepResponse]:
         """Reports the outcome of an announced effect. Accepted from any driver and in any saga state. A report that follows
-        the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter. Safe to retry.
+        the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter and rolls an open
+        saga back. A repeated effect cannot be rejected: its outcome is then unknown. Safe to retry.
         """
 
     @_abc_1.abstractmethod

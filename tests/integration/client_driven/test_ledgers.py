@@ -66,6 +66,18 @@ async def test_saga_is_resumed_after_a_restart(tmp_path, ledger, steps):
         assert (saga.state, saga.step_count, saga.succeeded_step_count) == (Saga.STATE_COMPENSATED, 5, 3)
 
 
+async def test_restart_keeps_a_retry_apart_from_a_second_attempt(tmp_path, ledger, steps):
+    """S2, S12."""
+    async with embedded_coordinator(tmp_path, **ledger) as node, serving(steps, node):
+        await RawClient(node.channel).open()
+        client = await RawClient(node.channel).open(resume=True, request_id="second")
+        await client.announce("hotel", request_id='a "quoted" id')
+    async with embedded_coordinator(tmp_path, **ledger) as node, serving(steps, node):
+        client = await RawClient(node.channel).open(request_id="second")
+        assert (await client.announce("hotel", request_id='a "quoted" id')).intent.attempt_count == 1
+        assert (await refused(client.announce("hotel", request_id="other"))).reason == "SAGA_NOT_RUNNING"
+
+
 async def test_every_request_works_at_any_node(tmp_path, postgres_ledger, steps):
     async with (
         embedded_coordinator(tmp_path, ledger_url=postgres_ledger) as first,

@@ -292,6 +292,9 @@ async def test_invalid_requests_name_their_field_and_change_nothing(rehearsal, s
         ("compensation.method", client.announce("b", compensation=None)),
         ("compensation_request", client.report("hotel", compensation_request=packed(DoRequest()))),
         ("outcome_unknown", client.report("hotel", "booking", outcome_unknown=True)),
+        ("not_started", client.report("hotel", not_started=True, outcome_unknown=True)),
+        ("request_id", client.report("hotel", request_id="x" * 65)),
+        ("request_id", client.announce("b", request_id="\0")),
         ("steps[0].kind", client.commit(commit_step("b", "READ_ONLY"))),
         ("steps[1].kind", client.commit(commit_step("b", "PIVOT"), commit_step("c", "PIVOT"))),
     ):

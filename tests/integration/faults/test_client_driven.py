@@ -7,7 +7,7 @@ import pytest
 
 from amends import DefinitionError, StepRejected
 from amends.testing import FaultMatrix
-from tests.support.client.orders import STEPS, Item, drop, place_order, store_world, take
+from tests.support.client.orders import STEPS, Item, Receipt, drop, place_order, store_world, take
 
 ORDER = FaultMatrix.client_driven(place_order, world=store_world, name="order")
 
@@ -53,7 +53,7 @@ async def effect_without_by_key(saga, store):
 
 
 async def random_key(saga, store):
-    async with saga.effect("reserve", undo=drop) as effect:
+    async with saga.effect("reserve", undo=drop(Receipt(saga.action_key)), by_key=True) as effect:
         effect.done(store.apply(f"order/{uuid4()}", "reserve"))
 
 
@@ -62,6 +62,7 @@ async def random_key(saga, store):
     [
         (unannounced_effect, "client/killed-before-commit", "World.check"),
         (effect_without_by_key, "reserve/client/killed-before-report", "OUTCOME_UNKNOWN"),
+        (effect_without_by_key, "reserve/client/restarted-before-report", "OUTCOME_UNKNOWN"),
         (random_key, "reserve/client/restarted-before-report", "World.check"),
     ],
 )

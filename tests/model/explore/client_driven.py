@@ -1,7 +1,8 @@
 """Explores a client-driven saga: every order of requests, answers, timeouts, crashes and operator commands.
 
 The search for declared sagas needs a fixed plan, so this one is separate. It drives the real core and keeps its own
-record of which steps depend on which. States that differ only in clock readings are merged.
+record of which steps depend on which, and of which drivers were told to perform an effect. States that differ
+only in clock readings are merged.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
+from amends_coordinator.core.client_driven import is_abandoned
 from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import CommandRefusedError, ResolveDeadLetter, RetryDeadLetter, Terminate
 from amends_coordinator.core.decide import decide
@@ -55,19 +57,25 @@ FAILED = (Answer(outcome=Outcome.REJECTED, status_code="NOT_FOUND"), Answer(outc
 
 @dataclass(frozen=True)
 class ClientScenario:
-    """`shape` has one letter of `STEPS` per step. `faults` bounds the unusual events in one run."""
+    """`shape` has one letter of `STEPS` per step. `faults` bounds the unusual events in one run.
+
+    With `request_ids`, each driver identifies its announcements and reports, as the current SDK does.
+    """
 
     shape: str
     faults: int
     policy: FailurePolicy = FailurePolicy.CONTINUE
+    request_ids: bool = False
 
     def __str__(self):
-        return f"client-driven {self.shape} faults={self.faults} {self.policy}"
+        return f"client-driven {self.shape} faults={self.faults} {self.policy}{' ids' * self.request_ids}"
 
 
 CLIENT_SCENARIOS = (
     ClientScenario("E", 3),
     ClientScenario("K", 3),
+    ClientScenario("E", 3, request_ids=True),
+    ClientScenario("K", 3, request_ids=True),
     ClientScenario("CCCC", 0),
     ClientScenario("KE", 2, FailurePolicy.HALT),
     ClientScenario("LE", 2),
@@ -83,6 +91,7 @@ class State(NamedTuple):
     at: EventContext
     faults_left: int
     depends: frozenset = frozenset()  # pairs of a step and a step that was settled when it was added
+    performers: frozenset = frozenset()  # pairs of an effect and a driver that may have performed it
     trace: tuple = ()
 
     def key(self):
@@ -90,6 +99,8 @@ class State(NamedTuple):
         return (
             (saga.state, saga.abort_requested, session.driver, session.committing, self.faults_left, self.depends),
             saga.due_time and saga.due_time - self.at.now,
+            self.performers,
+            frozenset((i.step, a.announcement, a.outcome) for i in saga.intents if i.by_client for a in i.attempts),
             frozenset((i.key, i.state, i.in_flight, i.unsettled, i.response, i.resolution) for i in saga.intents),
             frozenset((each.step, each.reason, each.report) for each in saga.dead_letters if each.closed_time is None),
         )
@@ -104,14 +115,15 @@ def explore_client(scenario):
     seen, decisions, broken = {queue[0].key()}, 0, []
     while queue and not broken:
         state = queue.popleft()
-        for cost, event in (*_client_moves(scenario, state), *_other_moves(state)):
+        for cost, event, sender in (*_client_moves(scenario, state), *((*move, 0) for move in _other_moves(state))):
             if cost > state.faults_left:
                 continue
             with suppress(CommandRefusedError):
-                after = _apply(state, cost, event)
+                after = _note_performer(_apply(state, cost, event), event, sender)
                 decisions += 1
                 checks = (_saga_violations, _client_violations, _step_violations)
-                found = (text for check in checks for text in check(state.saga, after, event))
+                found = [text for check in checks for text in check(state.saga, after, event)]
+                found += _effect_violations(state, after, event, sender)
                 broken += tuple("\n".join((text, *map(repr, after.trace))) for text in found)
                 if (key := after.key()) not in seen:
                     seen.add(key)
@@ -120,18 +132,64 @@ def explore_client(scenario):
 
 
 def _client_moves(scenario, state):
+    """Yield the cost, the event and the sending driver of each request."""
     saga = state.saga
-    requests = [(1, Resume("second"))]
+    yield 1, ClientRequested(state.at, Resume("second")), 0
     for driver in range(1, saga.client.driver + 1):
-        requests += [(0, Commit(driver)), (0, Commit(driver, COMMIT_STEPS))]
+        request_id = f"r{driver}" * scenario.request_ids
+        requests = [(0, Commit(driver)), (0, Commit(driver, COMMIT_STEPS))]
         for number, letter in enumerate(scenario.shape[: len(saga.plan.added) + 1]):
-            role, plan = STEPS[letter]
-            added = AddedStep(name=f"s{number}", role=role, template=saga_of(plan).plan, effect_timeout_us=EFFECT_US)
-            requests.append((0, AddStep(driver, added)))
-    for name in (intent.step for intent in saga.intents if intent.by_client):
-        requests += [(0, Report(name, Outcome.SUCCEEDED, b"undo")), (1, Report(name, Outcome.SUCCEEDED, b"other"))]
-        requests += [(1, Report(name, Outcome.REJECTED)), (1, Report(name, Outcome.UNKNOWN))]
-    return [(cost, ClientRequested(state.at, request)) for cost, request in requests]
+            name, (role, plan) = f"s{number}", STEPS[letter]
+            added = AddedStep(name=name, role=role, template=saga_of(plan).plan, effect_timeout_us=EFFECT_US)
+            requests.append((0, AddStep(driver, added, request_id)))
+            if role is not StepRole.EFFECT or name not in saga.plan.added:
+                continue
+            if request_id:  # also after a refused announcement
+                requests.append((1, Report(name, Outcome.NOT_SENT, request_id=request_id)))
+            if (name, driver) in state.performers:
+                requests += _reports(name, request_id)
+            elif _is_settled(saga, name):  # a block that ignores the recorded outcome
+                requests += _reports(name, "")
+        yield from ((cost, ClientRequested(state.at, request), driver) for cost, request in requests)
+
+
+def _reports(name, request_id):
+    yield 0, Report(name, Outcome.SUCCEEDED, b"undo")
+    yield 1, Report(name, Outcome.SUCCEEDED, b"other")
+    yield 1, Report(name, Outcome.REJECTED, request_id=request_id)
+    yield 1, Report(name, Outcome.UNKNOWN, request_id=request_id)
+
+
+def _note_performer(state, event, sender):
+    """A driver performs an effect that its announcement finds pending, until it reports that nothing happened."""
+    request = getattr(event, "request", None)
+    if isinstance(request, AddStep) and request.step.role is StepRole.EFFECT:
+        action = state.saga.intent(request.step.name, ACTION)
+        if action.state == "PENDING" and not is_abandoned(action):
+            return state._replace(performers=state.performers | {(action.step, sender)})
+    if isinstance(request, Report) and request.outcome in (Outcome.REJECTED, Outcome.NOT_SENT):
+        return state._replace(performers=state.performers - {(request.step, sender)})
+    return state
+
+
+def _effect_violations(before, after, event, sender):
+    saga, request = after.saga, getattr(event, "request", None)
+    for name, driver in after.performers:
+        if saga.intent(name, ACTION).state == "REJECTED":
+            yield f"S4: the attempt of driver {driver} at {name} was erased"
+        if not saga.plan.by_name[name].compensation.by_key and {(name, 1), (name, 2)} <= after.performers:
+            yield f"S2: {name} was repeated without a key"
+    if isinstance(request, AddStep) and (request.step.name, sender) in before.performers:
+        was, now = (each.saga.intent(request.step.name, ACTION) for each in (before, after))
+        if was.attempts != now.attempts:
+            yield "S12: a retried announcement changed its effect"
+    if isinstance(request, Report) and request.request_id and sender == 1 and (request.step, 2) in before.performers:
+        was, now = (each.saga.intent(request.step, ACTION) for each in (before, after))
+        if was != now:
+            yield "S5: the failure of an earlier attempt ended a later one"
+    commits = saga.client.committing and not before.saga.client.committing
+    if commits and any(letter.reason == "LATE_REPORT" for letter in saga.dead_letters):
+        yield "S3: a commit was accepted after contradicting reports"
 
 
 def _other_moves(state):
@@ -164,7 +222,7 @@ def _apply(state, cost, event):
     saga = (decide_command if is_command else decide)(before, event).saga
     settled = [name for name in before.plan.added if _is_settled(before, name)]
     depends = state.depends.union(product(saga.plan.added.keys() - before.plan.added.keys(), settled))
-    return State(saga, event.at, state.faults_left - cost, depends, trace)
+    return State(saga, event.at, state.faults_left - cost, depends, state.performers, trace)
 
 
 def _saga_violations(before, after, event):
@@ -198,7 +256,8 @@ def _client_violations(before, after, event):
         calling = any(intent.method for intent in before.pending)
         if saga.failure.reason == "IDLE_TIMEOUT" and (calling or not isinstance(event, Woken)):
             yield "S12: the client was not idle"
-        if saga.failure.step not in (None, "pivot") and saga.intent(saga.failure.step, ACTION).state == "REJECTED":
+        blames_step = saga.failure.step not in (None, "pivot") and saga.failure.reason != "LATE_REPORT"
+        if blames_step and saga.intent(saga.failure.step, ACTION).state == "REJECTED":
             yield "S12: a rejection rolled the saga back"
     if isinstance(request, Report) and request.compensation_request:
         kept = [letter.report for letter in saga.dead_letters if letter.step == request.step]
@@ -232,8 +291,15 @@ def _step_violations(before, after, event):
             if saga.failure and state == "owed" and is_free and "parked" in passable:
                 yield f"L1: the compensation of {name} was not started"
             was_open = action and action.by_client and before.intent(name, ACTION).in_flight
-            if was_open and not action.in_flight and event.at.now < action.created_time + EFFECT_US:
+            if was_open and not action.in_flight and event.at.now < _report_deadline(before, name, event.at):
                 yield f"S5: the effect {name} was given up before its timeout"
+
+
+def _report_deadline(saga, name, at):
+    """An abandoned effect waits only for the grace period."""
+    latest = saga.intent(name, ACTION).attempts[-1]
+    timeout_time = latest.start_time + EFFECT_US
+    return timeout_time if latest.end_time is None else min(timeout_time, latest.end_time + at.abort_grace_us)
 
 
 def _is_settled(saga, name):

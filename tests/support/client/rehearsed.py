@@ -3,8 +3,10 @@
 import asyncio
 from unittest.mock import patch
 
+import grpc
 import pytest
 
+from amends import CoordinatorUnavailableError
 from amends._client.transport import Transport
 from amends.testing import Rehearsal, run
 from tests.support.client.orders import Store
@@ -49,14 +51,20 @@ async def raised(manager, body):
     pytest.fail("nothing was raised")
 
 
-def delayed(kind, *, before_s=0, after_s=0):
-    """Delay each request of one type on its way to the coordinator, and its response on the way back."""
-    call_once = Transport.call_once
+def delayed(kind, *, before_s=0, after_s=0, lost=None):
+    """Delay each request of one type on its way to the coordinator, and its response on the way back.
+
+    With `lost`, the first response is dropped after awaiting `lost()`.
+    """
+    call_once, losses = Transport.call_once, [lost] if lost else []
 
     async def slow(self, rpc, request, **options):
         await asyncio.sleep(before_s * isinstance(request, kind))
         response = await call_once(self, rpc, request, **options)
         await asyncio.sleep(after_s * isinstance(request, kind))
+        if losses and isinstance(request, kind):
+            await losses.pop()()
+            raise CoordinatorUnavailableError("lost", reason="NO_ANSWER", status_code=grpc.StatusCode.UNAVAILABLE)
         return response
 
     return patch.object(Transport, "call_once", slow)

@@ -189,15 +189,25 @@ class AddStep(Struct, frozen=True):
 
     driver: int
     step: AddedStep
+    request_id: str = ""
+
+    @property
+    def announcement(self) -> str:
+        """What tells a retry of this request from another attempt at its effect."""
+        return self.request_id or f"driver {self.driver}"
 
 
 class Report(Struct, frozen=True):
-    """Report an effect as `SUCCEEDED` (with its compensation's request), `REJECTED` or `UNKNOWN`."""
+    """Report an effect as `SUCCEEDED` (with its compensation's request), `REJECTED`, `UNKNOWN` or `NOT_SENT`.
+
+    `request_id` is that of the announcement, if the client sent one.
+    """
 
     step: StepName
     outcome: Outcome
     compensation_request: bytes | None = None
     message: str = ""
+    request_id: str = ""
 
 
 class Commit(Struct, frozen=True):

@@ -68,6 +68,8 @@ class Attempt(Struct, frozen=True, kw_only=True):
     outcome: Outcome | None = None
     reason: str = ""
     """The participant's reason for a refusal. Only client-driven sagas keep it, to repeat it to the client."""
+    announcement: str = ""
+    """Identifies the `AnnounceStep` request that began this attempt of an effect. Older releases did not store it."""
 
 
 class Intent(Struct, frozen=True, kw_only=True):

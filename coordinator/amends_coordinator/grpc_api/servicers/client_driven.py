@@ -14,7 +14,7 @@ from amends.v1 import saga_definition_pb2 as definition_pb
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.policy import require_plan, require_start
-from amends_coordinator.core.client_driven import announced_effect, effect_deadline
+from amends_coordinator.core.client_driven import announced_effect, effect_deadline, is_abandoned, not_open
 from amends_coordinator.core.guards import has_outcome
 from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
@@ -218,10 +218,13 @@ class ClientDrivenService:
         self._check_step(checks, step, "", readable="")
         has_timeout = request.HasField("effect_timeout")
         timeout_us = checks.timeout_us("effect_timeout", request.effect_timeout) if has_timeout else 0
+        checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)
         checks.raise_if_any()
         (added,) = await self._templates.steps(RequestedSteps(StepRole.EFFECT, [step], request.descriptors))
         added = replace(added, effect_timeout_us=timeout_us)
-        stored = await self._sagas.submit(saga_id, AddStep(request.driver, added))
+        stored = await self._sagas.submit(saga_id, AddStep(request.driver, added, request.request_id))
+        if is_abandoned(_action(stored.saga, name)):
+            raise not_open(stored.saga)  # a client would take the pending intent as its turn
         response = pb.AnnounceStepResponse(intent=await self._intent(stored, name))
         remaining_us = effect_deadline(stored.saga, _action(stored.saga, name)) - self._clock.now()
         response.remaining_timeout.FromMicroseconds(max(0, remaining_us))
@@ -233,6 +236,9 @@ class ClientDrivenService:
         checks.size("compensation_request", len(request.compensation_request.value), limit_bytes=self._limit_bytes)
         if happened and request.outcome_unknown:
             checks.fault("outcome_unknown", "is not allowed with compensation_request")
+        if request.not_started and not (request.outcome_unknown and request.request_id):
+            checks.fault("not_started", "requires outcome_unknown and request_id")
+        checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)
         checks.raise_if_any()
         if happened:
             stored = await self._sagas.with_step(saga_id, name)
@@ -241,8 +247,9 @@ class ClientDrivenService:
             undo = canonical_request(definition, call, request.compensation_request, path="compensation_request")
             report = Report(name, Outcome.SUCCEEDED, undo)
         else:
-            outcome = Outcome.UNKNOWN if request.outcome_unknown else Outcome.REJECTED
-            report = Report(name, outcome, message=clean_text(request.error_message))
+            failed = Outcome.UNKNOWN if request.outcome_unknown else Outcome.REJECTED
+            outcome, message = Outcome.NOT_SENT if request.not_started else failed, clean_text(request.error_message)
+            report = Report(name, outcome, message=message, request_id=request.request_id)
         stored = await self._sagas.submit(saga_id, report)
         return pb.ReportStepResponse(intent=await self._intent(stored, name), saga_failure=_saga_failure(stored.saga))
 

@@ -188,6 +188,7 @@ def _attempt(found: dict[str, Any]) -> Attempt:  # Any: what JSON holds
         status_code=found.get("code", ""),
         outcome=None if outcome is None else Outcome(outcome),
         reason=found.get("reason", ""),
+        announcement=found.get("announcement", ""),
     )
 
 
