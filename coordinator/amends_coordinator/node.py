@@ -228,18 +228,18 @@ class Coordinator:
             await asyncio.sleep(exports.config.interval_s)
 
     async def _watch_health(self) -> None:
-        """Report NOT_SERVING while the sweeper cannot reach the ledger or has made no pass for a whole lease."""
+        """Report NOT_SERVING while the ledger fails, or the sweeper has made no pass for a whole lease."""
         loop = asyncio.get_running_loop()
-        seen_pass, seen_failures, passed_s = self._engine.last_pass_time, 0, loop.time()
+        seen_pass, passed_s = self._engine.last_pass_time, loop.time()
         while True:
             await asyncio.sleep(self._settings.sweep_interval_s)
-            if self._engine.last_pass_time != seen_pass:
+            if self._engine.ledger_fails:
+                passed_s = loop.time()
+                await self._server.health.update(ledger=False)
+            elif self._engine.last_pass_time != seen_pass:
                 seen_pass, passed_s = self._engine.last_pass_time, loop.time()
                 self._logs.ledger_available()
                 await self._server.health.update()
-            elif self._logs.failed_passes != seen_failures:
-                seen_failures, passed_s = self._logs.failed_passes, loop.time()
-                await self._server.health.update(ledger=False)
             elif loop.time() - passed_s > self._settings.lease_ttl_s:
                 await self._server.health.update(ledger=False, sweeper=False)
 

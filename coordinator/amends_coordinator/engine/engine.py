@@ -99,6 +99,11 @@ class Engine:
         return self._sweeper.last_pass_time
 
     @property
+    def ledger_fails(self) -> bool:
+        """Whether the last sweep or heartbeat failed. On a full disk, a sweep that claims nothing still succeeds."""
+        return self._sweeper.last_pass_failed or self.membership.last_round_failed
+
+    @property
     def holds_lease(self) -> bool:
         """Whether this node may call participants (S7)."""
         return self._context.lease.holds

@@ -42,8 +42,6 @@ class LogTelemetry:
         self._info = self._log.is_enabled_for(logging.INFO)
         self._quiet_until_s: dict[str, float] = {}
         self._in_outage = False
-        self.failed_passes = 0
-        """The number of sweeps that could not reach the ledger."""
 
     def saga_started(self, saga: Saga) -> None:
         if self._debug:
@@ -136,7 +134,6 @@ class LogTelemetry:
         log = self._log.debug if self._in_outage else self._log.warning
         self._in_outage = True
         log(names.LEDGER_UNAVAILABLE, **{names.ERROR: str(error)[:TEXT_LIMIT]})
-        self.failed_passes += 1
 
     def sagas_purged(self, count: int) -> None:
         self._log.info(names.SAGAS_PURGED, **{names.COUNT: count})

@@ -92,7 +92,6 @@ def test_outage_is_logged_once(out: io.StringIO) -> None:
     telemetry.ledger_available()
     telemetry.ledger_available()
     assert [line["event"] for line in lines(out)] == ["ledger unavailable", "ledger is back"]
-    assert telemetry.failed_passes == 5
 
 
 def test_library_warnings_use_the_same_format(out: io.StringIO) -> None:

@@ -42,6 +42,7 @@ class Membership:
         self._silence_s: dict[tuple[NodeId, Instant | None], float] = {}
         self.is_oldest = True
         """Whether no older node is alive. The oldest reports the metrics that describe the whole ledger."""
+        self.last_round_failed = False
         self.fenced_peers: asyncio.Queue[NodeId] = asyncio.Queue()
         """The nodes that this one has fenced."""
 
@@ -58,7 +59,9 @@ class Membership:
                 await self._heartbeat()
                 if context.ledger.shared:
                     await self._observe()
+                self.last_round_failed = False
             except LedgerUnavailableError as error:
+                self.last_round_failed = True
                 self._silence_s.clear()
                 self._next_heartbeat_s = float("-inf")
                 context.telemetry.ledger_unavailable(error)

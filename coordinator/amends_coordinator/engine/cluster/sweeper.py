@@ -44,6 +44,7 @@ class Sweeper:
         self.backlogged = False
         """Whether sagas may be waiting in the ledger for memory."""
         self.last_pass_time: Instant | None = None
+        self.last_pass_failed = False
 
     def stop(self) -> None:
         """Make `run` return. Idempotent."""
@@ -97,9 +98,10 @@ class Sweeper:
                 await self._notice_commands()
                 await self._supervisor.probation.flush(self._context.ledger)
                 await self._sweep()
-                self.last_pass_time = self._context.clock.now()
+                self.last_pass_time, self.last_pass_failed = self._context.clock.now(), False
                 self._context.uptime.record(self.last_pass_time)
             except LedgerUnavailableError as error:
+                self.last_pass_failed = True
                 self._context.uptime.record_failure()
                 self._context.telemetry.ledger_unavailable(error)
             await self._pause()
