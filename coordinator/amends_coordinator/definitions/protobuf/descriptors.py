@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import hashlib
 from contextlib import suppress
+from threading import Lock
 from typing import TYPE_CHECKING
 
+from cachetools import LRUCache, cached
 from google.protobuf import descriptor_pb2, duration_pb2
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.descriptor_pb2 import DescriptorProto, EnumDescriptorProto, FileDescriptorProto, FileDescriptorSet
@@ -42,13 +44,23 @@ def is_infrastructure_service(service: str) -> bool:
     return service.startswith(("grpc.health.", "grpc.reflection."))
 
 
-def is_readable(message: Message) -> bool:
+def _content_key(file: FileDescriptorProto) -> bytes:
+    return hashlib.sha256(file.SerializePartialToString()).digest()
+
+
+# Nearly every definition and client step carries descriptor.proto, which takes milliseconds to walk.
+@cached(LRUCache[bytes, bool](maxsize=1_024), key=_content_key, lock=Lock())
+def is_readable(file: FileDescriptorProto) -> bool:
     """Return whether all strings are valid UTF-8. Descriptors are proto2, where invalid text parses as `bytes`."""
+    return _has_valid_text(file)
+
+
+def _has_valid_text(message: Message) -> bool:
     for field, value in message.ListFields():
         values = value if is_repeated(field) else (value,)
         if field.type == FieldDescriptor.TYPE_STRING and not all(isinstance(text, str) for text in values):
             return False
-        if field.type == FieldDescriptor.TYPE_MESSAGE and not all(is_readable(inner) for inner in values):
+        if field.type == FieldDescriptor.TYPE_MESSAGE and not all(_has_valid_text(inner) for inner in values):
             return False
     return True
 
@@ -76,6 +88,7 @@ def comparable_file(file: FileDescriptorProto) -> FileDescriptorProto:
     return FileDescriptorProto.FromString(known.SerializeToString())
 
 
+@cached(LRUCache[bytes, str](maxsize=1_024), key=_content_key, lock=Lock())
 def file_digest(file: FileDescriptorProto) -> str:
     """Return a digest that is equal for generated code, protoc, reflection and JSON."""
     return hashlib.sha256(comparable_file(file).SerializeToString(deterministic=True)).hexdigest()
