@@ -127,6 +127,10 @@ explore: $(VENV)/.ready ## Model-check the core on every scenario (slow)
 simulate: $(VENV)/.ready ## Simulate three nodes under seeded faults; SEEDS=500 sets the number of runs
 	@$(RUN)/python -m tests.model.simulation $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 
+.PHONY: generated
+generated: $(VENV)/.ready ## Run random sagas under random faults on virtual time; SEEDS=3000 sets the number of runs
+	@$(RUN)/python -m tests.generated $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
+
 .PHONY: chaos
 chaos: $(VENV)/.ready ## Kill nodes, participants and PostgreSQL under load, then audit (minutes; or ARGS=--short)
 	@$(RUN)/python -m tests.e2e.chaos $(ARGS)

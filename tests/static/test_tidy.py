@@ -60,7 +60,7 @@ ON_VIRTUAL_TIME = (
 """These tests run on virtual time, where sleeping is instant."""
 
 
-FAULT_SCHEDULES = ("tests/model/simulation/", "tests/e2e/chaos/")
+FAULT_SCHEDULES = ("tests/model/simulation/", "tests/e2e/chaos/", "tests/generated/", "tests/support/generated/")
 """These programs sleep to pace their load and to model latency."""
 
 

@@ -3,6 +3,7 @@
 
 import argparse
 import asyncio
+import logging
 import random
 import shutil
 import statistics
@@ -15,6 +16,7 @@ from pathlib import Path
 from tests.e2e.chaos.audit import KINDS, audit
 from tests.e2e.chaos.load import running_load
 from tests.e2e.chaos.system import System, running_system
+from tests.support.generated.evidence import count_outcomes
 from tests.support.postgres import NOT_TESTED, find_package
 from tests.support.processes import CHECKOUT
 
@@ -35,19 +37,20 @@ async def run(options, data, package):
     plan.insert(len(plan) // 2, "failovers")
     began_s, injected = time.monotonic(), dict.fromkeys(FAULTS, 0)
     async with running_system(data, package, lease_s=options.lease) as system:
-        async with running_load(system.target, rate=options.rate, seed=options.seed) as load:
+        async with running_load(system, rate=options.rate, seed=options.seed) as load:
             for number, kind in enumerate(plan, start=1):
-                await load.progress(max(10, options.sagas * number // (len(plan) + 1) - len(load.results)))
+                await load.progress(max(10, options.sagas * number // (len(plan) + 1) - load.finished_count))
                 await FAULTS[kind](system)
                 injected[kind] += 1
                 elapsed_s = time.monotonic() - began_s
-                print(f"{elapsed_s:4.0f} s  sagas={len(load.results)} {kind}={injected[kind]}", flush=True)
-            await load.progress(max(10, options.sagas - len(load.results)))
+                print(f"{elapsed_s:4.0f} s  sagas={load.finished_count} {kind}={injected[kind]}", flush=True)
+            await load.progress(max(10, options.sagas - load.finished_count))
         findings = await audit(system, load)
     if times_s := system.takeovers_s:
         print(f"takeover: median={statistics.median(times_s):.1f}s max={max(times_s):.1f}s lease={options.lease:g}s")
-    print("kinds:", _pairs(Counter(saga_id.split("-")[0] for saga_id in load.expected)))
-    return {"sagas": len(load.expected), **injected}, findings
+    print("kinds:", _pairs(Counter("driven" if each.saga.runs else "declared" for each in load.evidences)))
+    print("outcomes:", _pairs(count_outcomes(load.evidences)))
+    return {"sagas": len(load.evidences), **injected}, findings
 
 
 def main() -> int:
@@ -64,6 +67,7 @@ def main() -> int:
         parser.error("--rate and --lease must be positive")
     if package is None:
         sys.exit(NOT_TESTED)
+    logging.getLogger("amends.client").setLevel(logging.ERROR)  # many sagas retry a step on purpose
     (CHECKOUT / "var").mkdir(exist_ok=True)
     data = Path(tempfile.mkdtemp(prefix="chaos-", dir=CHECKOUT / "var"))
     print(f"A failed run keeps its logs in {data.relative_to(CHECKOUT)}", flush=True)

@@ -1,35 +1,31 @@
-"""Compares the ledger and the clients' results with the participants' databases."""
+"""Judges a run with the oracle of the generated sagas, and checks the ledger and the nodes."""
 
-from collections import Counter
-
-from tests.e2e.chaos.load import STEPS
-from tests.e2e.chaos.system import PARTICIPANTS
-from tests.support.ledger.databases import query
+from tests.support.generated.oracle import judge
+from tests.support.generated.scenario import Incident, Scenario
+from tests.support.generated.shrink import describe
 
 KINDS = ("inconsistent", "unfinished", "duplicated")
+PROCESS_FAULTS = Scenario(0, incidents=(Incident("processes"),))
 
 
 async def audit(system, load):
-    """Return a (kind, description) pair for each faulty saga and each process that failed by itself."""
-    states = dict(await system.query("SELECT id, state FROM saga"))
-    effects = Counter(row for name in PARTICIPANTS for row in query(system.data / f"{name}.db", "SELECT * FROM effect"))
+    """Return a (kind, description) pair for each violation and each process that failed by itself."""
+    rows = [row for database in load.databases.values() for row in database.rows()]
+    evidences = {evidence.saga_id: evidence for evidence in load.evidences}
     findings = []
-    for saga_id in sorted({*load.expected, *states, *(row[0] for row in effects)}):
-        expected, state, result = load.expected.get(saga_id), states.get(saga_id), load.results.get(saga_id)
-        counts = [(effects[saga_id, step, 1], effects[saga_id, step, -1]) for step in STEPS]
-        if kind := judge(expected, state, result, counts):
-            findings.append((kind, f"{saga_id}: {expected=} {state=} {result=}, (done, undone) per step: {counts}"))
+    for violation in judge(PROCESS_FAULTS, load.evidences, rows):
+        kind, evidence = violation.rule if violation.rule in KINDS else "inconsistent", evidences.get(violation.saga_id)
+        details = "" if evidence is None else f"\n{describe(evidence.saga)}\n{evidence}"
+        findings.append((kind, f"{violation}{details}"))
+    states = dict(await system.query("SELECT id, state FROM saga"))
+    told = {each.saga_id: each.summary.state for each in load.evidences if each.summary is not None}
+    running = {each.saga_id for each in load.evidences if not each.finished}
+    findings += [
+        ("inconsistent", f"{saga_id} is {states.get(saga_id)} in the ledger, but GetSaga said {told.get(saga_id)}")
+        for saga_id in sorted({*states, *told} - running)
+        if states.get(saga_id) != told.get(saga_id)
+    ]
     for name, node in system.nodes.items():
         if not node.running or "Traceback" in node.log_text():
             findings.append(("inconsistent", f"{name} has exited or logged a traceback"))
     return findings
-
-
-def judge(expected, state, result, counts):
-    """Classify one saga. A client error and the rollback of a healthy saga also count as inconsistent."""
-    if max(map(max, counts)) > 1:
-        return "duplicated"
-    if result is None or state not in ("COMMITTED", "COMPENSATED", None):
-        return "unfinished"
-    allowed = {(1, 0)} if state == "COMMITTED" else {(0, 0), (1, 1)}
-    return None if expected == state == result and set(counts) <= allowed else "inconsistent"

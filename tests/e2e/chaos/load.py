@@ -1,96 +1,88 @@
-"""Runs declared and client-driven sagas through SDK clients at a steady rate."""
+"""Runs generated sagas through SDK clients at a steady rate."""
 
 import asyncio
+import itertools
 import random
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+import time
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+
+import grpc
 
 from amends import SagaClient
-from amends.errors import SagaCompensated, StepRejected
-from tests.support.timelines.sagas import GUARDED, timeline
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from tests.support.generated.actors import Host, play
+from tests.support.generated.draw import draw_real_time_saga
+from tests.support.generated.evidence import Evidence
+from tests.support.generated.participants import Database
+from tests.support.generated.scenario import PARTICIPANTS
 from tests.support.waiting import eventually
-from timeline.v1.timeline_pb2 import DoRequest, TimelineInput
-
-STEPS = {"a": "left", "b": "right", "c": "left"}
-"""The participant of each step. Step c is the pivot."""
 
 CLIENTS = 6
-MAX_IN_FLIGHT = 64
+SHAPES = 500
+"""How many different sagas a run draws from. Each one registers a definition or its steps."""
+MAX_IN_FLIGHT = 96
 """On a slow machine this lowers the rate, so that overload does not look like a fault."""
-FINISH_BOUND_S = 90
-UNDO, FIND = GUARDED.undo(name=""), GUARDED.find(name="")
-
-
-def _declared():
-    saga = timeline("chaos")
-    action = GUARDED.do(name=saga.input.note)
-    for name in "ab":
-        saga.step(name, action, participant=STEPS[name]).compensated_by(UNDO, by_key=True)
-    saga.pivot("c", action, participant=STEPS["c"]).looked_up_by(FIND)
-    return saga
-
-
-DECLARED = _declared()
+FINISH_BOUND_S = 150
+QUIET_S = 6
 
 
 class Load:
-    """Maps each saga id to the state that it must reach (`expected`) and to what its client got (`results`)."""
+    """Starts sagas, and keeps what their clients were told."""
 
-    def __init__(self):
-        self.expected, self.results = {}, {}
-        self.tasks = set()
+    def __init__(self, hosts, databases):
+        self._hosts, self.databases = itertools.cycle(hosts), databases
+        self.evidences, self.tasks = [], set()
+
+    @property
+    def finished_count(self):
+        return len(self.evidences) - len(self.tasks)
 
     async def progress(self, count):
         """Wait until `count` more sagas have finished."""
-        goal = len(self.results) + count
-        while len(self.results) < goal:
-            before = len(self.results)
-            await eventually(lambda n=before: len(self.results) > n, what="a saga finishes", bound_s=FINISH_BOUND_S)
+        goal = self.finished_count + count
+        while (before := self.finished_count) < goal:
+            await eventually(lambda: self.finished_count > before, what="a saga finishes", bound_s=FINISH_BOUND_S)
 
-    async def generate(self, clients, rate, chance):
+    async def generate(self, rate, seed):
+        chance = random.Random(seed)
         while True:
             if len(self.tasks) < MAX_IN_FLIGHT:
-                run = chance.choice((_run, _start_and_wait, _drive, _drive))
-                saga_id = f"{'driven' if run is _drive else 'declared'}-{len(self.expected)}"
-                rejected = chance.choice(list(STEPS)) if chance.random() < 0.25 else ""
-                self.expected[saga_id] = "COMPENSATED" if rejected else "COMMITTED"
-                task = asyncio.create_task(self._record(run, chance.choice(clients), saga_id, rejected))
-                self.tasks.add(task)
-                task.add_done_callback(self.tasks.discard)
+                shape = seed * SHAPES + chance.randrange(SHAPES)
+                saga = draw_real_time_saga(shape, f"s{shape}")
+                self.add(Evidence(f"{saga.name}-{len(self.evidences)}", saga))
             await asyncio.sleep(1 / rate)
 
-    async def _record(self, run, client, saga_id, rejected):
-        try:
-            self.results[saga_id] = type(await run(client, saga_id, rejected)).__name__.upper()
-        except Exception as error:  # noqa: BLE001 - the audit reports it
-            self.results[saga_id] = repr(error)
-
-
-async def _run(client, saga_id, rejected):
-    return await client.run(DECLARED, TimelineInput(note=rejected), saga_id=saga_id)
-
-
-async def _start_and_wait(client, saga_id, rejected):
-    """The wait fails if the ledger loses the acknowledged start."""
-    return await (await client.start(DECLARED, TimelineInput(note=rejected), saga_id=saga_id)).wait()
-
-
-async def _drive(client, saga_id, rejected):
-    request, saga = DoRequest(name=rejected), client.open(saga_id)
-    with suppress(StepRejected, SagaCompensated):
-        async with saga:
-            for name in "ab":
-                await saga.call(name, GUARDED.do, request, undo=UNDO, by_key=True, participant=STEPS[name])
-            await saga.commit(pivot=saga.defer("c", GUARDED.do, request, participant=STEPS["c"]))
-    return saga.outcome
+    def add(self, evidence):
+        self.evidences.append(evidence)
+        task = asyncio.create_task(play(next(self._hosts), evidence))
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
 
 
 @asynccontextmanager
-async def running_load(target, *, rate, seed=0):
+async def running_load(system, *, rate, seed=0):
     """Start `rate` sagas per second during the block, then wait for them. The clients have default settings."""
     async with AsyncExitStack() as cleanup:
-        clients = [await cleanup.enter_async_context(SagaClient(target)) for _ in range(CLIENTS)]
-        load = Load()
-        generating = asyncio.create_task(load.generate(clients, rate, random.Random(seed)))
+        databases = {name: Database(name, time.time, system.data / f"{name}.db") for name in PARTICIPANTS}
+        for database in databases.values():
+            cleanup.callback(database.engine.dispose)
+        addresses = system.target.split(",")
+        channels = [await cleanup.enter_async_context(grpc.aio.insecure_channel(each)) for each in addresses]
+        operators = itertools.cycle([OperatorServiceStub(channel) for channel in channels])
+
+        def host_of(client):
+            return Host(
+                client=client,
+                connect=lambda own: SagaClient(system.target) if own else nullcontext(client),
+                operator=lambda: next(operators),
+                databases=databases,
+                now=time.time,
+                quiet_s=QUIET_S,
+            )
+
+        clients = [await cleanup.enter_async_context(SagaClient(system.target)) for _ in range(CLIENTS)]
+        load = Load(map(host_of, clients), databases)
+        generating = asyncio.create_task(load.generate(rate, seed))
         try:
             yield load
             generating.cancel()

@@ -6,10 +6,12 @@ import pytest
 
 from amends import Committed, SagaClient
 from tests.e2e.chaos.audit import audit
-from tests.e2e.chaos.load import DECLARED, running_load
+from tests.e2e.chaos.load import running_load
 from tests.e2e.chaos.system import running_system
+from tests.support.generated.declared import start
+from tests.support.generated.evidence import Evidence
+from tests.support.generated.scenario import Saga, Step
 from tests.support.postgres import NOT_TESTED, find_package
-from timeline.v1.timeline_pb2 import TimelineInput
 
 pytestmark = [pytest.mark.slow, pytest.mark.crash, pytest.mark.timeout(240)]
 
@@ -22,7 +24,7 @@ async def system(tmp_path):
 
 async def test_rolling_restart_under_load(system):
     """S12: no client gets an error, and no healthy saga rolls back."""
-    async with running_load(system.target, rate=6) as load:
+    async with running_load(system, rate=6) as load:
         for node in system.nodes.values():
             await load.progress(10)
             assert await node.stop() == 0
@@ -34,16 +36,19 @@ async def test_rolling_restart_under_load(system):
 
 async def test_primary_failover_loses_nothing_acknowledged(system):
     """S11: the primary dies while commits wait for the standby. B6: the failover fences no node."""
-    async with running_load(system.target, rate=15) as load, SagaClient(system.target) as client:
+    async with running_load(system, rate=15) as load, SagaClient(system.target) as client:
+        first, unreplicated = (Evidence(name, Saga("plain", (Step("a"),))) for name in ("first", "unreplicated"))
+        await start(client, first)  # registers the definition
+        load.add(first)
         await load.progress(10)
         with system.standby.frozen():
-            starting = asyncio.create_task(client.start(DECLARED, TimelineInput(), saga_id="unreplicated"))
+            starting = asyncio.create_task(start(client, unreplicated))
             await system.until("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep' HAVING count(*) >= 3")
             assert not starting.done()
             await asyncio.to_thread(system.primary.kill)
         await system.fail_over()
         assert isinstance(await (await starting).wait(), Committed)
-        load.expected["unreplicated"] = load.results["unreplicated"] = "COMMITTED"
+        load.add(unreplicated)
         await load.progress(10)
     assert await audit(system, load) == []
     assert await system.query("SELECT fenced FROM node") == [(False,)] * 3

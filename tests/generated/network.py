@@ -1,0 +1,148 @@
+"""Injects a scenario's faults between the clients, the coordinator, its ledger and the participants."""
+
+import asyncio
+from zlib import crc32
+
+import grpc
+
+from amends.testing import Answer, NoFault, Outcome
+from amends_coordinator.ports.ledger import LedgerUnavailableError
+from tests.support.generated.scenario import LONGEST_DELAY_S
+
+RESET = Answer(outcome=Outcome.UNKNOWN, status_code="UNAVAILABLE", message="the connection was reset")
+UNDELIVERED = {
+    "refuse": Answer(outcome=Outcome.NOT_SENT, message="the connection was refused"),
+    "unimplemented": Answer(outcome=Outcome.WIRING_FAULT, status_code="UNIMPLEMENTED", message="no such method"),
+    "data_loss": Answer(outcome=Outcome.UNKNOWN, status_code="DATA_LOSS", message="the request was damaged"),
+}
+
+
+class Network(NoFault):
+    """The faults of one scenario. Delays are hashes of what they delay, so that shrinking changes few of them.
+
+    Call faults:
+        reset, lose_reply: The participant runs the call. The coordinator gets an error, or nothing.
+        lose_request, late: The call times out. The participant never gets it, or gets it seconds later.
+        duplicate: A copy arrives seconds later. No coordinator could see that, so unguarded participants are spared.
+        refuse, unimplemented, data_loss: The call fails without running.
+
+    Incidents:
+        down, hung: A participant refuses connections, or never answers.
+        ledger_outage, lose_write_reply: Writes fail for a while, or one reports a failure after its commit.
+        crash_before_write, crash_after_write, crash_before_commit: A coordinator or a participant dies at that point.
+        lose_api_replies: Clients lose every other reply.
+        crash, crash_leaving_calls, hold, redeploy: See `simulation.py`.
+    """
+
+    def __init__(self, scenario):
+        self._scenario = scenario
+        self._sagas = {saga.name: saga for saga in scenario.sagas}
+        self._write_count = self._commit_count = self._request_count = 0
+        self.rehearsal = None
+
+    async def call(self, site, send):
+        kind, name = self._fault_of(site), f"{site.key} {site.attempt}"
+        if self._is_active("down", site.participant):
+            kind = "refuse"
+        elif self._is_active("hung", site.participant):
+            kind = "lose_request"
+        await asyncio.sleep(self._latency_s(name))
+        if kind in UNDELIVERED:
+            return UNDELIVERED[kind]
+        if kind in ("late", "duplicate"):
+            self.rehearsal.later(_delayed(send, 0.1 + self._fraction(name) * (LONGEST_DELAY_S - 1)))
+        answer = None if kind in ("late", "lose_request") else await send()
+        if answer is None or kind == "lose_reply":
+            await asyncio.Event().wait()
+        await asyncio.sleep(self._latency_s(f"{name} reply"))
+        return RESET if kind == "reset" else answer
+
+    async def write(self, site, commit):
+        self._write_count += 1
+        kinds = {each.kind for each in self._scenario.incidents if each.at_write == self._write_count}
+        if self._is_active("ledger_outage"):
+            raise LedgerUnavailableError("the database is unreachable")
+        if "crash_before_write" in kinds:
+            self.rehearsal.kill()
+        result = await commit()
+        if "crash_after_write" in kinds:
+            self.rehearsal.kill()
+        if "lose_write_reply" in kinds:
+            raise LedgerUnavailableError("the reply was lost")
+        return result
+
+    def commit(self, site):
+        self._commit_count += 1
+        if any(
+            (each.kind, each.at_write) == ("crash_before_commit", self._commit_count)
+            for each in self._scenario.incidents
+        ):
+            raise SystemExit
+
+    async def request(self, method, request, send):
+        """Carry a client's request. As with gRPC, it may still arrive after the client has cancelled it."""
+        self._request_count += 1
+        name = f"{method} {getattr(request, 'saga_id', '')} {getattr(request, 'step', '')}"
+        is_lost = self._is_active("lose_api_replies") and self._request_count % 2
+
+        async def exchange():
+            await asyncio.sleep(self._latency_s(name))
+            try:
+                return await send(), None
+            except grpc.aio.AioRpcError as error:
+                return None, error
+
+        task = self.rehearsal.later(exchange())
+        try:
+            response, error = await asyncio.shield(task)
+        except asyncio.CancelledError:
+            if self._fraction(f"{name} cancel") < 0.3:
+                task.cancel()
+            raise
+        await asyncio.sleep(self._latency_s(f"{name} reply"))
+        if is_lost:
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), "reset")
+        if error is not None:
+            raise error
+        return response
+
+    def _fault_of(self, site):
+        step = self._sagas[site.saga_id.partition("-")[0]].step(site.step)
+        faults = (each for each in step.faults if each.direction == site.direction and site.attempt <= each.count)
+        kind = next((each.kind for each in faults), "")
+        return "" if kind == "duplicate" and (step.guard == "none" or step.conflicts) else kind
+
+    def _is_active(self, kind, participant=""):
+        now_s = asyncio.get_running_loop().time()
+        incidents = (each for each in self._scenario.incidents if (each.kind, each.participant) == (kind, participant))
+        return any(each.at_s <= now_s < each.at_s + each.duration_s for each in incidents)
+
+    def _fraction(self, name):
+        return crc32(f"{name} {self._scenario.seed} {name}".encode()) / 2**32
+
+    def _latency_s(self, name):
+        return 0.002 + 0.03 * self._fraction(name)
+
+
+async def _delayed(send, delay_s):
+    await asyncio.sleep(delay_s)
+    await send()
+
+
+class ClientChannel:
+    """A client's channel to the coordinator, whose unary calls cross the network."""
+
+    def __init__(self, network):
+        self._network, self._channel = network, network.rehearsal.channel
+
+    def __getattr__(self, name):
+        return getattr(self._channel, name)
+
+    def unary_unary(self, method, *arguments, **options):
+        call = self._channel.unary_unary(method, *arguments, **options)
+
+        def send(request, **call_options):
+            sent = type(request).FromString(request.SerializeToString())  # the SDK reuses its requests
+            return self._network.request(method, sent, lambda: call(sent, **call_options))
+
+        return send

@@ -1,0 +1,119 @@
+"""Runs one scenario in a `Rehearsal` and judges it."""
+
+import asyncio
+import logging
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+from functools import cache
+from typing import NamedTuple
+
+from amends.testing import CoordinatorFailed, CoordinatorFailedError, Orphans, Rehearsal, StuckError, run
+from amends.testing._runtime.rehearsal import RehearsedClient
+from amends.v1.operator_service_pb2 import Hold
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from tests.generated.network import ClientChannel, Network
+from tests.support.generated.actors import Host, play
+from tests.support.generated.evidence import Evidence
+from tests.support.generated.oracle import Violation, judge
+from tests.support.generated.participants import Database, services_of
+from tests.support.generated.scenario import LONGEST_DELAY_S, PARTICIPANTS
+
+BOUND_S = 3_000
+"""Every saga must end in this virtual time. It is below the default timeout, which would end a forgotten saga."""
+QUIET_S = LONGEST_DELAY_S + 1
+
+
+class Report(NamedTuple):
+    violations: list[Violation]
+    evidences: list[Evidence]
+    trace: str
+
+
+def simulate(scenario, *, trace=False):
+    async def main():
+        return await Simulation(scenario).run(trace=trace)
+
+    logging.disable(logging.ERROR)  # participants log their scripted failures
+    try:
+        return run(main, seed=scenario.seed, patience_s=120)
+    except StuckError as error:
+        return Report([Violation("stuck", "", str(error))], [], "")
+    finally:
+        logging.disable(logging.NOTSET)
+
+
+@cache
+def _participants():
+    """Return the databases and services. All scenarios of a process share them, because they are slow to build."""
+    databases = {name: Database(name, now=None) for name in PARTICIPANTS}
+    return databases, {name: services_of(database) for name, database in databases.items()}
+
+
+class Simulation:
+    def __init__(self, scenario):
+        self._scenario, self._network = scenario, Network(scenario)
+        self._databases, services = _participants()
+        self._now = asyncio.get_running_loop().time
+        for database in self._databases.values():
+            database.clear()
+            database.now = self._now
+        settings = {"max_running_sagas": scenario.capacity} if scenario.capacity else {}
+        self._rehearsal = self._network.rehearsal = Rehearsal(services, fault=self._network, settings=settings)
+
+    async def run(self, *, trace):
+        rehearsal, scenario = self._rehearsal, self._scenario
+        evidences = [Evidence(f"{saga.name}-{n}", saga) for saga in scenario.sagas for n in range(saga.copies)]
+        with suppress(CoordinatorFailedError):  # reported below, with the other violations
+            async with rehearsal, self._new_client() as client:
+                await self._play_all(self._host(client), evidences)
+        rows = [row for database in self._databases.values() for row in database.rows()]
+        failures = [entry.what for entry in rehearsal.journal if isinstance(entry.what, CoordinatorFailed)]
+        violations = [Violation("coordinator-error", each.saga_id, each.error) for each in failures[:1]]
+        text = "\n".join((rehearsal.timeline(), *map(str, rows + evidences))) if trace else ""
+        return Report(violations + judge(scenario, evidences, rows), evidences, text)
+
+    async def _play_all(self, host, evidences):
+        incidents = [asyncio.create_task(self._inject(host, each)) for each in self._scenario.incidents]
+        sagas = [asyncio.create_task(self._play(host, evidence)) for evidence in evidences]
+        try:
+            await asyncio.wait(sagas, timeout=BOUND_S)
+            await asyncio.sleep(QUIET_S)
+        finally:
+            for task in sagas + incidents:
+                task.cancel()
+            results = await asyncio.gather(*sagas, *incidents, return_exceptions=True)
+        for result in results:
+            if isinstance(result, Exception):
+                raise result
+
+    @staticmethod
+    async def _play(host, evidence):
+        await asyncio.sleep(evidence.saga.start_s)
+        await play(host, evidence)
+
+    async def _inject(self, host, incident):
+        await asyncio.sleep(incident.at_s)
+        match incident.kind:
+            case "crash" | "crash_leaving_calls":
+                orphans = Orphans.CANCELLED if incident.kind == "crash" else Orphans.RUN_ON
+                self._rehearsal.kill(restart_after=timedelta(seconds=incident.duration_s), orphans=orphans)
+            case "hold":
+                scope = Hold.SCOPE_PARTICIPANT if incident.participant else Hold.SCOPE_EVERYTHING
+                await host.hold(scope, incident.participant, incident.duration_s)
+            case "redeploy":
+                await self._rehearsal.restart(incident.participant)
+                self._databases[incident.participant].upgraded = True
+
+    def _new_client(self):
+        return RehearsedClient(ClientChannel(self._network), new_saga_id=None)
+
+    def _host(self, client):
+        stub = OperatorServiceStub(self._rehearsal.channel)
+        return Host(
+            client=client,
+            connect=lambda own: self._new_client() if own else nullcontext(client),
+            operator=lambda: stub,
+            databases=self._databases,
+            now=self._now,
+            quiet_s=QUIET_S,
+        )

@@ -1,0 +1,114 @@
+"""The oracle accepts true outcomes and detects each kind of false one."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.support.generated.evidence import Evidence, Letter, Outcome, Row, Summary
+from tests.support.generated.oracle import judge
+from tests.support.generated.scenario import CallFault, Incident, Run, Saga, Scenario, Step
+
+A, B = Step("a"), Step("b")
+REJECTED = Step("b", behavior="reject")
+LOSSY = (CallFault("late", count=8),)
+COMMITTED = Summary("COMMITTED", False, "", "", (), ())
+COMPENSATED = Summary("COMPENSATED", False, "b", "SCRIPTED", (), ())
+UNPROVEN = COMPENSATED._replace(unproven=True)
+TIMED_OUT = COMPENSATED._replace(failure_step="", failure_reason="TIMED_OUT")
+
+
+def rules(steps, summary, history, *, saga=None, incidents=(), **told):
+    """`history` lists the rows in order: "+a" is an effect of step a, "-a" undoes it, and "?a" is only a request."""
+    rows, counts = [], {}
+    for time_s, word in enumerate(history.split()):
+        kind, name = {"+": "do", "-": "undo", "?": "seen"}[word[0]], word[1:]
+        counts[word] = counts.get(word, 0) + 1
+        rows.append(Row("left", "s", name, kind, f"s/{name}#{counts[word]}", "", time_s))
+    spec = Saga("s", steps, **saga or {})
+    evidence = Evidence("s", spec, **{"finished": True, "summary": summary} | told)
+    return sorted({each.rule for each in judge(Scenario(0, (spec,), incidents), [evidence], rows)})
+
+
+@pytest.mark.parametrize(
+    ("steps", "summary", "history", "expected"),
+    [
+        ((A, B), COMMITTED, "+a +b", []),
+        ((A, B), COMMITTED, "+a", ["missing-effect"]),
+        ((A, B), COMMITTED, "+a +a +b", ["duplicated"]),
+        ((A, B), COMMITTED, "+b +a", ["out-of-order"]),
+        ((A, replace(B, after=())), COMMITTED, "+b +a", []),
+        ((A,), COMMITTED, "+a -a", ["missing-effect", "undone-but-committed"]),
+        ((replace(A, items=2),), COMMITTED, "+a.0", ["missing-effect"]),
+        ((replace(A, when="standard"),), COMMITTED, "+a", ["effect-left", "skipped-step-called"]),
+        ((replace(A, participant="right"),), COMMITTED, "+a", ["wrong-request"]),
+        ((replace(A, behavior="abort"),), COMMITTED, "+a", ["abort-ignored"]),
+        ((Step("a", "wait_for"),), COMMITTED, "", ["missing-effect"]),
+        ((A, Step("c", "on_compensated")), COMMITTED, "+a +c", ["effect-left"]),
+        ((A, REJECTED), COMPENSATED, "+a -a", []),
+        ((A, REJECTED), COMPENSATED, "+a", ["effect-left"]),
+        ((A, REJECTED), COMPENSATED, "+a -b -a", ["undo-without-effect"]),
+        ((A, REJECTED), COMPENSATED, "+a -a -a", ["undo-without-effect"]),
+        ((A, Step("c"), REJECTED), COMPENSATED, "+a +c -a -c", ["out-of-order"]),
+        ((A, REJECTED, Step("c", "on_compensated")), COMPENSATED, "+a -a", ["missing-effect"]),
+        ((A, B), COMPENSATED, "+a -a", ["healthy-rolled-back"]),
+        ((A, B), TIMED_OUT, "+a -a", ["healthy-rolled-back"]),
+        ((A, REJECTED), UNPROVEN, "+a -a", ["unproven-without-cause"]),
+        ((A, Step("b", guard="key", faults=LOSSY)), UNPROVEN, "+a -a +b", []),
+        ((A, Step("b", guard="key", faults=LOSSY)), COMPENSATED, "+a -a +b", ["effect-left"]),
+        ((A, Step("b", guard="key", faults=LOSSY)), UNPROVEN, "+a +b", ["effect-left"]),
+        ((Step("b", guard="key", faults=LOSSY),), UNPROVEN, "+b +b", ["duplicated"]),
+        ((Step("b", guard="none", faults=LOSSY),), UNPROVEN, "+b +b", []),
+        ((Step("b", "pivot", guard="none", faults=LOSSY),), UNPROVEN, "+b", ["effect-left"]),
+        (
+            (Step("a", "retriable", best_effort=True),),
+            COMMITTED._replace(failed_steps=("a",)),
+            "",
+            ["failed-without-cause"],
+        ),
+        ((A,), COMMITTED._replace(letters=(Letter("a", "action", "REFUSED"),)), "+a", ["letter-without-cause"]),
+    ],
+)
+def test_participants_data(steps, summary, history, expected):
+    assert rules(steps, summary, history) == expected
+
+
+@pytest.mark.parametrize(
+    ("told", "expected"),
+    [
+        ({"outcomes": [Outcome("COMMITTED", 5)], "responses": [("a", "s/a#1")]}, []),
+        ({"outcomes": [Outcome("COMPENSATED", 5)]}, ["false-reply"]),
+        ({"outcomes": [Outcome("COMMITTED", 0.5)]}, ["told-too-early"]),
+        ({"responses": [("a", "s/a#2")]}, ["false-reply"]),
+        ({"rejections": {"a"}}, ["failed-without-cause", "false-reply"]),
+        ({"accepted": {"abort"}}, ["abort-ignored"]),
+        ({"errors": [("CoordinatorUnavailableError", "")]}, ["client-error:CoordinatorUnavailableError"]),
+        ({"finished": False}, ["unfinished"]),
+    ],
+)
+def test_what_clients_were_told(told, expected):
+    assert rules((A, B), COMMITTED, "+a +b", **told) == expected
+
+
+def test_lost_saga():
+    assert rules((A,), None, "+a") == ["lost-saga"]
+
+
+@pytest.mark.parametrize(("best_effort", "expected"), [(True, ["healthy-rolled-back"]), (False, [])])
+def test_outage_excuses_a_timeout_unless_the_step_is_best_effort(best_effort, expected):
+    step, outage = Step("a", "read_only", retry="short", best_effort=best_effort), Incident("down", 0, 1, 150, "left")
+    assert rules((step,), TIMED_OUT, "", saga={"timeout_s": 45}, incidents=(outage,)) == expected
+
+
+@pytest.mark.parametrize(
+    ("interrupt", "history", "expected"),
+    [("cancel", "", ["letter-for-nothing"]), ("cancel", "?a", []), ("kill", "", [])],
+)
+def test_effect_that_never_began_needs_no_operator(interrupt, history, expected):
+    summary = COMPENSATED._replace(failure_step="a", letters=(Letter("a", "action", "OUTCOME_UNKNOWN"),))
+    assert rules((Step("a", "effect"),), summary, history, saga={"runs": (Run(interrupt=interrupt),)}) == expected
+
+
+@pytest.mark.parametrize(("resume", "expected"), [("rerun", ["effect-left"]), (True, [])])
+def test_rerun_commits_only_its_own_steps(resume, expected):
+    saga = {"runs": (Run(interrupt="kill"), Run(resume, skips=("a",)))}
+    assert rules((A, B), COMMITTED, "+a +b", saga=saga, requested={0: {"a"}, 1: {"b"}}, committers={1}) == expected

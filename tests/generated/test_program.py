@@ -1,0 +1,62 @@
+"""`make generated` passes on the real engine, and finds, shrinks and replays a planted bug."""
+
+import re
+
+import pytest
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.model.states import IntentState
+from tests.generated.program import main
+from tests.generated.simulation import simulate
+from tests.support.generated.draw import draw_scenario
+from tests.support.generated.scenario import Saga, Scenario, Step
+from tests.support.generated.shrink import decode, encode, shrink
+
+
+def test_first_seeds_pass(capsys):
+    assert main(["--seeds", "6"]) == 0
+    assert re.fullmatch(r"generated: sagas=\d\d? violations=0 unfinished=0", capsys.readouterr().out.splitlines()[-1])
+
+
+def test_seed_gives_the_same_run():
+    first, second = (simulate(draw_scenario(3), trace=True).trace for _ in range(2))
+    assert "arrives" in first or "write" in first
+    assert first == second
+
+
+def test_scenarios_survive_encoding():
+    for scenario in map(draw_scenario, range(50)):
+        assert decode(encode(scenario)) == scenario
+
+
+def test_shrinker_keeps_only_what_the_failure_needs():
+    def fails(scenario):
+        return any(step.lookup == "explicit" for saga in scenario.sagas for step in saga.steps)
+
+    large = next(filter(fails, map(draw_scenario, range(100))))
+    (saga,) = shrink(large, fails).sagas
+    assert shrink(large, fails) == Scenario(
+        large.seed, (Saga(saga.name, (Step(saga.steps[0].name, lookup="explicit"),)),)
+    )
+
+
+def test_damaged_replay_is_refused(capsys):
+    with pytest.raises(SystemExit):
+        main(["--replay", encode(draw_scenario(0))[:-12]])
+    assert "--replay needs the whole word" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_planted_bug_is_found_shrunk_and_replayed(monkeypatch, capsys):
+    """S4: the planted core treats an unknown outcome as an action that did not happen."""
+    real = guards.needs_compensation
+    with monkeypatch.context() as planted:
+        planted.setattr(guards, "needs_compensation", lambda each: real(each) and each.state is not IntentState.UNKNOWN)
+        seed = next(seed for seed in range(200) if simulate(draw_scenario(seed)).violations)
+        assert main(["--first", str(seed), "--seeds", "1"]) == 1
+        (word,) = re.findall(r'replay: make generated ARGS="--replay (\S+)"', capsys.readouterr().out)
+        (saga,) = decode(word).sagas
+        assert len(saga.steps) <= 2
+        assert main(["--replay", word]) == 1
+        assert "effect-left: " in capsys.readouterr().out
+    assert main(["--replay", word]) == 0

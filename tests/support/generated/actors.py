@@ -1,0 +1,211 @@
+"""Plays one generated saga: its client, the commands from outside, and an operator who reads the real data."""
+
+import asyncio
+
+import grpc
+
+from amends import Committed, Compensated
+from amends._definition.payloads import to_message
+from amends.errors import PastPointOfNoReturnError, SagaNotFoundError
+from amends.v1 import operator_service_pb2 as pb
+from amends.v1 import saga_pb2
+from tests.support.generated.declared import run_declared, start
+from tests.support.generated.driven import run_driven
+from tests.support.generated.evidence import BY_HAND, Letter, Outcome, Summary
+from tests.support.generated.options import script_of
+from tests.support.generated.participants import Receipt, Undo
+
+ENDED = (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED)
+NOTICES = ("ABORT_TOO_LATE", "TIMED_OUT")
+REFUSALS = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
+OUTAGES = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.CANCELLED,
+    grpc.StatusCode.ABORTED,
+)
+
+
+class Host:
+    """What the actors need from the system under test.
+
+    Attributes:
+        client: A `SagaClient`.
+        connect: `connect(own=True)` is a context manager for a client that may be killed.
+        operator: Returns an `OperatorServiceStub`.
+        databases: Each participant's `Database`.
+        now: The clock of those databases.
+        quiet_s: The time after which no earlier request can still reach a participant.
+    """
+
+    def __init__(self, *, client, connect, operator, databases, now, quiet_s):
+        self.client, self.connect, self.operator = client, connect, operator
+        self.databases, self.now, self.quiet_s = databases, now, quiet_s
+
+    def record(self, evidence, end, run=0):
+        """Record a client's result, unless an operator can still change it."""
+        if isinstance(end, Committed):
+            evidence.outcomes.append(Outcome("COMMITTED", self.now(), output=end.output and end.output.ticket, run=run))
+        elif isinstance(end, Compensated):
+            evidence.outcomes.append(Outcome("COMPENSATED", self.now(), end.unproven, run=run))
+
+    async def command(self, rpc, request):
+        """Send an operator's command until it gets a reply. Return the error if it is refused."""
+        while True:
+            try:
+                await getattr(self.operator(), rpc)(request, timeout=15)
+                return None
+            except grpc.aio.AioRpcError as error:
+                if error.code() in REFUSALS:
+                    return error
+                if error.code() not in OUTAGES:
+                    raise
+            await asyncio.sleep(1)
+
+    async def hold(self, scope, target, duration_s):
+        await self.command("PlaceHold", pb.PlaceHoldRequest(scope=scope, target=target, reason="generated"))
+        await asyncio.sleep(duration_s)
+        await self.command("ReleaseHold", pb.ReleaseHoldRequest(scope=scope, target=target, reason="generated"))
+
+
+async def play(host, evidence):
+    """Run a saga until it has no work left, and fill in its evidence."""
+    saga = evidence.saga
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task((run_driven if saga.runs else run_declared)(host, evidence))]
+            tasks += [group.create_task(_send(host, evidence, command)) for command in saga.commands]
+            await Operator(host, evidence).attend(tasks)
+    except* Exception as errors:  # noqa: BLE001 - the oracle reports them
+        evidence.errors += [(type(error).__name__, str(error)) for error in _leaves(errors)]
+    evidence.finished = True
+
+
+def _leaves(error):
+    return [leaf for each in error.exceptions for leaf in _leaves(each)] if hasattr(error, "exceptions") else [error]
+
+
+async def _send(host, evidence, command):
+    await asyncio.sleep(command.at_s)
+    saga, saga_id = evidence.saga, evidence.saga_id
+    match command.kind:
+        case "abort":
+            try:
+                await host.client.handle(saga.name, saga_id).abort("generated")
+                evidence.accepted.add("abort")
+                await host.client.abort(saga_id, "repeated")
+            except (PastPointOfNoReturnError, SagaNotFoundError):
+                if "abort" in evidence.accepted and not saga.runs:
+                    raise
+        case "terminate":
+            evidence.accepted.add("terminate")  # first, because the refused repetition of a lost reply proves nothing
+            await host.command("TerminateSaga", pb.TerminateSagaRequest(saga_id=saga_id, reason="generated"))
+        case "run_now":
+            await host.command("RunSagaNow", pb.RunSagaNowRequest(saga_id=saga_id, reason="generated"))
+        case "hold":
+            definition = f"client:{saga.name}" if saga.runs else saga.name
+            await host.hold(pb.Hold.SCOPE_DEFINITION, definition, command.duration_s)
+        case "start":
+            await start(host.client, evidence)
+
+
+class Operator:
+    """Settles one saga's dead letters. Each finding is true, because it comes from the participant's data."""
+
+    def __init__(self, host, evidence):
+        self._host, self._evidence, self._saga = host, evidence, evidence.saga
+        self._first_seen_s, self._retried = {}, set()
+
+    async def attend(self, tasks):
+        """Return once the tasks are done and the saga needs nothing more."""
+        delay_s = 1.0
+        while True:
+            running = [task for task in tasks if not task.done()]
+            await (asyncio.wait(running, timeout=delay_s) if running else asyncio.sleep(delay_s))
+            delay_s = min(delay_s * 1.5, self._host.quiet_s)
+            is_last = all(task.done() for task in tasks)
+            try:
+                found = await self._host.client.get(self._evidence.saga_id)
+            except SagaNotFoundError:
+                if not running:  # the client died before its first request arrived
+                    return
+                continue
+            self._evidence.summary = _summary(found)
+            letters = [letter for letter in found.dead_letters if not letter.HasField("close_time")]
+            if is_last and found.state in ENDED and not letters and not found.HasField("due_time"):
+                return
+            for letter in letters:
+                await self._settle(letter, found)
+
+    async def _settle(self, letter, found):
+        reason, call = _letter(letter).reason, (letter.step, letter.direction)
+        first_seen_s = self._first_seen_s.setdefault(letter.dead_letter_id, self._host.now())
+        retries_first = self._saga.operator in ("retry", "force") or reason == "TERMINATED"
+        if reason in NOTICES:
+            await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED)
+        elif reason != "LATE_REPORT" and retries_first and call not in self._retried:
+            await self._retry(letter, call)
+        elif self._host.now() >= first_seen_s + self._host.quiet_s:
+            step = self._saga.step(letter.step)
+            with self._host.databases[step.participant].account(found.saga_id, letter.step) as account:
+                finding = self._repair(account, letter, step, found)
+            if finding is not None:
+                await self._resolve(letter, *finding)
+
+    async def _retry(self, letter, call):
+        forced = self._saga.operator == "force"
+        if forced:
+            self._evidence.accepted.add("force")
+        request = pb.RetryDeadLetterRequest(dead_letter_id=letter.dead_letter_id, reason="generated", forced=forced)
+        refusal = await self._host.command("RetryDeadLetter", request)
+        if refusal is None or " first" not in refusal.details():  # otherwise another dead letter comes first
+            self._retried.add(call)
+
+    def _repair(self, account, letter, step, found):
+        """Do what is needed by hand. Return the resolution and the response, or None to decide later."""
+        by_hand = self._saga.operator == "by_hand"
+        if _letter(letter).reason == "LATE_REPORT":
+            if found.state not in ENDED:
+                return None
+            _undo_by_hand(account, keep=int(found.state == ENDED[0] and step.name not in self._evidence.rejections))
+            return saga_pb2.RESOLUTION_UNDONE_BY_HAND, None
+        if letter.direction == saga_pb2.DIRECTION_COMPENSATION or (by_hand and step.form in ("step", "effect")):
+            _undo_by_hand(account)
+            return saga_pb2.RESOLUTION_UNDONE_BY_HAND, None
+        if (
+            by_hand
+            and step.form in ("retriable", "on_compensated")
+            and letter.step in step.names
+            and not account.live()
+        ):
+            account.do(BY_HAND)
+        if not (live := account.live()):
+            self._evidence.accepted.add(f"waive:{letter.step}")
+            return saga_pb2.RESOLUTION_DID_NOT_HAPPEN, None
+        response = Undo(script_of(self._saga, step), live[0]) if step.form == "effect" else Receipt(live[0])
+        return saga_pb2.RESOLUTION_HAPPENED, response
+
+    async def _resolve(self, letter, resolution, response=None):
+        request = pb.ResolveDeadLetterRequest(
+            dead_letter_id=letter.dead_letter_id, resolution=resolution, reason="generated"
+        )
+        if response is not None:
+            request.response.Pack(to_message(type(response), response, "the response"))
+        if _letter(letter).reason not in NOTICES:
+            self._evidence.accepted.add(f"resolve:{letter.step}")
+        await self._host.command("ResolveDeadLetter", request)
+
+
+def _undo_by_hand(account, keep=0):
+    for ticket in account.live()[keep:]:
+        account.add("undo", ticket, BY_HAND)
+
+
+def _letter(letter):
+    direction = saga_pb2.Direction.Name(letter.direction).removeprefix("DIRECTION_").lower()
+    return Letter(letter.step, direction, saga_pb2.DeadLetter.Reason.Name(letter.reason).removeprefix("REASON_"))
+
+
+def _summary(saga):
+    state, letters = saga_pb2.Saga.State.Name(saga.state).removeprefix("STATE_"), tuple(map(_letter, saga.dead_letters))
+    return Summary(state, saga.unproven, saga.failure.step, saga.failure.reason, tuple(saga.failed_steps), letters)

@@ -1,0 +1,130 @@
+"""Decides from a scenario alone which setbacks the documentation permits. Any other setback is a violation."""
+
+from tests.support.generated.scenario import NEVER
+
+INTERRUPTIONS = ("crash", "ledger_outage", "lose_write_reply", "processes")
+"""Prefixes of the incidents that can leave a call in flight without an outcome. "processes" is the chaos test."""
+SLACK_S = 12
+"""Two sweeps of a rehearsal's coordinator, and some network latency."""
+TAKEOVER_S = 25
+REAL_STALL_S = 30
+SHORT_BUDGET_S = 3
+
+
+class Causes:
+    """The causes of setbacks that exist for one saga."""
+
+    def __init__(self, saga, scenario):
+        self._saga, self._scenario = saga, scenario
+        self._kinds = {incident.kind for incident in scenario.incidents}
+        self.is_interrupted = any(kind.startswith(INTERRUPTIONS) for kind in self._kinds)
+        self._is_real = "processes" in self._kinds
+
+    def can_fail(self, step):
+        """Whether the step's action can end without a success."""
+        if step.form == "wait_for":
+            return step.behavior == "decline" or step.signal_s is None or step.signal_s + self._stall_s() >= step.wait_s
+        if step.form == "effect":
+            expires = self._stall_s() >= (step.timeout_s or self._saga.idle_timeout_s)
+            return bool(step.behavior or step.caller) or self.stops_client or expires
+        if step.behavior in ("reject", "decline") or step.polls == NEVER or self._hits(step, "hung"):
+            return True
+        faults = [fault for fault in step.faults if fault.direction == "action" and fault.kind != "duplicate"]
+        if step.codes == "added" and any(fault.kind == "data_loss" for fault in faults):
+            return True
+        if step.best_effort and (self._hits(step, "down") or self._scenario.capacity):
+            return True
+        if step.form == "poll" and step.wait_s <= step.polls:
+            return True
+        lost = max((fault.count for fault in faults), default=0) + (step.behavior == "fail") + (step.codes == "removed")
+        lost += self._restart_count(step)
+        has_one_chance = step.at_most_once or step.window_s or step.conflicts
+        has_small_budget = step.retry or step.form == "poll"
+        return (
+            lost > 3
+            or bool(lost and (has_one_chance or has_small_budget))
+            or bool(self.is_interrupted and has_one_chance)
+        )
+
+    def can_be_unknown(self, step):
+        """Whether any call of the step can lack a definite outcome."""
+        behaviors = {step.behavior, step.undo_behavior}
+        if step.form == "effect" and self.can_fail(step):
+            return True
+        return bool(step.faults or "fail" in behaviors or step.codes == "removed" or self.can_lose(step))
+
+    def can_lose(self, step):
+        """Whether the coordinator can be left in doubt about a call that its participant never saw."""
+        terminates = any(command.kind == "terminate" for command in self._saga.commands)
+        is_cut_off = self.is_interrupted or self._hits(step, "hung") or self._restart_count(step)
+        return bool(step.faults or is_cut_off or terminates or self._saga.timeout_s)
+
+    def can_hide(self, step):
+        """Whether nobody who can still speak knows that a step never began."""
+        if step.form != "effect":
+            return self.can_lose(step)
+        return any(run.interrupt in ("kill", "in_effect") for run in self._saga.runs) or self._stall_s() > 1
+
+    def can_stall_undo(self, step):
+        """Whether a call of the step can stay unsent for its whole budget, which lets older compensations pass."""
+        is_refused = step.undo_behavior == "try_later" or any(fault.kind == "refuse" for fault in step.faults)
+        is_unreachable = (
+            self._hits(step, "down") or self._hits(step, "hung") or self._scenario.capacity or self._is_real
+        )
+        return self._saga.policy != "HALT" and bool(is_refused or is_unreachable)
+
+    def can_park(self, step):
+        """Whether any call of the step can need an operator."""
+        return self.can_fail(step) or self.can_be_unknown(step) or step.undo_behavior == "reject"
+
+    @property
+    def stops_client(self):
+        """Whether a run of a client-driven saga can end or be replaced while one of its steps is under way."""
+        saga = self._saga
+        return (
+            len(saga.runs) > 1 or any(run.interrupt for run in saga.runs) or any(each.parallel for each in saga.steps)
+        )
+
+    def can_go_idle(self):
+        return any(run.interrupt or run.ending == "detach" for run in self._saga.runs)
+
+    def can_time_out(self):
+        return self._longest_s() >= (self._saga.timeout_s or 3_600)
+
+    def _longest_s(self):
+        """Return an upper bound on the saga's duration if no operator is needed."""
+        saga, total_s = self._saga, self._stall_s() + 1
+        for step in saga.steps:
+            total_s += self._step_s(step) * max(1, len(step.names))
+        if self._scenario.capacity:
+            total_s = (total_s + SLACK_S) * sum(each.copies for each in self._scenario.sagas) + self._others_s()
+        return total_s + sum(run.delay_s + saga.idle_timeout_s * self.can_go_idle() for run in saga.runs)
+
+    def _step_s(self, step):
+        if step.form in ("wait_for", "poll") and not step.faults and not step.behavior:
+            wait_s = step.wait_s + SLACK_S
+        elif step.best_effort and step.retry == "short" and not step.lookup:
+            return SHORT_BUDGET_S + (step.timeout_s or 5) + 2 * SLACK_S  # however long the outage lasts
+        else:
+            wait_s = 3_600 if step.faults or step.behavior or step.codes or self.can_fail(step) else 1
+        outages = [each for each in self._scenario.incidents if each.participant == step.participant]
+        return wait_s + sum(2 * each.duration_s + SLACK_S for each in outages)
+
+    def _others_s(self):
+        """On a full node, a saga also waits for the others."""
+        return 3_600 * (len(self._scenario.sagas) > 1)
+
+    def _stall_s(self):
+        """Return the longest time for which incidents and holds can stop all of the saga's work."""
+        if self._is_real:
+            return REAL_STALL_S
+        incidents = [each for each in self._scenario.incidents if each.kind not in ("down", "hung", "redeploy")]
+        holds = [command for command in self._saga.commands if command.kind == "hold"]
+        return sum(2 * each.duration_s + TAKEOVER_S for each in (*incidents, *holds)) + 0.6
+
+    def _hits(self, step, kind):
+        return any((each.kind, each.participant) == (kind, step.participant) for each in self._scenario.incidents)
+
+    def _restart_count(self, step):
+        kinds = [each.kind for each in self._scenario.incidents if each.participant in ("", step.participant)]
+        return sum(kind in ("redeploy", "crash_before_commit", "processes") for kind in kinds)

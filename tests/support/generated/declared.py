@@ -1,0 +1,235 @@
+"""Builds a generated saga with `amends.Saga`, and runs it as its client."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+from grpc import StatusCode
+
+import amends
+from amends import is_one_of, is_set, not_
+from amends.errors import (
+    SagaCompensated,
+    SagaCompensationFailed,
+    SagaNotFoundError,
+    SignalNotExpectedError,
+    WaitTimeoutError,
+)
+from amends.v1 import saga_pb2
+from tests.support.generated import options
+from tests.support.generated.options import RETRIES, given, seconds
+from tests.support.generated.participants import METHODS, Receipt, Refund, Undo, Work
+
+
+@dataclass
+class Lists:
+    """The list of each `for_each` step, by the step's name."""
+
+    a: list[str] = field(default_factory=list)
+    b: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Order:
+    lists: Lists
+    note: str = "note"
+    express: bool = True
+    tier: str = "gold"
+    left: str = "left"
+    right: str = "right"
+
+
+@dataclass
+class Decision:
+    ticket: str
+    approved: bool
+
+
+class Builder:
+    """Adds the steps of one generated saga to an `amends.Saga`."""
+
+    def __init__(self, saga):
+        self._saga, self._steps = saga, {}
+        output = Receipt if saga.output else None
+        self.built = amends.Saga(saga.name, input=Order, output=output, **options.saga_options(saga))
+        forms = {"undo_only": self._undo_only, "wait_for": self._wait_for, "poll": self._poll}
+        for step in saga.steps:
+            self._steps[step.name] = forms.get(step.form, self._call)(step)
+        if saga.output:
+            self.built.output(Receipt)(ticket=self._steps[saga.output].response.ticket)
+
+    def _call(self, step):
+        action, chosen = options.action_of(step), options.action_options(step) | self._flow(step) | self._route(step)
+        if step.items is None:
+            added = getattr(self.built, step.form)(step.name, action(self._work(step)), **chosen)
+        else:
+            source = self._steps[step.items_from].response.lines if step.items_from else None
+            added = self.built.for_each(
+                step.name,
+                getattr(self.built.input.lists, _list_name(self._saga, step)) if source is None else source,
+                lambda item: action(self._work(step, item)),
+                concurrency=step.concurrency,
+                kind="compensatable" if step.form == "step" else step.form,
+                **chosen,
+            )
+        self._add_side_calls(step, added)
+        return added
+
+    def _add_side_calls(self, step, added):
+        script, guarantee = self._script(step), options.guarantee_of(step) if step.declares_guarantee else None
+        if step.form == "step" and step.undo != "declared":
+            item = {} if step.items is None else {"item": added.item}
+            call = options.undo_call(step, script, self.built, added.response, **item)
+            if step.undo == "filled":  # only a protobuf request can leave its fields out here
+                call = METHODS[step.guard].refund(Refund(added.request.script, added.response.ticket))
+            added.compensated_by(
+                call,
+                **self._undo_options(step),
+                **given(
+                    by_key=step.undo == "by_key",
+                    guarantee=guarantee,
+                    nothing_to_undo_codes=[StatusCode.OUT_OF_RANGE] if step.codes == "undo" else None,
+                ),
+            )
+        if step.lookup == "explicit":
+            added.looked_up_by(
+                options.lookup_call(step, script, self.built),
+                **given(timeout=seconds(step.timeout_s), retry=RETRIES[step.lookup_retry], guarantee=guarantee),
+            )
+
+    def _undo_only(self, step):
+        call = METHODS[step.guard].release.method.with_request(Undo(self._script(step)))
+        chosen = self._undo_options(step) | self._flow(step) | self._route(step)
+        return self.built.undo_only(step.name, call, **chosen, **given(guarantee=options.guarantee_of(step)))
+
+    def _wait_for(self, step):
+        checks = step.checks_response or step.behavior == "decline"
+        chosen = given(rejected_if=(lambda decision: not_(decision.approved)) if checks else None)
+        return self.built.wait_for(step.name, Decision, timeout=seconds(step.wait_s), **chosen, **self._flow(step))
+
+    def _poll(self, step):
+        chosen = options.action_options(step)
+        return self.built.poll(
+            step.name,
+            options.action_of(step)(self._work(step)),
+            until=lambda receipt: receipt.done,
+            interval=seconds(1),
+            timeout=seconds(step.wait_s),
+            **given(
+                call_timeout=chosen.get("timeout"), codes=chosen.get("codes"), rejected_if=chosen.get("rejected_if")
+            ),
+            **self._flow(step),
+            **self._route(step),
+        )
+
+    def _script(self, step):
+        return options.script_of(self._saga, step)
+
+    def _work(self, step, item=""):
+        work = Work(self._script(step), step.reads, item=item)
+        if step.reads in ("id", "key", "key_uuid"):
+            work.value = getattr(self.built, step.reads)
+        elif step.reads == "input":
+            work.value = self.built.input.note
+        elif step.reads and self._saga.step(step.reads).items is None:
+            work.value = self._steps[step.reads].response.ticket
+        elif step.reads:
+            work.values = self._steps[step.reads].collect(lambda receipt: receipt.ticket)
+        if fanned := next((each for each in self._saga.steps if each.items_from == step.name), None):
+            work.values = list(fanned.names)
+        return work
+
+    def _flow(self, step):
+        chosen = given(best_effort=step.best_effort)
+        if step.after is not None:
+            chosen["after"] = [self._steps[name] for name in step.after]
+        if step.when:
+            chosen["when"] = self._condition(step.when)
+        return chosen
+
+    def _condition(self, when):
+        if when.startswith("ran:"):
+            return is_set(self._steps[when.removeprefix("ran:")].response)
+        express, gold = self.built.input.express, is_one_of(self.built.input.tier, "gold", "platinum")
+        return {"express": express, "standard": not_(express), "gold": gold, "not_gold": not_(gold)}[when]
+
+    def _route(self, step):
+        if step.routing == "input":
+            return {"participant": getattr(self.built.input, step.participant)}
+        return given(participant=options.participant_of(step))
+
+    @staticmethod
+    def _undo_options(step):
+        timeout, window = seconds(step.undo_timeout_s), seconds(step.window_s)
+        return given(timeout=timeout, retry=RETRIES[step.undo_retry], idempotency_window=window)
+
+
+def _list_name(saga, step):
+    return "ab"[[each for each in saga.steps if each.items is not None].index(step)]
+
+
+@lru_cache(maxsize=512)
+def build(saga):
+    """Return the `amends.Saga` and its input."""
+    lists = {_list_name(saga, step): list(step.names) for step in saga.steps if step.items is not None}
+    return Builder(saga).built, Order(Lists(**lists))
+
+
+async def start(client, evidence, *, by_name=False):
+    definition, order = build(evidence.saga)
+    chosen = {"saga_id": evidence.saga_id, **options.start_options(evidence.saga)}
+    if by_name:
+        return await client.start(definition.name, order, output=definition.output_class, **chosen)
+    return await client.start(definition, order, **chosen)
+
+
+async def run_declared(host, evidence):
+    """Do the work that undo-only steps cover, start the saga, send its signals and record its outcome."""
+    saga = evidence.saga
+    for step in saga.steps:
+        if step.form == "undo_only" and step.when not in ("standard", "not_gold"):
+            with host.databases[step.participant].account(evidence.saga_id, step.name) as account:
+                account.do()
+    async with asyncio.TaskGroup() as group:
+        for step in saga.steps:
+            if step.form == "wait_for" and step.signal_s is not None:
+                group.create_task(_signal(host.client, evidence, step))
+        with suppress(SagaCompensationFailed, WaitTimeoutError if saga.wait_timeout_s else ()):
+            host.record(evidence, await _outcome(host.client, evidence))
+
+
+async def _outcome(client, evidence):
+    saga, timeout = evidence.saga, given(timeout=seconds(evidence.saga.wait_timeout_s))
+    definition, order = build(saga)
+    if saga.waits_by == "run":
+        return await client.run(definition, order, saga_id=evidence.saga_id, **options.start_options(saga), **timeout)
+    handle = await start(client, evidence)
+    if saga.waits_by == "name":  # the first start registered the definition
+        await start(client, evidence, by_name=True)
+        chosen = {"saga_id": evidence.saga_id, "output": definition.output_class, **options.start_options(saga)}
+        return await client.run(saga.name, order, **chosen, **timeout)
+    if saga.waits_by == "watch":
+        versions = [version async for version in handle.watch()]
+        assert versions[-1].state != saga_pb2.Saga.STATE_RUNNING, "the watch ended before the saga"
+        return handle.end(versions[-1])
+    if saga.waits_by == "result":
+        with suppress(SagaCompensated):
+            return amends.Committed(evidence.saga_id, await handle.result(**timeout))
+    return await client.handle(saga.name, evidence.saga_id, output=definition.output_class).wait(**timeout)
+
+
+async def _signal(client, evidence, step):
+    decision = Decision(f"{evidence.saga_id}/{step.name}#1", approved=step.behavior != "decline")
+    handle = client.handle(build(evidence.saga)[0], evidence.saga_id)
+    await asyncio.sleep(step.signal_s)
+    with suppress(SignalNotExpectedError):
+        while True:
+            try:
+                await client.signal(evidence.saga_id, step.name, decision, reason="generated")
+                break
+            except SagaNotFoundError:
+                await asyncio.sleep(0.5)
+        evidence.accepted.add(f"signal:{step.name}")
+    if f"signal:{step.name}" in evidence.accepted:
+        await handle.signal(step.name, decision, reason="repeated")

@@ -1,0 +1,308 @@
+"""Draws valid sagas and fault schedules from a seed."""
+
+import random
+from dataclasses import replace
+
+from tests.support.generated.scenario import (
+    NEVER,
+    PARTICIPANTS,
+    CallFault,
+    Command,
+    Incident,
+    Run,
+    Saga,
+    Scenario,
+    Step,
+    ancestors,
+)
+
+CALL_FAULTS = ("reset", "reset", "lose_reply", "lose_request", "late", "late", "duplicate", "refuse", "unimplemented")
+INCIDENTS = ("crash", "crash_before_write", "crash_after_write", "crash_leaving_calls", "lose_write_reply")
+INCIDENTS += (
+    "ledger_outage",
+    "down",
+    "hung",
+    "hold",
+    "redeploy",
+    "redeploy",
+    "crash_before_commit",
+    "lose_api_replies",
+)
+BUDGETS = ("short", "short", "one_attempt", "two_attempts", "two_refusals")
+READ_FORMS = ("read_only", "wait_for", "poll")
+CROWD_EVERY = 25
+"""One seed in this many starts enough sagas to reach the participant quotas."""
+
+
+def draw_scenario(seed):
+    dice = Dice(seed)
+    if seed % CROWD_EVERY == CROWD_EVERY - 1:
+        return dice.crowd(seed)
+    sagas = tuple(dice.saga(f"s{number}") for number in range(dice.choice((1, 2, 2, 3))))
+    incidents = tuple(dice.incident() for _ in range(dice.choice((0, 0, 1, 1, 2, 3))))
+    return Scenario(seed, sagas, incidents, capacity=dice.maybe(0.08, (2, 4), None))
+
+
+def draw_real_time_saga(seed, name):
+    """Draw a saga that ends within seconds, and has only the call faults that a real participant can inject."""
+    saga = Dice(seed).saga(name)
+    commands = tuple(replace(each, at_s=min(each.at_s, 2), duration_s=1) for each in saga.commands)
+    runs = tuple(replace(run, delay_s=min(run.delay_s, 1)) for run in saga.runs)
+    steps = tuple(map(_for_real_time, saga.steps))
+    idle_timeout_s = 8 if any(run.interrupt or run.ending == "detach" for run in runs) else 60
+    return replace(saga, steps=steps, runs=runs, commands=commands, idle_timeout_s=idle_timeout_s)
+
+
+def _for_real_time(step):
+    faults = tuple(CallFault("reset", fault.direction) for fault in step.faults[:1])
+    repeats = step.behavior not in ("", "abort") or step.conflicts or step.codes
+    return replace(
+        step,
+        faults=faults,
+        timeout_s=2 if step.behavior == "hang" else step.timeout_s,
+        retry=step.retry or ("short" if repeats and step.form not in ("poll", "wait_for") else ""),
+        undo_attempts=min(step.undo_attempts, 2),
+        undo_retry=step.undo_retry or ("short" if step.guard in ("key", "none") else ""),
+        wait_s=min(step.wait_s, 5),
+        signal_s=step.signal_s and min(step.signal_s, 2),
+    )
+
+
+class Dice(random.Random):
+    """Each saga has its own `trouble`, the factor on its chances of misbehavior, so that many sagas are healthy."""
+
+    trouble = 1.0
+
+    def chance(self, probability):
+        return self.random() < probability
+
+    def maybe(self, probability, choices, default=""):
+        return self.choice(choices) if choices and self.chance(probability) else default
+
+    def moment(self):
+        """Most moments fall into the first second, in which a saga without faults runs."""
+        return round(10 ** self.uniform(-1.7, self.choice((0, 0, 1.3))), 3)
+
+    def incident(self):
+        kind = self.choice(INCIDENTS)
+        participant = self.choice(("", "left", "right") if kind == "hold" else ("left", "right"))
+        if kind.endswith(("write", "write_reply", "commit")):
+            return Incident(kind, at_write=self.randint(1, 4 if kind.endswith("commit") else 14))
+        if kind not in ("down", "hung", "hold", "redeploy"):
+            return Incident(kind, self.moment(), duration_s=self.choice((1, 4, 20)))
+        return Incident(kind, self.moment(), duration_s=self.choice((1, 4, 20, 45)), participant=participant)
+
+    def crowd(self, seed):
+        """Many copies of a small saga meet a long outage, a small node, or both."""
+        self.trouble, copies = 0, self.randint(24, 40)
+        plain = Step("a", guard="key", undo="by_key", undo_retry="short")
+        victim = replace(plain, name="b", participant="right", retry="short", timeout_s=1)
+        outage = Incident(self.choice(("down", "hung")), duration_s=150, participant="right")
+        match self.choice(("best_effort", "best_effort", "rollback", "any")):
+            case "best_effort":
+                victim = replace(victim, form=self.choice(("read_only", "retriable")), best_effort=True)
+                steps = (plain, victim) if victim.form == "retriable" else self.sample((plain, victim), 2)
+                saga = Saga("crowd", tuple(steps), copies=copies, timeout_s=45, start_s=self.choice((0, 1)))
+                return Scenario(seed, (saga, replace(saga, name="later", copies=8, start_s=5)), (outage,))
+            case "rollback":
+                steps = (plain, replace(victim, items=self.choice((None, 3))), Step("c", "wait_for", signal_s=None))
+                return Scenario(seed, (Saga("crowd", steps, copies=copies),), (replace(outage, at_s=3),))
+        saga = replace(self.saga("crowd", size=2), copies=copies // 2)
+        incidents = (replace(outage, at_s=self.moment(), duration_s=20), self.incident())
+        return Scenario(seed, (saga,), incidents, capacity=self.choice((4, 8)))
+
+    def saga(self, name, size=4):
+        self.trouble = self.choice((0, 0.5, 1, 1, 2))
+        is_driven = self.chance(0.45)
+        steps = self._driven_steps(size) if is_driven else self._declared_steps(size)
+        kinds = ("abort", "abort", "abort", "terminate", "run_now", "hold", "run_now" if is_driven else "start")
+        commands = [Command(self.choice(kinds), self.moment(), self.choice((1, 20))) for _ in range(2)]
+        timeout_s = self.maybe(0.25, (2, 15, 15, 300), None)
+        has_output = [step.name for step in steps if _has_ticket(step) and step.form != "on_compensated"]
+        return Saga(
+            name,
+            tuple(replace(step, wait_s=min(step.wait_s, timeout_s or NEVER)) for step in steps),
+            runs=self._runs(steps) if is_driven else (),
+            commands=tuple(command for command in commands if self.chance(0.2 * self.trouble)),
+            start_s=self.maybe(0.3, (0.05, 0.3, 3), 0),
+            timeout_s=timeout_s,
+            idle_timeout_s=self.choice((8, 20, 60)) if is_driven else 60,
+            wait_timeout_s=self.maybe(0.15, (0.2, 30), None),
+            policy=self.maybe(0.3, ("CONTINUE", "HALT", "HALT")),
+            waits_by="run" if is_driven else self.choice(("run", "run", "wait", "result", "watch", "name")),
+            output="" if is_driven else self.maybe(0.4, has_output),
+            tenant=self.maybe(0.3, ("acme",)),
+            operator=self.choice(("retry", "retry", "force", "resolve", "by_hand")),
+        )
+
+    def _forms(self, size, before, after):
+        forms = [self.choice(before) for _ in range(self.randint(1, size))]
+        if self.chance(0.55):
+            forms += ["pivot"] * self.chance(0.7) + ["retriable"] * self.chance(0.6)
+            forms += [self.choice(after) for _ in range(self.choice((0, 0, 1, 2)))]
+        return forms
+
+    def _declared_steps(self, size):
+        forms = ["undo_only"] * self.chance(0.15)
+        forms += self._forms(size, ("step",) * 6 + READ_FORMS + ("read_only",), ("retriable", *READ_FORMS))
+        steps = []
+        for form in forms + ["on_compensated"] * self.choice((0, 0, 0, 1, 1, 2)):
+            steps.append(self._with_flow(self._step(chr(ord("a") + len(steps)), form), steps))
+        return steps
+
+    def _with_flow(self, step, earlier):
+        """Add dependencies, a condition, a reference to other data and a fan-out."""
+        step = replace(step, after=self._after(step, earlier))
+        known = [each for each in earlier if each.name in ancestors(earlier, step) and each.form != "undo_only"]
+        single = [each for each in known if each.items is None]
+        when = self.maybe(0.2, ("express", "standard", "gold", "not_gold", *(f"ran:{each.name}" for each in single)))
+        step = replace(step, when=when, routing=self.maybe(0.15, ("input",), step.routing))
+        if step.form in ("undo_only", "wait_for"):
+            must_be = step.behavior and any(each.form in ("pivot", "retriable") for each in earlier)
+            return replace(step, best_effort=step.form == "wait_for" and bool(must_be or self.chance(0.3)))
+        reads = self.maybe(0.5, ("id", "key", "key_uuid", "input", *(each.name for each in known for _ in "..")))
+        step = replace(step, reads=reads, best_effort=step.form not in ("step", "pivot") and self.chance(0.35))
+        can_fan_out = step.form in ("step", "read_only", "retriable") and sum(e.items is not None for e in earlier) < 2
+        if not (can_fan_out and self.chance(0.2)):
+            return step
+        used = {each.items_from for each in earlier}
+        lists = [e.name for e in single if e.form == "read_only" and not (e.when or e.best_effort or e.name in used)]
+        source = self.maybe(0.7, lists)
+        return replace(step, items=self.choice((0, 1, 2, 3)), items_from=source, concurrency=self.choice((1, 2, 8)))
+
+    def _after(self, step, earlier):
+        if step.form in ("undo_only", "pivot") or not self.chance(0.35):
+            return None
+        if step.form == "on_compensated":
+            return tuple(each.name for each in earlier if each.form == step.form and self.chance(0.5))
+        point = next((n for n, each in enumerate(earlier) if each.form in ("pivot", "retriable")), None)
+        if point is not None:
+            return (self.choice(earlier[point : point + 2]).name,)
+        return None if step.form == "retriable" else tuple(each.name for each in earlier if self.chance(0.4))
+
+    def _driven_steps(self, size):
+        forms = self._forms(size, ("step", "step", "step", "effect", "effect", "read_only"), ("retriable",))
+        if self.chance(0.25):
+            forms.insert(0, "on_compensated")
+        steps = []
+        for form in forms:
+            step = self._step(chr(ord("a") + len(steps)), form)
+            if form in ("pivot", "retriable"):
+                deferred = [each.name for each in steps if each.form in ("pivot", "retriable")]
+                steps.append(replace(step, reads=self.maybe(0.5, deferred)))
+            else:
+                caller = self.maybe(0.12 * self.trouble, ("twice", "repeats", "abandons"))
+                steps.append(replace(step, parallel=self.chance(0.35), caller=caller, optional=self.chance(0.4)))
+        return steps
+
+    def _runs(self, steps):
+        names = [step.name for step in steps if step.form in ("step", "effect", "read_only")]
+        has_effect = any(step.form == "effect" for step in steps)
+        runs = []
+        for number in range(self.choice((1, 1, 2, 2, 3)) if self.trouble else 1):
+            run = Run(resume=self.choice((False, True, "rerun") + (True, "rerun") * number), gathers=self.chance(0.5))
+            if number:
+                skips = tuple(name for name in names if self.chance(0.15))
+                run = replace(run, keeps=tuple(name for name in skips if self.chance(0.4)))
+                run = replace(run, delay_s=self.choice((0, 0.1, 1, 10)), overlaps=self.chance(0.25), skips=skips)
+            if self.trouble and self.chance(0.25 if number else 0.6):
+                run = self._interrupted(run, len(steps), has_effect)
+            runs.append(run)
+        return tuple(runs)
+
+    def _interrupted(self, run, step_count, has_effect):
+        how = self.choice(
+            ("kill", "kill", "cancel", "cancel", "raise", "abort", "detach") + ("in_effect",) * 3 * has_effect
+        )
+        if how in ("raise", "abort", "detach"):
+            return replace(run, ending=how, step_count=self.randint(0, step_count))
+        return replace(run, interrupt=how, at_await=self.randint(1, 6 + 5 * step_count))
+
+    def _step(self, name, form):
+        participant = self.choice(tuple(PARTICIPANTS))
+        guard = self.choice((*PARTICIPANTS[participant], "barrier", "key"))
+        step = Step(
+            name, form, guard, participant, self.maybe(0.5 * (guard in ("provider", "upgraded")), ("service",), "name")
+        )
+        if form == "wait_for":
+            signal_s = self.maybe(0.3 * self.trouble, (None, 4, 15), self.choice((0, 0.1, 1)))
+            behavior = self.maybe(0.2 * self.trouble, ("decline",))
+            return Step(name, form, wait_s=self.choice((3, 10)), signal_s=signal_s, behavior=behavior)
+        if form in ("step", "effect", "undo_only"):
+            step = self._with_undo(step)
+        if form == "effect":
+            behavior = self.maybe(0.35 * self.trouble, ("reject", "reject", "reject", "fail", "hang"))
+            attempts, undo = self.choice(("all", "first", "retries", "retries")), self.choice(("by_key", "ticket"))
+            step = replace(
+                step, behavior=behavior, attempts=attempts, undo=undo, timeout_s=self.maybe(0.4, (2, 10), None)
+            )
+        elif form != "undo_only":
+            step = self._with_behavior(self._with_options(step))
+        return replace(step, faults=self._faults(step))
+
+    def _with_undo(self, step):
+        step = replace(
+            step,
+            undo=self.choice(("declared", "declared", "by_key", "by_key", "ticket", "filled")),
+            undo_behavior=self.maybe(0.15 * self.trouble, ("reject", "reject", "try_later", "fail")),
+            declares_guarantee=self.chance(0.2),
+            window_s=self.maybe(0.1 * (step.form == "undo_only"), (2, 20), None),
+        )
+        return replace(
+            step,
+            undo_attempts=self.choice((1, 3, NEVER if step.undo_behavior == "reject" else 3))
+            if step.undo_behavior
+            else 1,
+            undo_timeout_s=self.maybe(0.2, (1, 3), None),
+            undo_retry=self.maybe(0.8 if step.undo_behavior else 0.3, BUDGETS),
+        )
+
+    def _with_options(self, step):
+        form = step.form
+        step = replace(step, timeout_s=self.maybe(0.4, (1, 3), None), checks_response=self.chance(0.15))
+        if form == "poll":
+            polls = self.maybe(0.15 * self.trouble, (NEVER,), self.randint(1, 3))
+            return replace(step, polls=polls, codes=self.maybe(0.15, ("added",)))
+        lookup = self.maybe(0.45, ("declared", "explicit")) if form in ("step", "pivot", "retriable") else ""
+        is_weak = step.guard in ("key", "none") and form != "read_only"
+        codes = ["added"] + ["removed"] * is_weak + ["already_done"] * 2 * bool(lookup)
+        codes = self.maybe(0.2, codes + ["undo"] * (form == "step" and step.undo != "declared"))
+        window_s = self.maybe(0.12, (2, 20), None)
+        delays_s = {None: (1, 15), 20: (1,), 2: ()}[window_s]
+        return replace(
+            step,
+            lookup=lookup,
+            lookup_retry=self.maybe(0.5 * (lookup == "explicit"), BUDGETS),
+            retry=self.maybe(0.4, BUDGETS),
+            codes=codes,
+            conflicts=step.guard == "key"
+            and form != "read_only"
+            and self.chance(0.9 if codes == "already_done" else 0.1),
+            window_s=window_s,
+            declares_guarantee=self.chance(0.2),
+            at_most_once=form in ("step", "pivot") and self.chance(0.15),
+            on_unknown=self.maybe(0.25 * (form == "step"), ("PARK", "PARK", "COMPENSATE")),
+            settle_delay_s=self.maybe(0.35 * (form == "step" and bool(lookup)), delays_s, None),
+        )
+
+    def _with_behavior(self, step):
+        choices = ("reject", "reject", "decline", "decline", "try_later", "fail")
+        behavior = self.maybe(0.22 * self.trouble, choices + ("abort",) * (step.form not in READ_FORMS))
+        attempts = self.choice(("all", "all", "first", "retries")) if behavior in ("reject", "decline") else "first"
+        return replace(step, behavior=behavior, attempts=attempts if behavior not in ("", "abort") else "all")
+
+    def _faults(self, step):
+        """A step that misbehaves gets more faults, because most bugs need both."""
+        directions = ["action"] * 3 * (step.form not in ("effect", "undo_only")) + ["lookup"] * bool(step.lookup)
+        directions += ["compensation"] * (step.form in ("step", "effect", "undo_only"))
+        kinds = CALL_FAULTS + ("data_loss",) * (6 if step.codes == "added" else 1)
+        probability = (0.4 if step.behavior else 0.18) * self.trouble
+        return tuple(
+            CallFault(self.choice(kinds), self.choice(directions), self.choice((1, 1, 1, 2, 8)))
+            for _ in range(2)
+            if self.chance(probability)
+        )
+
+
+def _has_ticket(step):
+    return step.items is None and step.form != "undo_only"

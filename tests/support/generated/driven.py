@@ -1,0 +1,235 @@
+"""Runs a generated saga with `client.open`, in runs that may overlap, die, or be cancelled at any await."""
+
+import asyncio
+import types
+from contextlib import suppress
+
+from amends.errors import AmendsError, SagaCompensated, SagaCompensationFailed, StepRejected
+from tests.support.generated import options
+from tests.support.generated.options import RETRIES, given, seconds
+from tests.support.generated.participants import METHODS, Undo, Work
+
+PATIENCE_S = 0.03
+"""How long an impatient caller waits. The step is often recorded by then, but has no outcome."""
+
+
+class ProgramError(Exception):
+    """The client's own code failed."""
+
+
+async def run_driven(host, evidence):
+    """Make each run of the saga's program."""
+    async with asyncio.TaskGroup() as group:
+        previous = None
+        for number, run in enumerate(evidence.saga.runs):
+            if previous is not None and not run.overlaps:
+                await previous
+            await asyncio.sleep(run.delay_s)
+            previous = group.create_task(Program(host, evidence, number).run())
+
+
+class Program:
+    """One run."""
+
+    def __init__(self, host, evidence, number):
+        self._host, self._evidence, self._number = host, evidence, number
+        self._saga, self._run = evidence.saga, evidence.saga.runs[number]
+        self._requested = evidence.requested.setdefault(number, set())
+        self._children, self._await_count = [], 0
+        self._interrupted, self._is_dead = asyncio.Event(), False
+
+    async def run(self):
+        is_killed = self._run.interrupt in ("kill", "in_effect")
+        async with self._host.connect(own=is_killed) as client:
+            task = asyncio.create_task(self._counting(self._program, client))
+            task.add_done_callback(lambda _: self._interrupted.set())
+            try:
+                await self._interrupted.wait()
+                if is_killed:
+                    self._is_dead = True
+                    await client.close()  # before the cancellation, so that no cleanup reaches the coordinator
+            finally:
+                for each in (task, *self._children) if is_killed else (task,):
+                    each.cancel()
+                await asyncio.wait([task])
+                results = await asyncio.gather(task, *self._children, return_exceptions=True)
+        for result in results:
+            if isinstance(result, Exception) and not isinstance(result, AmendsError | ProgramError | TimeoutError):
+                raise result
+
+    async def _counting(self, function, *arguments):
+        return await _calling_back(function(*arguments), self._count_await)
+
+    def _count_await(self):
+        self._await_count += 1
+        if self._run.interrupt in ("kill", "cancel") and self._await_count == self._run.at_await:
+            self._interrupted.set()
+
+    async def _program(self, client):
+        saga = client.open(
+            self._evidence.saga_id,
+            name=self._saga.name,
+            idle_timeout=seconds(self._saga.idle_timeout_s),
+            **given(resume=self._run.resume, wait_timeout=seconds(self._saga.wait_timeout_s)),
+            **options.saga_options(self._saga),
+            **options.start_options(self._saga),
+        )
+        try:
+            async with saga:
+                await self._steps(saga)
+        except* (SagaCompensated, SagaCompensationFailed, StepRejected, ProgramError):
+            pass  # `outcome` and `rejections` hold what they say
+        except* (AmendsError, TimeoutError) as errors:
+            if not self._is_dead:
+                self._evidence.errors += [(type(error).__name__, str(error)) for error in errors.exceptions]
+        finally:
+            if saga.outcome is not None:
+                self._host.record(self._evidence, saga.outcome, run=self._number)
+
+    async def _steps(self, saga):
+        steps = [step for step in self._saga.steps if step.name not in self._run.skips]
+        deferred = [step for step in steps if step.form in ("pivot", "retriable")]
+        steps = [step for step in steps if step not in deferred]
+        if self._run.keeps:
+            saga.keep(*self._run.keeps)
+            self._requested.update(self._run.keeps)
+        for stage in _stages(steps[: self._run.step_count] if self._run.ending else steps):
+            await self._together([step for step in stage for _ in range(2 if step.caller == "twice" else 1)], saga)
+        match self._run.ending:
+            case "raise":
+                raise ProgramError
+            case "abort":
+                await saga.abort("the program gave up")
+                self._evidence.accepted.add("abort")
+            case "detach":
+                saga.detach()
+            case _:
+                self._evidence.committers.add(self._number)
+                if deferred:
+                    await self._commit(saga, deferred)
+
+    async def _together(self, steps, saga):
+        if len(steps) == 1:
+            return await self._step(saga, steps[0])
+        if self._run.gathers:
+            tasks = [asyncio.create_task(self._counting(self._step, saga, step)) for step in steps]
+            self._children += tasks
+            return await asyncio.gather(*tasks)
+        async with asyncio.TaskGroup() as group:
+            self._children += [group.create_task(self._counting(self._step, saga, step)) for step in steps]
+        return None
+
+    async def _step(self, saga, step):
+        self._requested.add(step.name)
+        perform = {"effect": self._effect, "on_compensated": self._on_compensated}.get(step.form, self._call)
+        try:
+            if step.caller in ("repeats", "abandons"):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(PATIENCE_S):
+                        return await perform(saga, step)
+            if step.caller != "abandons":
+                await perform(saga, step)
+        except StepRejected:
+            self._evidence.rejections.add(step.name)
+            if not step.optional:
+                raise
+
+    async def _call(self, saga, step):
+        script, chosen = options.script_of(self._saga, step), options.action_options(step)
+        if step.form == "read_only":
+            chosen["read_only"] = True
+        elif step.undo != "declared":
+            chosen |= self._undo_options(step)
+            chosen["undo"] = {
+                "filled": METHODS[step.guard].refund,
+                "by_key": options.undo_call(step, script, saga, None) if step.undo == "by_key" else None,
+                "ticket": lambda response: options.undo_call(step, script, saga, response),
+            }[step.undo]
+        if step.lookup == "explicit":
+            chosen["lookup"] = options.lookup_call(step, script, saga)
+        receipt = await saga.call(step.name, options.action_of(step), Work(script), **chosen)
+        self._evidence.responses.append((step.name, receipt.ticket))
+
+    async def _effect(self, saga, step):
+        script, release = options.script_of(self._saga, step), METHODS[step.guard].release
+        undo = options.undo_call(step, script, saga, None) if step.undo == "by_key" else release
+        chosen = given(timeout=seconds(step.timeout_s), participant=options.participant_of(step))
+        async with saga.effect(step.name, undo=undo, **chosen, **self._undo_options(step)) as effect:
+            if effect.recorded is None:
+                ticket = await self._post(step, effect, script.behavior_at(self._number + 1))
+                effect.done(Undo(script, ticket))
+            else:
+                ticket = effect.recorded.ticket
+        self._evidence.responses.append((step.name, ticket))
+
+    async def _post(self, step, effect, behavior):
+        """Call an HTTP API. It deduplicates by key only if the step says so, and rate limits come before that."""
+        database, saga_id = self._host.databases[step.participant], self._evidence.saga_id
+        with database.account(saga_id, step.name) as account:
+            account.add("seen", detail="action")
+        await asyncio.sleep(0.02)
+        if behavior == "reject":
+            effect.reject("429 Too Many Requests")
+        _ = effect.remaining
+        with database.account(saga_id, step.name) as account:
+            done = account.rows("do") if step.undo == "by_key" else []
+            ticket = done[0].ticket if done else account.do()
+        if self._run.interrupt == "in_effect":
+            self._interrupted.set()
+        await asyncio.sleep(3_600 if behavior == "hang" else 0.02)
+        if behavior == "fail":
+            raise ProgramError
+        return ticket
+
+    async def _on_compensated(self, saga, step):
+        action, work = options.action_of(step), Work(options.script_of(self._saga, step))
+        await saga.on_compensated(step.name, action, work, **options.action_options(step))
+        self._evidence.registered.add(step.name)
+
+    async def _commit(self, saga, steps):
+        deferred = {}
+        for step in steps:
+            script, action = options.script_of(self._saga, step), options.action_of(step)
+            chosen = options.action_options(step)
+            if step.lookup == "explicit":
+                chosen["lookup"] = options.lookup_call(step, script, saga)
+            if step.reads in deferred:
+                call = action(Work(script, step.reads, deferred[step.reads].response.ticket))
+                deferred[step.name] = saga.defer(step.name, call, **chosen)
+            else:
+                deferred[step.name] = saga.defer(step.name, action, Work(script), **chosen)
+        self._requested.update(deferred)
+        pivot = deferred.pop(steps[0].name) if steps[0].form == "pivot" else None
+        receipt = await saga.commit(pivot=pivot, then=deferred.values())
+        if pivot is not None:
+            self._evidence.responses.append((pivot.name, receipt.ticket))
+
+    @staticmethod
+    def _undo_options(step):
+        timeout, retry = seconds(step.undo_timeout_s), RETRIES[step.undo_retry]
+        return given(by_key=step.undo == "by_key", undo_timeout=timeout, undo_retry=retry)
+
+
+def _stages(steps):
+    stages = []
+    for step in steps:
+        if not (stages and step.parallel):
+            stages.append([])
+        stages[-1].append(step)
+    return stages
+
+
+@types.coroutine
+def _calling_back(coroutine, callback):
+    """Await a coroutine, and call back each time that it suspends, however deep in the SDK."""
+    resume, value = coroutine.send, None
+    while True:
+        try:
+            awaited = resume(value)
+        except StopIteration as stop:
+            return stop.value
+        callback()
+        try:
+            resume, value = coroutine.send, (yield awaited)
+        except BaseException as error:  # noqa: BLE001 - the coroutine receives it
+            resume, value = coroutine.throw, error

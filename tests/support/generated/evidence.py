@@ -1,0 +1,107 @@
+"""What the oracle may read: the participants' own rows, and what clients and operators were told."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from tests.support.generated.scenario import Saga
+
+
+class Row(NamedTuple):
+    """One row of a participant's database.
+
+    Attributes:
+        kind: "do" and "undo" change the business data. "seen" is a request that arrived, or an effect's block that
+            began. "void" blocks a key at the provider. "wrong" is a request with a wrong key or header.
+        ticket: The id of the effect. Each execution gets a new one.
+        detail: The values that the request copied from elsewhere, or `BY_HAND`.
+    """
+
+    participant: str
+    saga_id: str
+    step: str
+    kind: str
+    ticket: str
+    detail: str
+    time_s: float
+
+
+BY_HAND = "by hand"
+
+
+def live_tickets(rows):
+    """Return the effects that were not undone."""
+    undone = {row.ticket for row in rows if row.kind == "undo"}
+    return [row.ticket for row in rows if row.kind == "do" and row.ticket not in undone]
+
+
+class Outcome(NamedTuple):
+    """A final state that a client was told. `run` is the number of the run that was told."""
+
+    state: str
+    time_s: float
+    unproven: bool = False
+    output: str | None = None
+    run: int = 0
+
+
+class Letter(NamedTuple):
+    """A dead letter, open or closed."""
+
+    step: str
+    direction: str
+    reason: str
+
+
+class Summary(NamedTuple):
+    """The last reply of `GetSaga`, without its intents."""
+
+    state: str
+    unproven: bool
+    failure_step: str
+    failure_reason: str
+    failed_steps: tuple[str, ...]
+    letters: tuple[Letter, ...]
+
+
+@dataclass
+class Evidence:
+    """What the clients and the operator of one saga did and were told.
+
+    Attributes:
+        finished: The clients returned, and the saga has no work left and no open dead letter.
+        summary: None if the saga was never found.
+        responses: (step, ticket) for each response that a client got.
+        rejections: The steps for which a client got `StepRejected`.
+        requested: The steps that each run asked for or kept, by run number.
+        committers: The runs that went on to commit.
+        registered: The `on_compensated` steps that the coordinator acknowledged.
+        errors: (class name, message) for each exception that reached a client, other than a saga's outcome.
+        accepted: The acknowledged commands: "abort", "terminate", "force", "signal:STEP", "resolve:STEP" and
+            "waive:STEP".
+    """
+
+    saga_id: str
+    saga: Saga
+    finished: bool = False
+    summary: Summary | None = None
+    outcomes: list[Outcome] = field(default_factory=list)
+    responses: list[tuple[str, str]] = field(default_factory=list)
+    rejections: set[str] = field(default_factory=set)
+    requested: dict[int, set[str]] = field(default_factory=dict)
+    committers: set[int] = field(default_factory=set)
+    registered: set[str] = field(default_factory=set)
+    errors: list[tuple[str, str]] = field(default_factory=list)
+    accepted: set[str] = field(default_factory=set)
+
+    def __str__(self):
+        return " ".join(f"{name}={value}" for name, value in vars(self).items() if value and name != "saga")
+
+
+def count_outcomes(evidences):
+    counts = Counter(dict.fromkeys(("committed", "compensated", "unproven", "dead_letters"), 0))
+    for summary in filter(None, (evidence.summary for evidence in evidences)):
+        counts.update(
+            {summary.state.lower(): 1, "unproven": int(summary.unproven), "dead_letters": len(summary.letters)}
+        )
+    return counts

@@ -1,0 +1,310 @@
+"""Judges a generated saga by its participants' rows and by what its clients were told.
+
+The rules come from docs/concepts. This module imports nothing from amends, and never sees the ledger or an intent. The
+operator has settled every dead letter truthfully, so only `unproven` excuses wrong data, and only at a step whose
+participant has no barrier.
+"""
+
+from collections import defaultdict
+from typing import NamedTuple
+
+from tests.support.generated.causes import Causes
+from tests.support.generated.evidence import BY_HAND, live_tickets
+from tests.support.generated.scenario import EXACT_GUARDS, NEVER, ancestors
+
+READ_FORMS = ("read_only", "wait_for", "poll")
+UNDOABLE_FORMS = ("step", "effect", "undo_only")
+
+
+class Violation(NamedTuple):
+    rule: str
+    saga_id: str
+    message: str
+
+    def __str__(self):
+        return f"{self.rule}: {self.saga_id}: {self.message}"
+
+
+def judge(scenario, evidences, rows):
+    """Return the violations of all sagas. A saga that did not end has one, with the rule "unfinished"."""
+    by_saga = defaultdict(list)
+    for row in rows:
+        by_saga[row.saga_id].append(row)
+    found = []
+    for evidence in evidences:
+        oracle = Oracle(evidence, by_saga.pop(evidence.saga_id, []), Causes(evidence.saga, scenario))
+        found += [Violation(rule, evidence.saga_id, message) for rule, message in oracle.check()]
+    return found + [Violation("unknown-saga", saga_id, "nobody started it, but it made calls") for saga_id in by_saga]
+
+
+class Oracle:
+    """Each check yields (rule, message) pairs."""
+
+    def __init__(self, evidence, rows, causes):
+        self._evidence, self._saga, self._summary, self._causes = evidence, evidence.saga, evidence.summary, causes
+        self._all_rows, self._rows = rows, defaultdict(list)
+        for row in rows:
+            self._rows[row.step].append(row)
+
+    def check(self):
+        if errors := list(self._check_errors()):
+            return errors
+        if not self._evidence.finished:
+            return [("unfinished", f"the last state was {self._summary}")]
+        if self._summary is None:
+            began = self._all_rows or self._evidence.outcomes or not self._causes.can_go_idle()
+            return [("lost-saga", "the coordinator does not know it")] if began else []
+        found = [*self._check_replies(), *self._check_requests(), *self._check_rollback(), *self._check_letters()]
+        for step in self._saga.steps:
+            for name in step.names:
+                found += self._check_effects(step, name)
+                found += self._check_timing(step, name)
+            found += self._check_flow(step)
+        return [*found, *self._check_step_replies(), *self._check_unproven(), *self._check_rerun()]
+
+    @property
+    def _committed(self):
+        return self._summary.state == "COMMITTED"
+
+    def _of(self, name, kind):
+        return [row for row in self._rows[name] if row.kind == kind]
+
+    def _was(self, command, name):
+        """Whether the operator or a client sent this command for a step, an item or the item's step."""
+        return not self._evidence.accepted.isdisjoint({f"{command}:{name}", f"{command}:{name.partition('.')[0]}"})
+
+    def _is_excused(self, step):
+        """Whether the saga is unproven, and this step is one of those that can make it so."""
+        told = [each.unproven for each in self._evidence.outcomes if each.state == "COMPENSATED"]
+        is_unproven = self._summary.unproven and (all(told) or step.form == "on_compensated")
+        return is_unproven and (step.guard not in EXACT_GUARDS or step.form == "effect")
+
+    def _is_due(self, step, name):
+        """Return whether the step must have succeeded, or None if both are right."""
+        if (step.form == "on_compensated") == self._committed or not self._condition_holds(step):
+            return False
+        if name in self._summary.failed_steps:
+            return None
+        if self._was("waive", name) and not self._of(name, "do"):
+            return False
+        if step.items_from and self._was("waive", step.items_from):
+            return False
+        return self._is_due_for_client(step) if self._saga.runs else True
+
+    def _is_due_for_client(self, step):
+        evidence = self._evidence
+        if step.form == "on_compensated":
+            return step.name in evidence.registered or None
+        if step.name in evidence.rejections:
+            return False
+        if any(name == step.name for name, _ in evidence.responses):
+            return True
+        runs = [requested for requested in evidence.requested.values() if step.name in requested]
+        return bool(runs) and (step.form in ("pivot", "retriable") or None)
+
+    def _condition_holds(self, step):
+        if not step.when.startswith("ran:"):
+            return step.when not in ("standard", "not_gold")
+        other = self._saga.step(step.when.removeprefix("ran:"))
+        return bool(self._is_due(other, other.name))
+
+    def _check_effects(self, step, name):
+        """S3 and S4: each due effect exists exactly once, no other remains, and nothing is undone that was not done."""
+        if step.form in READ_FORMS:
+            return
+        done, undone, live = self._of(name, "do"), self._of(name, "undo"), live_tickets(self._rows[name])
+        state, counts = self._summary.state, f"step {name} was done {len(done)} and undone {len(undone)} times"
+        may_repeat = (
+            step.guard == "none" or step.form == "effect" or (step.window_s and "force" in self._evidence.accepted)
+        )
+        is_excused = self._is_excused(step)
+        by_hand = sum(row.detail == BY_HAND for row in undone) if step.form == "effect" else 0
+        if len(done) - by_hand > 1 and not (is_excused and may_repeat):
+            yield "duplicated", counts
+        tickets = [row.ticket for row in undone]
+        is_unmatched = len(set(tickets)) < len(tickets) or not set(tickets) <= {row.ticket for row in done}
+        if is_unmatched and not (is_excused and step.guard == "none"):
+            yield "undo-without-effect", counts
+        if self._committed and len(undone) > by_hand:
+            yield "undone-but-committed", counts
+        due = self._is_due(step, name) if self._committed or step.form == "on_compensated" else False
+        if due and not live:
+            yield "missing-effect", f"the saga is {state}, but {counts}"
+        if due is False and live and not (is_excused and step.form in UNDOABLE_FORMS and self._condition_holds(step)):
+            yield "effect-left", f"the saga is {state}, but {counts}"
+
+    def _check_timing(self, step, name):
+        """S5 and S11: effects follow their dependencies, are undone in reverse, and precede the news of the outcome."""
+        has_stragglers = self._is_excused(step) or name in self._summary.failed_steps
+        if has_stragglers or self._summary.letters or step.form == "on_compensated":
+            return
+        changes = self._of(name, "do") + self._of(name, "undo")
+        if any(row.time_s > told.time_s for row in changes for told in self._evidence.outcomes):
+            yield "told-too-early", f"step {name} changed after a client was told {self._summary.state}"
+        for earlier in self._dependencies(step):
+            for other in earlier.names:
+                if self._is_excused(earlier) or other in self._summary.failed_steps:
+                    continue
+                if _precedes(self._of(name, "do"), self._of(other, "do")):
+                    yield "out-of-order", f"step {name} ran before {other}"
+                if _precedes(self._of(other, "undo"), self._of(name, "undo")) and not self._causes.can_stall_undo(step):
+                    yield "out-of-order", f"step {other} was undone before {name}"
+
+    def _dependencies(self, step):
+        steps = self._saga.steps
+        if not self._saga.runs:
+            return [each for each in steps if each.name in ancestors(steps, step)]
+        if len(self._saga.runs) > 1:
+            return []  # runs may request the steps in different orders
+        first = steps.index(step)
+        while first and steps[first].parallel:
+            first -= 1
+        return [each for each in steps[:first] if each.caller != "abandons" and each.form != "on_compensated"]
+
+    def _check_flow(self, step):
+        """Steps without effects still decide the outcome, and only a cause lets a best-effort step fail."""
+        summary, rows = self._summary, [row for name in step.names for row in self._rows[name]]
+        failed = [name for name in summary.failed_steps if name in step.names]
+        if failed and not (step.best_effort and self._causes.can_fail(step)):
+            yield "failed-without-cause", f"step {failed[0]} is reported as failed"
+        if step.when in ("standard", "not_gold") and rows:
+            yield "skipped-step-called", f"the condition of step {step.name} is false"
+        if not self._committed or not step.names or not self._is_due(step, step.names[0]):
+            return
+        never_succeeds = step.polls == NEVER or (step.behavior in ("reject", "decline") and step.attempts == "all")
+        began = self._was("signal", step.name) if step.form == "wait_for" else rows
+        if step.form in READ_FORMS and (never_succeeds or not began) and self._is_due(step, step.names[-1]):
+            yield "missing-effect", f"the saga is COMMITTED, but step {step.name} did not succeed"
+        if step.form == "step" and step.behavior == "abort" and not any(self._was("resolve", n) for n in step.names):
+            yield "abort-ignored", f"the saga is COMMITTED, but step {step.name} asked for a rollback"
+
+    def _check_requests(self):
+        """S2: every call reached the right participant with the right values."""
+        for row in self._all_rows:
+            step = self._saga.step(row.step)
+            if row.kind == "wrong" or row.participant != step.participant or row.step not in step.names:
+                yield "wrong-request", f"{row.participant} got step {row.step}: {row.detail}"
+            elif row.kind == "undo" and row.detail not in ("", BY_HAND, self._summary.failure_reason):
+                yield "wrong-request", f"the compensation of {row.step} got the cause {row.detail}"
+            elif row.kind == "do" and row.detail != BY_HAND and step.reads in {each.name for each in self._saga.steps}:
+                source = self._saga.step(step.reads)
+                if not self._are_tickets_of(source, row.detail, complete=self._committed):
+                    yield "wrong-request", f"step {row.step} read {row.detail!r} from step {source.name}"
+
+    def _are_tickets_of(self, step, text, *, complete):
+        tickets = text.split(",") if text else []
+        names = [ticket.removeprefix(f"{self._evidence.saga_id}/").partition("#")[0] for ticket in tickets]
+        if complete and names != [name for name in step.names if self._is_due(step, name)]:
+            return False
+        real = {row.ticket for name in step.names for row in self._of(name, "do")}
+        return set(names) <= set(step.names) and (step.form in READ_FORMS or set(tickets) <= real)
+
+    def _check_replies(self):
+        """S8, S10 and S11: nothing that a client was told turns out to be false."""
+        evidence, summary = self._evidence, self._summary
+        source = self._committed and self._saga.output and self._saga.step(self._saga.output)
+        for told in evidence.outcomes:
+            if told.state != summary.state:
+                yield "false-reply", f"a client was told {told.state}, but the saga is {summary.state}"
+            elif source and not self._are_tickets_of(source, told.output, complete=True):
+                yield "false-reply", f"the output is {told.output!r}"
+        if self._committed and "abort" in evidence.accepted:
+            yield "abort-ignored", "the saga is COMMITTED after an accepted abort"
+        if self._committed and self._saga.runs and not evidence.committers:
+            yield "abort-ignored", "the saga is COMMITTED, but its client never committed"
+
+    def _check_step_replies(self):
+        evidence = self._evidence
+        for name, ticket in evidence.responses:
+            if not ticket or not self._are_tickets_of(self._saga.step(name), ticket, complete=False):
+                yield "false-reply", f"a client got the response {ticket!r} from step {name}"
+        for name in sorted(evidence.rejections):
+            step = self._saga.step(name)
+            if self._of(name, "do") and not (self._is_excused(step) or self._was("resolve", name)):
+                yield "false-reply", f"a client was told that step {name} had no effect"
+            if not self._causes.can_fail(step):
+                yield "failed-without-cause", f"a client was told that step {name} was rejected"
+
+    def _check_rerun(self):
+        """The commit of a rerun includes no step that the run did not request or keep."""
+        evidence = self._evidence
+        if self._committed and all(self._saga.runs[number].resume == "rerun" for number in evidence.committers):
+            live = {name for name, rows in self._rows.items() if live_tickets(rows)}
+            if self._saga.runs and not any(live <= evidence.requested[number] for number in evidence.committers):
+                yield "effect-left", f"no run that committed had requested all of {sorted(live)}"
+
+    def _check_errors(self):
+        saga = self._saga
+        abandons = any(step.caller == "abandons" for step in saga.steps)
+        has_effects = any(step.form == "effect" and self._causes.can_fail(step) for step in saga.steps)
+        rivals = len(saga.runs) > 1
+        permitted = {
+            "WaitTimeoutError": saga.wait_timeout_s,
+            "StepsOpenError": abandons or rivals,
+            "TimeoutError": has_effects,
+            "SagaNotRunningError": saga.runs and (rivals or self._summary is None or not self._committed),
+            "DriverReplacedError": rivals,
+            "SagaIdInUseError": rivals and not all(run.resume for run in saga.runs),
+            "PastPointOfNoReturnError": rivals,
+        }
+        for name, message in self._evidence.errors:
+            if not permitted.get(name):
+                yield f"client-error:{name}", message
+
+    def _check_rollback(self):
+        """S12: a saga rolls back only for a cause that its scenario contains."""
+        if self._committed:
+            return
+        saga, summary, evidence, causes = self._saga, self._summary, self._evidence, self._causes
+        gave_up = evidence.rejections or evidence.errors or any(run.ending or run.interrupt for run in saga.runs)
+        effect_fails = any(step.form == "effect" and (step.behavior or step.caller) for step in saga.steps)
+        abandons = any(step.caller == "abandons" for step in saga.steps)
+        drops_steps = any(run.resume == "rerun" and (abandons or run.skips != run.keeps) for run in saga.runs)
+        has_cause = {
+            "ABORTED": "abort" in evidence.accepted or gave_up or effect_fails or drops_steps,
+            "TERMINATED": "terminate" in evidence.accepted,
+            "TIMED_OUT": causes.can_time_out() or any(letter.step for letter in summary.letters),
+            "IDLE_TIMEOUT": causes.can_go_idle(),
+        }.get(summary.failure_reason)
+        if summary.failure_step:
+            has_cause = self._can_roll_back(saga.step(summary.failure_step))
+        if not has_cause:
+            yield "healthy-rolled-back", f"the failure is {summary.failure_reason} at step {summary.failure_step!r}"
+
+    def _can_roll_back(self, step):
+        reason = self._summary.failure_reason
+        if reason == "ABORTED_BY_STEP":
+            return step.behavior == "abort"
+        if reason == "SIGNAL_TIMED_OUT" and self._was("signal", step.name):
+            return False
+        is_cut_short = self._causes.can_time_out() or "terminate" in self._evidence.accepted
+        return not step.best_effort and (self._causes.can_fail(step) or is_cut_short)
+
+    def _check_letters(self):
+        """A dead letter needs a cause, and work that never began needs no operator."""
+        causes, letters = self._causes, self._summary.letters
+        for letter in letters:
+            step = self._saga.step(letter.step) if letter.step else None
+            if letter.reason == "TERMINATED":
+                has_cause = "terminate" in self._evidence.accepted
+            elif letter.reason == "TIMED_OUT":
+                has_cause = causes.can_time_out() or any(each.step for each in letters)
+            elif letter.reason == "ABORT_TOO_LATE":
+                has_cause = step.behavior == "abort"
+            else:
+                has_cause = step is not None and causes.can_park(step)
+            if not has_cause:
+                yield "letter-without-cause", str(letter)
+            elif letter.reason == "OUTCOME_UNKNOWN" and not self._rows[letter.step] and not causes.can_hide(step):
+                yield "letter-for-nothing", f"step {letter.step} never began, but it needed an operator"
+
+    def _check_unproven(self):
+        """`unproven` needs an unknown outcome at a step without a barrier, so that it cannot excuse everything."""
+        steps = [step for step in self._saga.steps if step.form not in READ_FORMS]
+        weak = [s for s in steps if s.guard not in EXACT_GUARDS or s.form == "effect" or s.window_s or s.settle_delay_s]
+        if self._summary.unproven and not any(map(self._causes.can_be_unknown, weak)):
+            yield "unproven-without-cause", "every call had a definite outcome or a barrier"
+
+
+def _precedes(rows, others):
+    return bool(rows and others) and rows[0].time_s < others[0].time_s

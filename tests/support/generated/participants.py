@@ -1,0 +1,343 @@
+"""The participants of generated sagas. They record every effect, and each request says how they must behave.
+
+Like ordinary services, they trust the coordinator and the barrier. A compensation that gets the action's response, or
+that the barrier lets in, refunds without checking that there was a debit. A wrong decision therefore leaves wrong data.
+"""
+
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from datetime import timedelta
+from inspect import Parameter, Signature
+from types import SimpleNamespace
+
+import grpc
+from sqlalchemy import StaticPool, create_engine, event
+from sqlalchemy.orm import sessionmaker
+
+from amends import Guarantee, Rejected, Service, TryLater, barrier, current_step
+from tests.support.generated.evidence import Row, live_tickets
+from tests.support.generated.scenario import LONGEST_DELAY_S, PARTICIPANTS
+
+TENANT_HEADER = "x-tenant"
+
+
+@dataclass
+class Script:
+    """The fields of a `scenario.Step` that its participant needs."""
+
+    behavior: str = ""
+    attempts: str = "all"
+    undo_behavior: str = ""
+    undo_attempts: int = 1
+    codes: str = ""
+    conflicts: bool = False
+    window_s: float = 0
+    polls: int = 1
+    tenant: str = ""
+
+    def behavior_at(self, attempt):
+        applies = {"all": True, "first": attempt == 1, "retries": attempt > 1}[self.attempts]
+        return self.behavior if applies else ""
+
+
+@dataclass
+class Work:
+    script: Script
+    reads: str = ""
+    value: str = ""
+    values: list[str] = field(default_factory=list)
+    item: str = ""
+
+
+@dataclass
+class Receipt:
+    ticket: str = ""
+    declined: bool = False
+    done: bool = True
+    lines: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Undo:
+    script: Script
+    ticket: str = ""
+    action_key: str = ""
+    cause: str = ""
+    item: str = ""
+
+
+@dataclass
+class Refund:
+    """Every field can be filled by name from the action's response or request."""
+
+    script: Script
+    ticket: str = ""
+
+
+@dataclass
+class Query:
+    script: Script
+    action_key: str = ""
+
+
+class Database:
+    """One participant's SQLite database, in memory if it has no path.
+
+    Attributes:
+        upgraded: Whether the "upgraded" service uses the barrier yet.
+    """
+
+    def __init__(self, participant, now, path=None):
+        self.participant, self.now, self.upgraded = participant, now, False
+        if path is None:
+            self.engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
+        else:
+            self.engine = create_engine(f"sqlite:///{path}", connect_args={"timeout": 30}, max_overflow=32)
+            event.listen(self.engine, "connect", _survive_kills)
+        self.sessions = sessionmaker(self.engine)
+        with self.transaction() as connection:
+            barrier.TABLES.create_all(connection)
+            connection.exec_driver_sql(f"CREATE TABLE IF NOT EXISTS row ({', '.join(Row._fields)})")
+            connection.exec_driver_sql("CREATE INDEX IF NOT EXISTS row_step ON row (saga_id, step)")
+
+    def clear(self):
+        self.upgraded = False
+        with self.transaction() as connection:
+            for table in ("row", *barrier.TABLES.tables):
+                connection.exec_driver_sql(f"DELETE FROM {table}")
+
+    def rows(self):
+        with self.engine.connect() as connection:
+            return [Row(*row) for row in connection.exec_driver_sql("SELECT * FROM row ORDER BY rowid")]
+
+    @contextmanager
+    def transaction(self):
+        with self.engine.begin() as connection:
+            connection.exec_driver_sql("BEGIN IMMEDIATE")
+            yield connection
+
+    @contextmanager
+    def account(self, saga_id, step, connection=None):
+        """Yield the rows of one step, in a transaction of their own unless a connection is given."""
+        with self.transaction() if connection is None else nullcontext(connection) as used:
+            yield Account(self, used, saga_id, step)
+
+
+def _survive_kills(connection, _):
+    connection.execute("PRAGMA journal_mode = WAL")
+    connection.execute("PRAGMA synchronous = NORMAL")
+
+
+class Account:
+    """The rows of one step of one saga."""
+
+    def __init__(self, database, connection, saga_id, step):
+        self._database, self._connection, self._saga_id, self._step = database, connection, saga_id, step
+
+    def rows(self, *kinds):
+        select = "SELECT * FROM row WHERE saga_id = ? AND step = ? ORDER BY rowid"
+        found = (Row(*row) for row in self._connection.exec_driver_sql(select, (self._saga_id, self._step)))
+        return [row for row in found if row.kind in kinds]
+
+    def live(self):
+        return live_tickets(self.rows("do", "undo"))
+
+    def add(self, kind, ticket="", detail=""):
+        row = Row(self._database.participant, self._saga_id, self._step, kind, ticket, detail, self._database.now())
+        self._connection.exec_driver_sql("INSERT INTO row VALUES (?, ?, ?, ?, ?, ?, ?)", tuple(row))
+
+    def do(self, detail=""):
+        """Make an effect and return its ticket."""
+        ticket = f"{self._saga_id}/{self._step}#{len(self.rows('do')) + 1}"
+        self.add("do", ticket, detail)
+        return ticket
+
+
+class Handlers:
+    """The work behind one service."""
+
+    def __init__(self, database, guard):
+        self._database, self._guard = database, guard
+
+    def do(self, work):
+        call = self._arrive(work.script, work.value if work.reads in ("id", "key", "key_uuid") else "", work.item)
+        behavior = work.script.behavior_at(call.attempt)
+        with self._guarded() as (connection, _):
+            with self._account(connection) as account:
+                receipt = self._apply(account, work, behavior)
+            if behavior == "fail":
+                raise RuntimeError("the handler failed after its work")
+            if work.script.codes == "removed" and call.attempt == 1:
+                raise Rejected("a dependency failed after the work", code=grpc.StatusCode.NOT_FOUND)
+            return self._reply(work.script, receipt)
+
+    def undo(self, undo, *, has_response):
+        call, script = self._arrive(undo.script, undo.action_key, undo.item), undo.script
+        behavior = script.undo_behavior if call.attempt <= script.undo_attempts else ""
+        with self._guarded() as (connection, effect):
+            _refuse(behavior)
+            admitted = connection is not None and call.action_target == "same"
+            trusted = has_response or admitted or (effect is not None and effect.action is barrier.EffectState.DONE)
+            with self._account(connection) as account:
+                found = self._reverse(account, undo, trusted=trusted)
+            if behavior == "fail":
+                raise RuntimeError("the compensation failed after its work")
+            if not found and self._guard in ("key", "none"):
+                code = grpc.StatusCode.OUT_OF_RANGE if script.codes == "undo" else grpc.StatusCode.NOT_FOUND
+                raise Rejected("nothing to undo", code=code)
+
+    def find(self, query):
+        self._arrive(query.script, query.action_key)
+        if self._guard == "barrier":
+            return barrier.lookup(self._database.sessions, Receipt)
+        with barrier.effect(self._database.sessions) if self._guard == "provider" else nullcontext():
+            with self._account() as account:
+                done = account.rows("do")
+            if done:
+                return self._reply(query.script, Receipt(done[0].ticket))
+            if self._uses_barrier:  # only now, because the barrier knows nothing of work from before the upgrade
+                return barrier.lookup(self._database.sessions, Receipt)
+            raise Rejected("no such action", code=grpc.StatusCode.NOT_FOUND)
+
+    def read(self, work):
+        call, script = self._arrive(work.script), work.script
+        behavior = script.behavior_at(call.attempt)
+        _refuse(behavior)
+        if behavior == "fail":
+            raise RuntimeError("the query failed")
+        ticket, done = f"{call.saga_id}/{call.step}#1", call.attempt >= script.polls
+        return Receipt(ticket, declined=behavior == "decline", done=done, lines=work.values)
+
+    @property
+    def _uses_barrier(self):
+        return self._guard == "barrier" or (self._guard == "upgraded" and self._database.upgraded)
+
+    @contextmanager
+    def _guarded(self):
+        """Yield the barrier's connection and its `Effect`. Either or both are None."""
+        if self._uses_barrier:
+            with barrier.transaction(self._database.sessions) as session:
+                yield session.connection(), None
+        else:
+            with barrier.effect(self._database.sessions) if self._guard == "provider" else nullcontext() as effect:
+                yield None, effect
+
+    def _account(self, connection=None):
+        return self._database.account(current_step().saga_id, current_step().step, connection)
+
+    def _arrive(self, script, reference="", item=""):
+        """Record the request, and whether its references and headers match the call."""
+        call = current_step()
+        own = (call.action_key, call.action_key_uuid) if call.action_key else (call.saga_id, call.key, call.key_uuid)
+        with self._account() as account:
+            account.add("seen", detail=call.direction.value)
+            if reference not in ("", *own) or item not in ("", call.step):
+                account.add("wrong", detail=f"{call.key} got {reference!r} and {item!r}")
+            if (call.header(TENANT_HEADER) or "") != script.tenant:
+                account.add("wrong", detail=f"{call.key} got the tenant {call.header(TENANT_HEADER)!r}")
+        return call
+
+    def _apply(self, account, work, behavior):
+        script = work.script
+        done = [] if self._guard in ("barrier", "none") else account.rows("do")
+        if script.window_s and self._guard == "key":
+            done = [row for row in done if self._database.now() < row.time_s + script.window_s + LONGEST_DELAY_S]
+        if done and script.conflicts:
+            raise Rejected("this key was used", code=grpc.StatusCode.ALREADY_EXISTS)
+        if done:
+            return Receipt(done[0].ticket)
+        if self._guard == "provider" and account.rows("void"):
+            raise Rejected("this key was voided", sealed=True)
+        _refuse(behavior, sealed=self._guard == "provider" and script.attempts == "all")
+        if behavior == "decline":
+            return Receipt(declined=True)
+        return Receipt(account.do(",".join(filter(None, (work.value, *work.values)))))
+
+    def _reverse(self, account, undo, *, trusted):
+        """Return whether there was something to undo."""
+        if self._guard not in ("barrier", "none") and account.rows("undo"):
+            return True
+        if self._guard == "provider":
+            account.add("void")
+        live = account.live()
+        if trusted or live:
+            account.add("undo", undo.ticket or next(iter(live), ""), undo.cause)
+        return bool(trusted or live)
+
+    @staticmethod
+    def _reply(script, receipt):
+        if script.behavior == "abort":
+            current_step().abort_saga("the participant asks for a rollback")
+        return receipt
+
+
+def _refuse(behavior, *, sealed=False):
+    if behavior == "reject":
+        raise Rejected("as scripted", reason="SCRIPTED", sealed=sealed, metadata={"step": current_step().step})
+    if behavior == "try_later":
+        raise TryLater("as scripted", retry_after=timedelta(milliseconds=300))
+
+
+SERVICE_OPTIONS = {
+    "barrier": {"guarantee": Guarantee.BARRIER},
+    "key": {"guarantee": Guarantee.KEY, "timeout": timedelta(seconds=4)},
+    "upgraded": {"idempotency_window": timedelta(days=1)},
+}
+"""The other services declare nothing, so their steps state the guarantee."""
+
+
+def service_of(database, guard):
+    """Return one service, and its steps by name. The barrier's handlers are sync, and the others are async."""
+    service = Service(f"generated.{guard.title()}", **SERVICE_OPTIONS.get(guard, {}))
+    handlers = Handlers(database, guard)
+
+    def function(name, body, *parameters, returns):
+        async def run_async(*arguments):
+            return body(*arguments)
+
+        def run_sync(*arguments):
+            return body(*arguments)
+
+        run = run_async if guard in ("key", "none") or name == "read" else run_sync
+        return _annotated(run, name, parameters, returns)
+
+    def compensate(work, receipt):
+        handlers.undo(Undo(work.script, receipt.ticket if receipt else ""), has_response=receipt is not None)
+
+    def release(undo):
+        handlers.undo(undo, has_response=bool(undo.ticket))
+
+    def refund(request):
+        release(Undo(request.script, request.ticket))
+
+    steps = SimpleNamespace(
+        service=service,
+        do=service.step(function("do", handlers.do, Work, returns=Receipt)),
+        do_findable=service.step(function("do_findable", handlers.do, Work, returns=Receipt)),
+        release=service.step(function("release", release, Undo, returns=None)),
+        refund=service.step(function("refund", refund, Refund, returns=None)),
+        find=service.step(function("find", handlers.find, Query, returns=Receipt)),
+        read=service.step(function("read", handlers.read, Work, returns=Receipt)),
+    )
+    for step in (steps.do, steps.do_findable):
+        step.compensate(function("compensate", compensate, Work, Receipt | None, returns=None))
+    look_up = function("look_up", lambda work: handlers.find(Query(work.script)), Work, returns=Receipt | None)
+    steps.do_findable.lookup(look_up)
+    return steps
+
+
+def _annotated(function, name, parameters, returns):
+    """Give a function the name and the signature from which `Service` derives a method."""
+    names = [f"argument_{number}" for number in range(len(parameters))]
+    function.__name__ = name
+    function.__annotations__ = {**dict(zip(names, parameters, strict=True)), "return": returns}
+    function.__signature__ = Signature([Parameter(each, Parameter.POSITIONAL_ONLY) for each in names])
+    return function
+
+
+def services_of(database):
+    return [service_of(database, guard).service for guard in PARTICIPANTS[database.participant]]
+
+
+METHODS = {guard: service_of(None, guard) for guards in PARTICIPANTS.values() for guard in guards}
+"""The steps of each guard's service, for clients."""

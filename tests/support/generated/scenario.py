@@ -1,0 +1,212 @@
+"""Describes generated sagas and their faults as plain data.
+
+Every default is the simplest choice, so the shrinker simplifies a scenario by resetting fields and removing items.
+"""
+
+from dataclasses import dataclass
+from itertools import takewhile
+
+PARTICIPANTS = {"left": ("barrier", "key", "none", "provider"), "right": ("barrier", "key", "none", "upgraded")}
+"""The guards that each participant offers, as one service per guard.
+
+* barrier: `barrier.transaction`.
+* provider: `barrier.effect` around a provider that deduplicates by key and rejects a voided key.
+* key: deduplicates by key and nothing more.
+* upgraded: like key, until a redeployment adds `barrier.transaction`.
+* none: every call takes effect.
+"""
+EXACT_GUARDS = ("barrier", "provider")
+
+LONGEST_DELAY_S = 12
+"""The network delivers every request within this time, or never."""
+NEVER = 1_000
+"""A count of attempts or polls that no run reaches."""
+
+
+@dataclass(frozen=True)
+class CallFault:
+    """A network fault that hits the first `count` attempts of a call. `network.py` defines the kinds."""
+
+    kind: str
+    direction: str = "action"
+    count: int = 1
+
+
+@dataclass(frozen=True)
+class Step:
+    """One step: its SDK options, how its participant behaves, and the faults that hit its calls.
+
+    Attributes:
+        form: The name of the `Saga` method that adds the step, or "effect".
+        guard: See `PARTICIPANTS`.
+        routing: How the step selects its participant: by "name", from the "input", or by its "service" alone.
+        after: The dependencies of a declared step. None means all earlier steps.
+        when: "express", "standard", "gold", "not_gold", or "ran:STEP". The input is express and gold.
+        reads: What the request refers to: "id", "key", "key_uuid", "input", or the name of a step.
+        items: The length of the list, which makes the step a `for_each`.
+        items_from: The read-only step that returns the list. Default: the input has it.
+        undo: The function's "declared" compensation, or an explicit one that works "by_key", names the response's
+            "ticket", or is "filled" by name.
+        lookup: "declared", "explicit" or none.
+        retry: A key of `options.RETRIES`. So are `undo_retry` and `lookup_retry`.
+        codes: A key of `options.CODES`.
+        declares_guarantee: The step repeats the guarantee even if its service declares it.
+        checks_response: The step has a `rejected_if` even if its participant never declines.
+        behavior: The action does "reject", "decline" in its response, ask to "try_later", "fail" after its work, or
+            "abort" the saga. An effect can also "hang".
+        attempts: Which attempts show `behavior`: "all", the "first" or the "retries". For an effect these are runs.
+        undo_behavior: Like `behavior`, for the compensation's attempts up to `undo_attempts`.
+        conflicts: A key-only participant answers a repeated key with ALREADY_EXISTS.
+        wait_s: The timeout of a `wait_for` or `poll`.
+        signal_s: When the client sends the signal, or None for never.
+        polls: The number of the first poll that finds the operation done.
+        parallel: The client runs this step concurrently with the previous one.
+        caller: The client asks "twice" from two tasks. Or it cancels its call, and then "repeats" or "abandons" it.
+        optional: The client continues if the step is rejected.
+    """
+
+    name: str
+    form: str = "step"
+    guard: str = "barrier"
+    participant: str = "left"
+    routing: str = "name"
+    after: tuple[str, ...] | None = None
+    when: str = ""
+    reads: str = ""
+    items: int | None = None
+    items_from: str = ""
+    concurrency: int = 8
+    best_effort: bool = False
+    undo: str = "declared"
+    lookup: str = ""
+    timeout_s: float | None = None
+    retry: str = ""
+    undo_timeout_s: float | None = None
+    undo_retry: str = ""
+    lookup_retry: str = ""
+    codes: str = ""
+    window_s: float | None = None
+    settle_delay_s: float | None = None
+    on_unknown: str = ""
+    at_most_once: bool = False
+    declares_guarantee: bool = False
+    checks_response: bool = False
+    behavior: str = ""
+    attempts: str = "all"
+    undo_behavior: str = ""
+    undo_attempts: int = 1
+    conflicts: bool = False
+    wait_s: float = 10
+    signal_s: float | None = 0
+    polls: int = 1
+    parallel: bool = False
+    caller: str = ""
+    optional: bool = False
+    faults: tuple[CallFault, ...] = ()
+
+    @property
+    def names(self):
+        """The names under which the participant sees the step."""
+        return (self.name,) if self.items is None else tuple(f"{self.name}.{n}" for n in range(self.items))
+
+
+@dataclass(frozen=True)
+class Run:
+    """One run of a client-driven saga's program.
+
+    Attributes:
+        resume: The argument of `client.open`.
+        delay_s: The time since the previous run ended or, with `overlaps`, began.
+        interrupt: The run is ended by a "kill" of its process or a "cancel" of its task, at await number `at_await`.
+            Or a kill comes "in_effect", just after the work of its first effect.
+        ending: After `step_count` steps, the code does "raise", "abort" or "detach" instead of committing.
+        gathers: Parallel steps use `asyncio.gather`, so they run on after one fails. A `TaskGroup` cancels them.
+        skips: The steps that this run does not request.
+        keeps: The skipped steps that it passes to `saga.keep`.
+    """
+
+    resume: bool | str = False
+    delay_s: float = 0
+    overlaps: bool = False
+    interrupt: str = ""
+    at_await: int = 1
+    ending: str = ""
+    step_count: int = NEVER
+    gathers: bool = False
+    skips: tuple[str, ...] = ()
+    keeps: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Command:
+    """A request from outside the saga: "abort", "terminate", "run_now", "start" again, or "hold" its definition."""
+
+    kind: str
+    at_s: float = 0
+    duration_s: float = 1
+
+
+@dataclass(frozen=True)
+class Saga:
+    """A declared saga or, if it has `runs`, a client-driven one.
+
+    Attributes:
+        copies: How many instances start together.
+        waits_by: How the client of a declared saga gets the outcome: "run", "wait", "result", "watch" or by "name".
+        output: The step whose ticket the saga returns.
+        operator: What the operator does first with a dead letter: "retry", "force" a retry, "resolve" it, or do the
+            work "by_hand".
+    """
+
+    name: str
+    steps: tuple[Step, ...] = ()
+    runs: tuple[Run, ...] = ()
+    commands: tuple[Command, ...] = ()
+    copies: int = 1
+    start_s: float = 0
+    timeout_s: float | None = None
+    idle_timeout_s: float = 60
+    wait_timeout_s: float | None = None
+    policy: str = ""
+    waits_by: str = "run"
+    output: str = ""
+    tenant: str = ""
+    operator: str = "retry"
+
+    def step(self, name):
+        """Return the step with this name, or the step that has this item."""
+        return next(step for step in self.steps if step.name == name.partition(".")[0])
+
+
+@dataclass(frozen=True)
+class Incident:
+    """A fault that hits every saga. `network.py` defines the kinds.
+
+    Attributes:
+        at_write: For the kinds that hit a ledger write or a barrier's commit, its number. The others begin `at_s`.
+        participant: The target. A hold without one covers everything.
+    """
+
+    kind: str
+    at_s: float = 0
+    at_write: int = 1
+    duration_s: float = 1
+    participant: str = ""
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """Everything that one seed runs. `capacity` is the coordinator's `max_running_sagas`."""
+
+    seed: int
+    sagas: tuple[Saga, ...] = ()
+    incidents: tuple[Incident, ...] = ()
+    capacity: int | None = None
+
+
+def ancestors(steps, step):
+    """Return the names of the steps that a declared step waits for. `steps` holds at least those that precede it."""
+    earlier = list(takewhile(lambda each: each.name != step.name, steps))
+    peers = [each for each in earlier if (each.form == "on_compensated") == (step.form == "on_compensated")]
+    direct = [each for each in peers if step.after is None or each.name in step.after]
+    return {name for each in direct for name in (each.name, *ancestors(earlier, each))}

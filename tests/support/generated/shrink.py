@@ -1,0 +1,77 @@
+"""Reduces a failing scenario, and converts scenarios to text and back."""
+
+import base64
+import json
+import zlib
+from dataclasses import MISSING, fields, is_dataclass, replace
+
+from tests.support.generated import scenario as model
+
+MAX_TRIALS = 600
+
+
+def shrink(scenario, fails):
+    """Return a simpler scenario for which `fails` is still true. No single further simplification keeps it so."""
+    position, trials, last_change = 0, 0, 0
+    while trials < MAX_TRIALS:
+        candidates = [each for each in _simpler(scenario) if each.sagas and all(saga.steps for saga in each.sagas)]
+        if trials - last_change >= len(candidates):
+            break
+        position %= len(candidates)
+        trials += 1
+        if fails(candidates[position]):
+            scenario, last_change = candidates[position], trials
+        else:
+            position += 1
+    return scenario
+
+
+def _simpler(value):
+    """Yield the values that lack one item or have one field reset, the largest changes first."""
+    if isinstance(value, tuple):
+        yield from (value[:index] + value[index + 1 :] for index in range(len(value)))
+        for index, item in enumerate(value):
+            yield from ((*value[:index], each, *value[index + 1 :]) for each in _simpler(item))
+    elif is_dataclass(value):
+        for name, current, default in _changed(value):
+            if default is not MISSING and name not in ("sagas", "steps"):
+                yield replace(value, **{name: default})
+            if name == "copies" and current > 2:
+                yield replace(value, copies=current * 3 // 4)
+            yield from (replace(value, **{name: each}) for each in _simpler(current))
+
+
+def _changed(value):
+    found = ((each.name, getattr(value, each.name), each.default) for each in fields(value))
+    return [(name, current, default) for name, current, default in found if current != default]
+
+
+def describe(value, indent=""):
+    """Format a scenario as Python, without its defaults, with one line per saga, step, run and incident."""
+    if isinstance(value, tuple) and value and is_dataclass(value[0]):
+        if isinstance(value[0], model.CallFault):
+            return f"({''.join(f'{describe(each)}, ' for each in value).rstrip()})"
+        inner = indent + "    "
+        return "(\n" + "".join(f"{inner}{describe(each, inner)},\n" for each in value) + f"{indent})"
+    if is_dataclass(value):
+        arguments = ", ".join(f"{name}={describe(current, indent)}" for name, current, _ in _changed(value))
+        return f"{type(value).__name__}({arguments})"
+    return repr(value)
+
+
+def encode(scenario):
+    """Return one shell-safe word. It holds the scenario itself, so it outlives changes to the generator."""
+
+    def plain(value):
+        return {"": type(value).__name__, **{name: current for name, current, _ in _changed(value)}}
+
+    text = json.dumps(scenario, default=plain, separators=(",", ":"))
+    return base64.urlsafe_b64encode(zlib.compress(text.encode(), 9)).decode()
+
+
+def decode(word):
+    def typed(found):
+        kind = getattr(model, found.pop(""))
+        return kind(**{name: tuple(value) if isinstance(value, list) else value for name, value in found.items()})
+
+    return json.loads(zlib.decompress(base64.urlsafe_b64decode(word)), object_hook=typed)
