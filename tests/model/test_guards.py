@@ -80,10 +80,17 @@ def _charge_pauses(intent, retry, answer, at):
 
 CALM = Scenario(shape="C-C", outages=False, crashes=False, timeouts=False)
 ALONE = Scenario(shape="C", guarantee=KEY)
+DECLINES = Scenario(shape="C", declines=True, released=True, outages=False)
+ADDED = replace(ALONE, redeploys=True, outages=False)
 WITHOUT = (
     Without("is_open", _whatever_attempt, Scenario(shape="C", rounds=2), "S2"),
     Without("is_proof", _every_refusal, replace(ALONE, rounds=2), "S4"),
     Without("response_is_final", _always, replace(ALONE, rounds=2, declines=True), "S4"),
+    Without("may_have_declined", _never, DECLINES, "S4"),
+    Without("is_known_to_have_happened", _never, ADDED, "S4"),
+    Without("may_undo_unrecorded", _always, replace(ADDED, guarantee=Guarantee.BARRIER), "S4"),
+    Without("row_is_in_doubt", _never, replace(ADDED, released=True), "S4"),
+    Without("may_have_missed_barrier", _never, replace(ADDED, shape="P"), "S6"),
     Without("seal_counts", _always, replace(ALONE, elsewhere=True), "S4"),
     Without("may_be_rejected", _always, Scenario(shape="R"), "S6"),
     Without("may_be_guessed", _always, Scenario(shape="P", lookup=False, guarantee=KEY), "S6"),

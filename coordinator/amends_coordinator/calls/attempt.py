@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING
@@ -16,13 +17,14 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from amends._batching import StreamEndedError
 from amends_coordinator.calls.call_stream import CallStreams, unary_call
 from amends_coordinator.core.model.answer import ABORT_TRAILER, SEALED_TRAILER, WIRING_CODES, Answer, classify
-from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
+from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.definitions.bindings.rejections import error_info
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from amends_coordinator.ports.participants import CallRequest
 
@@ -30,6 +32,14 @@ STATUS_DETAILS = "grpc-status-details-bin"
 ABORT_REASON_LIMIT_BYTES = 512
 MAX_RETRY_DELAY_US = 3_600_000_000
 EPOCH = datetime.fromtimestamp(0, UTC)
+
+CONDITIONAL = "conditional-compensation"
+"""The direction of a compensation that needs `amends-rejected-if`. An older participant refuses it."""
+
+CONDITIONAL_REFUSED = (
+    "the action may have been declined, and the participant did not accept a conditional compensation: upgrade the "
+    "participant and retry, or undo the action manually if it happened"
+)
 
 MIN_TIMEOUT_US = 500
 """A call with less time left is not sent, because its handler could start after the caller gave up. The value is half
@@ -78,7 +88,10 @@ async def send(
         expired = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and "Deadline Exceeded" in (error.details() or "")
         if expired and asyncio.get_running_loop().time() - started_s > timeout_s * DEADLINE_TOLERANCE:
             return timed_out(timeout_s)
-        return _error_answer(error, secret)
+        answer = _error_answer(error, secret)
+        if request.barrier.conditional and answer.status_code == "UNIMPLEMENTED":
+            return replace(answer, message=clean_text(f"{CONDITIONAL_REFUSED} ({answer.message})"))
+        return answer
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
@@ -124,6 +137,8 @@ def _format_second(second: int) -> str:
 def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
     """Build the request metadata. The patterns for ids, names and keys guarantee ASCII values."""
     second, micros = divmod(request.step_time, 1_000_000)
+    if request.barrier.replay_after:
+        request = _as_action(request)
     pairs: list[tuple[str, str]] = [
         ("idempotency-key", request.key),
         ("amends-key-uuid", key_uuid(ledger_name, request.key)),
@@ -131,7 +146,7 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
         ("amends-ledger", ledger_name),
         ("amends-step", request.step),
         ("amends-kind", request.kind.lower()),
-        ("amends-direction", request.direction.lower()),
+        ("amends-direction", CONDITIONAL if request.barrier.conditional else request.direction.lower()),
         ("amends-attempt", str(request.attempt)),
         ("amends-step-time", f"{_format_second(second)}.{micros:06d}Z"),
     ]
@@ -139,8 +154,9 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
         pairs.append(("amends-action-key", request.action_key))
         pairs.append(("amends-action-key-uuid", key_uuid(ledger_name, request.action_key)))
     if request.action_participant is not None:
-        # An unknown participant ("") counts as "other", so the compensation runs instead of being skipped.
-        pairs.append(("amends-action-target", "same" if request.participant == request.action_participant else "other"))
+        pairs += _target_headers(request)
+    if request.barrier is not NO_TERMS:
+        pairs += _barrier_headers(request.barrier)
     if request.metadata:  # A starter must not override a header that is configured for the participant.
         configured = dict(extra)
         pairs += [pair for pair in request.metadata if pair[0] not in configured]
@@ -153,6 +169,31 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
     return pairs + [pair for pair in trace_context if pair[1]]
 
 
+def _as_action(replay: CallRequest) -> CallRequest:
+    """To its participant a replay is another attempt of the action."""
+    key, attempt = replay.action_key or replay.key, replay.barrier.replay_after + replay.attempt
+    return replay._replace(key=key, direction=Direction.ACTION, attempt=attempt, action_key=None)
+
+
+def _target_headers(request: CallRequest) -> Iterator[tuple[str, str]]:
+    """With the target "other", every barrier runs the compensation instead of skipping it."""
+    same, terms = request.participant == request.action_participant, request.barrier  # "" is an unknown participant
+    yield "amends-action-target", "same" if same and not terms.row_in_doubt else "other"
+    if same and terms.if_unrecorded is not None:
+        yield "amends-if-unrecorded", terms.if_unrecorded.value
+
+
+def _barrier_headers(terms: BarrierTerms) -> Iterator[tuple[str, str]]:
+    if terms.rejected_if:
+        yield "amends-rejected-if", terms.rejected_if
+    if terms.poll_until:
+        yield "amends-poll-until", terms.poll_until
+    if terms.rejected_codes is not None:
+        yield "amends-rejected-codes", ",".join(sorted(terms.rejected_codes)) or "none"
+    if terms.replay_after:
+        yield "amends-replay", "1"
+
+
 def _ok_answer(
     request: CallRequest, response: bytes | None, trailers: Iterable[tuple[str, str | bytes]], limit_bytes: int
 ) -> Answer:
@@ -162,11 +203,14 @@ def _ok_answer(
         return _unknown("OK", f"the response has {len(response)} bytes, the limit is {limit_bytes}")
     if classify("OK", {}, parses=request.parses(response)) is not Outcome.SUCCEEDED:
         return _unknown("OK", "the response's bytes don't parse as the method's response type")
-    abort_reason = None
-    if (raw := _by_key(trailers).get(ABORT_TRAILER)) is not None:
+    abort_reason, by_key = None, _by_key(trailers)
+    if (raw := by_key.get(ABORT_TRAILER)) is not None:
         data = raw if isinstance(raw, bytes) else raw.encode()
         abort_reason = clean_text(data[:ABORT_REASON_LIMIT_BYTES].decode("utf-8", "replace"))
-    return Answer(outcome=Outcome.SUCCEEDED, status_code="OK", response=response, abort_reason=abort_reason)
+    unguarded = by_key.get(SEALED_TRAILER) == "0"
+    return Answer(
+        outcome=Outcome.SUCCEEDED, status_code="OK", response=response, abort_reason=abort_reason, unguarded=unguarded
+    )
 
 
 def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]) -> Answer:

@@ -41,6 +41,7 @@ from amends_coordinator.core.model.states import (
 )
 from amends_coordinator.core.settle import (
     apply_rejected_if,
+    doubt_changed_barrier,
     fail_step,
     give_up_action,
     give_up_lookup,
@@ -114,9 +115,11 @@ def _end_attempt(draft: Draft, intent: Intent, answer: Answer) -> None:
     failure: Failure | None = None
     if intent.direction is not Direction.COMPENSATION:
         answer = apply_rejected_if(step, answer)
-    if intent.direction is ACTION:
-        if answer.outcome is not Outcome.SUCCEEDED:
+        if answer.outcome is not Outcome.SUCCEEDED and (intent.direction is ACTION or step.lookup is None):
             answer = reclassify(step.action, answer)
+    if draft.at.barrier_changed:
+        answer = doubt_changed_barrier(draft, step, intent, answer)
+    if intent.direction is ACTION:
         failure = settle_action(draft, step, draft.close_attempt(intent, answer), answer)
     elif intent.direction is Direction.LOOKUP:
         failure = settle_lookup(draft, step, draft.close_attempt(intent, answer), answer)

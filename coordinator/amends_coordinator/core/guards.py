@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.client import AddStep, ClientSession, Report
-    from amends_coordinator.core.model.events import AttemptEnded
+    from amends_coordinator.core.model.events import AttemptEnded, EventContext
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.plan import CallPlan, ForEachPlan, Plan, StepPlan
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
@@ -47,9 +47,43 @@ def is_proof(intent: Intent, outcome: Outcome) -> bool:
     return outcome is Outcome.REJECTED_SEALED or (outcome is Outcome.REJECTED and not intent.unsettled)
 
 
-def response_is_final(step: StepPlan) -> bool:
-    """Whether a rejection in an OK response covers all attempts. A barrier replays the first response of a key."""
-    return step.guarantee is Guarantee.BARRIER or step.kind is StepKind.READ_ONLY
+def response_is_final(step: StepPlan, answer: Answer) -> bool:
+    """Whether a rejection in an OK response covers all attempts.
+
+    A barrier replays the first response of a key, except that it runs a declined retriable action again.
+    """
+    if step.kind is StepKind.READ_ONLY:
+        return True
+    return step.guarantee is Guarantee.BARRIER and step.kind is not StepKind.RETRIABLE and not answer.unguarded
+
+
+def may_have_declined(step: StepPlan) -> bool:
+    """Whether a barrier may hold a rejection as an unanswered action's response, and so mistake it for a success."""
+    return step.guarantee is Guarantee.BARRIER and step.action.rejection_in is not None
+
+
+def is_known_to_have_happened(action: Intent) -> bool:
+    """Whether a compensation has something to undo, whatever a barrier's rows say."""
+    return action.state is IntentState.SUCCEEDED or action.resolution is Resolution.HAPPENED
+
+
+def may_undo_unrecorded(step: StepPlan, compensation: Intent) -> bool:
+    """Whether a barrier may undo an action that happened but has no row.
+
+    If the step declares a barrier, the missing row means that the work is not in this database. After an unknown
+    attempt, the undo may have run before the barrier was added.
+    """
+    return step.guarantee is not Guarantee.BARRIER and not compensation.unsettled
+
+
+def row_is_in_doubt(step: StepPlan, action: Intent, barrier_added: bool) -> bool:
+    """Whether there is a known reason why a barrier may have no row for an action that happened."""
+    return barrier_added or (step.guarantee is Guarantee.BARRIER and action.state is IntentState.RESOLVED)
+
+
+def may_have_missed_barrier(step: StepPlan, intent: Intent, action: Intent, at: EventContext) -> bool:
+    """Whether a deployment added or removed the barrier, so that an unknown attempt may have run without it."""
+    return at.barrier_changed and step.kind is not StepKind.READ_ONLY and (action.unsettled or intent.unsettled)
 
 
 def seal_counts(lookup: Intent, action: Intent) -> bool:

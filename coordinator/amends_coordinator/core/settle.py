@@ -32,9 +32,20 @@ def apply_rejected_if(step: StepPlan, answer: Answer) -> Answer:
     rejection = step.action.rejection_in(answer.response or b"")
     if rejection is None:
         return answer
-    outcome = Outcome.REJECTED_SEALED if guards.response_is_final(step) else Outcome.REJECTED
+    outcome = Outcome.REJECTED_SEALED if guards.response_is_final(step, answer) else Outcome.REJECTED
     reason, message, metadata = rejection
     return replace(answer, outcome=outcome, response=None, reason=reason, message=message, metadata=metadata)
+
+
+def doubt_changed_barrier(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> Answer:
+    """Ignore a seal and mark the saga unproven if the barrier cannot vouch for an earlier attempt."""
+    if answer.outcome is Outcome.NOT_SENT:
+        return answer
+    if not guards.may_have_missed_barrier(step, intent, action_of(draft, step), draft.at):
+        return answer
+    draft.change(unproven=True)
+    outcome = Outcome.REJECTED if answer.outcome is Outcome.REJECTED_SEALED else answer.outcome
+    return replace(answer, outcome=outcome, sealed=False)
 
 
 def settle_action(draft: Draft, step: StepPlan, intent: Intent, answer: Answer) -> Failure | None:
@@ -142,7 +153,10 @@ def settle_lookup(draft: Draft, step: StepPlan, lookup: Intent, answer: Answer) 
     if answer.outcome is Outcome.SUCCEEDED:
         draft.move(lookup, IntentMove.ANSWERED_OK, response=answer.response)
         return _action_succeeded(draft, step, action, answer)
-    if answer.status_code in ("NOT_FOUND", "OK") and answer.outcome in guards.REFUSALS:  # OK: it matched `rejected_if`
+    if step.lookup is None:  # a replay, which gets the action's own rejection
+        if answer.outcome is Outcome.REJECTED_SEALED:
+            return _settle_not_found(draft, step, lookup, action, answer)
+    elif answer.status_code in ("NOT_FOUND", "OK") and answer.outcome in guards.REFUSALS:  # OK: matched `rejected_if`
         if answer.outcome is Outcome.REJECTED_SEALED and not guards.seal_counts(lookup, action):
             answer = replace(answer, outcome=Outcome.REJECTED)
         return _settle_not_found(draft, step, lookup, action, answer)
@@ -158,6 +172,8 @@ def give_up_lookup(draft: Draft, step: StepPlan, lookup: Intent) -> Failure | No
     """Stop retrying a lookup that proved nothing."""
     draft.move(lookup, IntentMove.GIVEN_UP)
     action = action_of(draft, step)
+    if step.lookup is None:
+        return None  # a replay: the saga is rolling back, and the compensation comes next
     if action.state is not IntentState.UNKNOWN:
         return None  # parked: the operator who requested the lookup decides
     return _decide_unknown(draft, step, draft.put(action, unsettled=True))
@@ -298,6 +314,8 @@ def _decide_unknown(draft: Draft, step: StepPlan, action: Intent) -> Failure | N
         draft.park(action, DeadLetterReason.OUTCOME_UNKNOWN)
     elif action.state is IntentState.PENDING:
         draft.move(action, IntentMove.GIVEN_UP)
+        if step.replay is not None:
+            schedule_lookup(draft, step)
     return Failure(
         step=step.name,
         reason="OUTCOME_UNKNOWN",

@@ -58,6 +58,9 @@ class CompiledDefinition:
         self.input_type = definition.input_type
         self.output_type = definition.output_type or None
         self._types = dict(_call_types(definition, schema))
+        for step in self.plan.steps:
+            if step.declared.replay is not None:
+                self._types[step.name, Direction.LOOKUP] = self._types[step.name, Direction.ACTION]
         self._parsers: dict[tuple[StepName, Direction], Callable[[bytes], bool]] = {
             key: partial(_parses, message_class(messages.response).FromString) for key, messages in self._types.items()
         }

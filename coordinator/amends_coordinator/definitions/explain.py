@@ -16,6 +16,7 @@ from google.protobuf.json_format import MessageToDict
 
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.core import guards
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import MAX_ITEMS
 from amends_coordinator.core.model.states import Guarantee, OnUnknown, StepKind
@@ -261,6 +262,11 @@ def _decided(step: StepPlan) -> str:
     if undo is None or not undo.finds_unanswered_work:
         name = "its compensation" if undo is None else method_name(undo)
         return f"else parked for an operator, and the saga rolls back: {name} needs the missing response"
+    if guards.may_have_declined(step):
+        first = (
+            "" if step.replay is None else f"{method_name(step.action)} is replayed to get its stored response, and "
+        )
+        return f"else the saga rolls back: {first}{method_name(undo)} runs only if that response is no rejection"
     how = "finds it by the action's key" if undo.by_key else "does not need the response"
     return f"else undone as if it had happened, and the saga rolls back: {method_name(undo)} {how}"
 

@@ -25,7 +25,7 @@ from amends_coordinator.core.model.plan import (
 )
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.flow import FlowReaders, response_test
-from amends_coordinator.definitions.bindings.rejections import rejection_reader
+from amends_coordinator.definitions.bindings.rejections import condition_header, rejection_reader
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.codes import code_name
 from amends_coordinator.definitions.validation.step_calls import annotation_of
@@ -90,8 +90,9 @@ def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema)
     if step.undo_only:
         plan = replace(plan, form=UNDO_ONLY)
     elif step.HasField("poll"):
-        is_done = response_test(step.poll.until, schema.method(step.action.method).output_type)
-        plan = replace(plan, form=PollPlan(interval_us=step.poll.interval.ToMicroseconds(), is_done=is_done))
+        response, interval_us = schema.method(step.action.method).output_type, step.poll.interval.ToMicroseconds()
+        is_done, until = response_test(step.poll.until, response), condition_header(step.poll.until, response)
+        plan = replace(plan, form=PollPlan(interval_us=interval_us, is_done=is_done, until=until))
     elif step.HasField("signal"):
         signal, message = step.signal, schema.message(step.signal.message_type)
         rejects = response_test(signal.rejected_if, message) if signal.HasField("rejected_if") else None
@@ -140,7 +141,8 @@ def _declares_guarantee(call: pb.Call, step: pb.Step, schema: Schema) -> bool:
 def _call_plan(
     call: pb.Call, step: pb.Step, schema: Schema, *, needs_response: bool = False, by_key: bool = False
 ) -> CallPlan:
-    already_done = _names(call.already_done_codes)
+    already_done, method = _names(call.already_done_codes), schema.method(call.method)
+    annotation, declines = annotation_of(method), call.HasField("rejected_if")
     return CallPlan(
         method=call.method,
         timeout_us=call.timeout.ToMicroseconds(),
@@ -164,9 +166,9 @@ def _call_plan(
         ),
         idempotency_window_us=call.idempotency_window.ToMicroseconds(),
         guarantee_declared=_declares_guarantee(call, step, schema),
-        rejection_in=rejection_reader(call.rejected_if, schema.method(call.method).output_type)
-        if call.HasField("rejected_if")
-        else None,
+        rejection_in=rejection_reader(call.rejected_if, method.output_type) if declines else None,
+        rejected_if=condition_header(call.rejected_if, method.output_type) if declines else "",
+        barrier_annotated=annotation is not None and annotation.guarantee == annotations_pb2.GUARANTEE_BARRIER,
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant, Metadata, SagaId, StepName
 from amends_coordinator.core.model.states import Direction, StepKind
 
@@ -51,6 +52,7 @@ class CallRequest(NamedTuple):
     saga_deadline_time: Instant | None = None
     baggage: str = ""
     metadata: Metadata = ()
+    barrier: BarrierTerms = NO_TERMS
 
 
 class Participants(Protocol):

@@ -24,7 +24,7 @@ const (
 
 // Rejected is a final rejection. Return it from a handler to roll back the handler's work. Code must be one that
 // gRPC never generates: FailedPrecondition, InvalidArgument, NotFound, OutOfRange or AlreadyExists. Any other code
-// leaves the outcome unknown.
+// leaves the outcome unknown, unless the step adds it to its rejection codes.
 type Rejected struct {
 	Code    codes.Code
 	Reason  string // machine-readable, such as "TOO_FEW_POINTS"
@@ -35,13 +35,15 @@ type Rejected struct {
 
 func (no *Rejected) Error() string { return no.Message }
 
-// codeNames are the stored names of rejection codes.
+// codeNames are the stored names of the codes that can be rejections.
 var codeNames = map[codes.Code]string{
 	codes.FailedPrecondition: "FAILED_PRECONDITION",
 	codes.InvalidArgument:    "INVALID_ARGUMENT",
 	codes.NotFound:           "NOT_FOUND",
 	codes.OutOfRange:         "OUT_OF_RANGE",
 	codes.AlreadyExists:      "ALREADY_EXISTS",
+	codes.Aborted:            "ABORTED",
+	codes.DataLoss:           "DATA_LOSS",
 }
 
 func codeOf(name string) codes.Code {

@@ -43,9 +43,14 @@ func Action[Response proto.Message](
 		if err != nil {
 			return nil, err
 		}
-		answer, err := barrier.action(ctx, call, func(tx pgx.Tx) (proto.Message, error) { return work(ctx, tx, step) })
+		if step.replay {
+			return barrier.replay(ctx, call)
+		}
+		answer, err := barrier.action(ctx, call, provisional[Response](step), func(tx pgx.Tx) (proto.Message, error) {
+			return work(ctx, tx, step)
+		})
 		var no *Rejected
-		if errors.As(err, &no) && !no.sealed && step.seals() && codeNames[no.Code] != "" {
+		if errors.As(err, &no) && !no.sealed && step.seals() && step.isRejection(no.Code) {
 			return barrier.refuse(ctx, call, no)
 		}
 		return answer, err
@@ -53,7 +58,7 @@ func Action[Response proto.Message](
 }
 
 // Compensation runs work once per key, and only if there is something to undo. done is the action's response, or nil
-// if another participant received the action. If the action never ran, a marker row blocks it from running later.
+// if the action ran without this barrier. If the action never ran, a marker row blocks it from running later.
 func Compensation[Response, Done proto.Message](
 	ctx context.Context,
 	barrier *Barrier,
@@ -65,10 +70,11 @@ func Compensation[Response, Done proto.Message](
 		if err != nil {
 			return nil, err
 		}
-		return barrier.compensation(ctx, call, func(tx pgx.Tx, stored []byte) (proto.Message, error) {
+		declined := func(stored []byte) (bool, error) { return matches[Done](step.rejectedIf, stored) }
+		return barrier.compensation(ctx, call, declined, func(tx pgx.Tx, action *row) (proto.Message, error) {
 			var done Done
-			if step.ActionTarget == TargetSame {
-				if done, err = parsed[Done](stored); err != nil {
+			if action != nil {
+				if done, err = parsed[Done](action.response); err != nil {
 					return nil, err
 				}
 			}
@@ -102,6 +108,7 @@ const (
 	done     = "done"
 	rejected = "rejected"
 	null     = "null"
+	undone   = "undone" // an action that ran without this barrier and was compensated
 )
 
 // call holds the details of a call that its row stores.
@@ -126,12 +133,22 @@ func newCall(ctx context.Context, step *Step, request proto.Message) (*call, err
 }
 
 func (barrier *Barrier) action(
-	ctx context.Context, call *call, work func(pgx.Tx) (proto.Message, error),
+	ctx context.Context, call *call, isProvisional func([]byte) bool, work func(pgx.Tx) (proto.Message, error),
 ) (*row, error) {
 	return barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
-		standing, err := claim(ctx, tx, call.step, call.step.Key, running, call)
+		step := call.step
+		standing, err := claim(ctx, tx, step, step.Key, running, call)
 		if err != nil || standing != nil {
-			return answerOf(standing, call, err)
+			if standing, err = answerOf(standing, call, err); err != nil || !isProvisional(standing.response) {
+				return standing, err
+			}
+			tag, err := tx.Exec(ctx, reopenSQL, step.Ledger, step.Key, standing.response)
+			if err != nil {
+				return nil, err
+			}
+			if tag.RowsAffected() == 0 {
+				return nil, unknownf("a copy of %s has just replaced its response", step.Key)
+			}
 		}
 		response, err := work(tx)
 		if err != nil {
@@ -139,6 +156,17 @@ func (barrier *Barrier) action(
 		}
 		return finish(ctx, tx, call.step, response)
 	})
+}
+
+// replay returns the action's stored reply and never runs it. A marker row blocks an action that has not run.
+func (barrier *Barrier) replay(ctx context.Context, call *call) (*row, error) {
+	standing, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
+		return claim(ctx, tx, call.step, call.step.Key, null, nil)
+	})
+	if err == nil && standing == nil {
+		standing = &row{state: null}
+	}
+	return answerOf(standing, call, err)
 }
 
 // refuse stores a rejection after the work was rolled back. Only a stored rejection is sealed.
@@ -165,34 +193,75 @@ func storable(text string) string {
 }
 
 func (barrier *Barrier) compensation(
-	ctx context.Context, call *call, work func(tx pgx.Tx, stored []byte) (proto.Message, error),
+	ctx context.Context,
+	call *call,
+	declined func(stored []byte) (bool, error),
+	work func(tx pgx.Tx, action *row) (proto.Message, error),
 ) (*row, error) {
 	return barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
 		step := call.step
 		standing, err := claim(ctx, tx, step, step.Key, running, call)
+		if err == nil && standing != nil {
+			err = checkNotSkipped(ctx, tx, step)
+		}
 		if err != nil || standing != nil {
 			return answerOf(standing, call, err)
 		}
 		var action *row
 		if step.ActionTarget == TargetSame {
-			// Wait for a running action. If there is none, write the marker that blocks a later one.
-			if action, err = claim(ctx, tx, step, step.ActionKey, null, nil); err != nil {
+			var owed bool
+			if action, owed, err = claimAction(ctx, tx, step, declined); err != nil {
 				return nil, err
 			}
-			if action == nil || action.state == null || action.state == rejected {
-				return finish(ctx, tx, step, nil) // nothing to undo
+			if !owed {
+				return finish(ctx, tx, step, nil)
 			}
 		}
-		var stored []byte
-		if action != nil {
-			stored = action.response
-		}
-		response, err := work(tx, stored)
+		response, err := work(tx, action)
 		if err != nil {
 			return nil, err
 		}
 		return finish(ctx, tx, step, response)
 	})
+}
+
+// claimAction reports whether a compensation has something to undo, and returns the action's row if it succeeded here.
+func claimAction(ctx context.Context, tx pgx.Tx, step *Step, declined func([]byte) (bool, error)) (*row, bool, error) {
+	// Wait for a running action. If there is none, write the marker that blocks a later one.
+	action, err := claim(ctx, tx, step, step.ActionKey, null, nil)
+	if err != nil {
+		return nil, false, err
+	}
+	if action != nil && action.state == done {
+		if isDeclined, err := declined(action.response); err != nil || !isDeclined {
+			return action, true, err
+		}
+	} else if step.ifUnrecorded == undoUnrecorded {
+		_, err = tx.Exec(ctx, markUndoneSQL, step.Ledger, step.ActionKey)
+		return nil, true, err
+	}
+	if step.ifUnrecorded != "" {
+		return nil, false, notRecorded(step)
+	}
+	return nil, false, nil
+}
+
+// checkNotSkipped fails a repeated compensation if an older barrier skipped the undo of an action that happened.
+func checkNotSkipped(ctx context.Context, tx pgx.Tx, step *Step) error {
+	if step.ifUnrecorded == "" {
+		return nil
+	}
+	action, err := read(ctx, tx, step, step.ActionKey)
+	if err == nil && action != nil && (action.state == null || action.state == rejected) {
+		return notRecorded(step)
+	}
+	return err
+}
+
+func notRecorded(step *Step) error {
+	message := step.ActionKey + " happened, but this barrier has no record of its success, so nothing was undone: " +
+		"check the participant's database, and undo the action manually if its effect remains"
+	return &Rejected{Code: codes.FailedPrecondition, Reason: "ACTION_NOT_RECORDED", Message: message}
 }
 
 func (barrier *Barrier) lookup(ctx context.Context, step *Step) (*row, error) {
@@ -204,6 +273,9 @@ func (barrier *Barrier) lookup(ctx context.Context, step *Step) (*row, error) {
 	})
 	if err != nil || (found != nil && found.state == done) {
 		return found, err
+	}
+	if found != nil && found.state == undone {
+		return nil, unknownf("%s ran without this barrier and was compensated", step.ActionKey)
 	}
 	if step.Kind == KindRetriable {
 		return nil, &Rejected{Code: codes.NotFound, Reason: "NOT_YET", Message: step.ActionKey + " has not run yet"}
@@ -218,7 +290,7 @@ func answerOf(standing *row, call *call, err error) (*row, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case standing.state == null:
+	case standing.state == null || standing.state == undone:
 		message := call.step.Key + " came after its compensation or lookup, so it never runs"
 		return nil, &Rejected{Code: codes.FailedPrecondition, Reason: "HANGING_ACTION", Message: message, sealed: true}
 	case string(standing.requestHash) != string(call.hash):

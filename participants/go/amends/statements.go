@@ -26,6 +26,12 @@ var finishSQL string
 //go:embed sql/refuse.sql
 var refuseSQL string
 
+//go:embed sql/reopen.sql
+var reopenSQL string
+
+//go:embed sql/mark_undone.sql
+var markUndoneSQL string
+
 //go:embed sql/horizon.sql
 var horizonSQL string
 

@@ -1,5 +1,5 @@
 // Package amends implements the participant protocol: call metadata (step.go), statuses and trailers (answers.go),
-// the idempotency barrier (barrier.go) and registration (announce.go).
+// the idempotency barrier (barrier.go, terms.go) and registration (announce.go).
 //
 // Copy and adapt this package. It depends on gRPC, pgx and the generated amends.v1 code.
 package amends
@@ -31,6 +31,9 @@ const (
 	KindRetriable     = "retriable"
 )
 
+// directionConditional is a compensation that must not run if the action's stored response matches rejectedIf.
+const directionConditional = "conditional-compensation"
+
 // TargetSame on a compensation means that this participant also received the action.
 const TargetSame = "same"
 
@@ -57,6 +60,7 @@ type Step struct {
 	StepTime time.Time
 
 	abortReason []byte
+	terms
 }
 
 // AbortSaga asks for the saga to be rolled back although this action succeeds; then return normally.
@@ -91,12 +95,19 @@ func stepOf(ctx context.Context, direction string) (*Step, error) {
 		Attempt:   read.number("amends-attempt"),
 		StepTime:  read.instant("amends-step-time"),
 	}
+	step.terms = read.terms()
+	if step.Direction == directionConditional && step.rejectedIf != nil {
+		step.Direction = DirectionCompensation
+	}
 	if direction != DirectionAction {
 		step.ActionKey = read.text("amends-action-key")
 		step.ActionKeyUUID = read.text("amends-action-key-uuid")
 	}
 	if direction == DirectionCompensation {
 		step.ActionTarget = read.text("amends-action-target")
+		if step.ifUnrecorded != "" { // the target may then be "other", so that an older barrier skips nothing
+			step.ActionTarget = TargetSame
+		}
 	}
 	if read.problem == nil && step.Direction != direction {
 		read.problem = fmt.Errorf("this method is a step's %s, not its %s", direction, step.Direction)
@@ -120,6 +131,13 @@ func (read *reader) text(key string) string {
 		return ""
 	}
 	return found[len(found)-1]
+}
+
+func (read *reader) optional(key string) string {
+	if len(read.values.Get(key)) == 0 {
+		return ""
+	}
+	return read.text(key)
 }
 
 func (read *reader) number(key string) int {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING
@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 import grpc
 
 from amends._metadata import fit_metadata
-from amends.barrier import statements
+from amends.barrier import statements, terms
 from amends.barrier.errors import BarrierUseError, UndecidedError
-from amends.barrier.rules import Query, RowState, Rule, lookup_of, rule_for
+from amends.barrier.rules import Query, RowState, Rule, is_recorded, lookup_of, rule_for
 from amends.participant import _wire as wire
 from amends.participant._guards import Answer
-from amends.participant.context import ActionTarget, Direction, ServedCall, StepContext
-from amends.participant.errors import Rejected
+from amends.participant.context import ActionTarget, Direction, ServedCall, StepContext, is_rejection
+from amends.participant.errors import Rejected, with_code
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 NEVER_PURGED = timedelta(minutes=10)
 """Younger steps skip the horizon check. A purge keeps at least an hour; the difference allows for clock skew."""
 
-MUST_COMMIT = frozenset({Rule.NOTHING, Rule.ABSENT})
+MUST_COMMIT = frozenset({Rule.NOTHING, Rule.ABSENT, Rule.REFUSE_LATE})
 """These rules promise that the action never runs, so their rows must be durable before the reply."""
 
 
@@ -52,10 +52,12 @@ class GuardedCall:
 
     def reject(self, refusal: Rejected, *, sealed: bool) -> Verdict:
         """Encode a rejection. The barrier, not the handler, decides whether it is sealed."""
-        copy = Rejected(
-            refusal.message, reason=refusal.reason, code=refusal.code, sealed=sealed, metadata=refusal.metadata
-        )
-        return wire.rejected(copy, participant=self.served.participant)
+        copy = Rejected(refusal.message, reason=refusal.reason, sealed=sealed, metadata=refusal.metadata)
+        return wire.rejected(with_code(copy, refusal.code), participant=self.served.participant)
+
+    def records(self, refusal: Rejected) -> bool:
+        """Return whether a rejection is final. One with a code that the step does not count leaves the key open."""
+        return is_recorded(self.step.direction, self.step.kind) and is_rejection(self.step, refusal.code)
 
     def own_row(self, state: RowState) -> dict[str, object]:
         """Return the row for this call's key."""
@@ -105,25 +107,59 @@ def claim(connection: Connection, call: GuardedCall) -> Claim:
         UndecidedError: the key was used for another request, or its row may have been purged.
     """
     if call.step.direction is Direction.ACTION:
-        return _claim_own(connection, call, Query.ACTION)
+        return _claim_replay(connection, call) if terms.is_replay(call.step) else _claim_action(connection, call)
     if call.step.direction is Direction.COMPENSATION:
         return _claim_compensation(connection, call)
     return _claim_lookup(connection, call)
 
 
+def _claim_action(connection: Connection, call: GuardedCall) -> Claim:
+    """An unfinished poll runs again, and so does a declined action whose rejections are not recorded."""
+    own = _claim_own(connection, call, Query.ACTION)
+    if own.row is None or own.rule is not Rule.REPEAT or is_recorded(call.step.direction, call.step.kind):
+        return own
+    if not terms.is_provisional(call.step, own.row):
+        return own
+    return Claim(Rule.RUN, None) if statements.reopen(connection, call.step.ledger, own.row) else Claim(Rule.WAIT, None)
+
+
+def _claim_replay(connection: Connection, call: GuardedCall) -> Claim:
+    """A replay never runs the block. It leaves a tombstone if the action has no row."""
+    own = _claim_own(connection, call, Query.ACTION, RowState.NULL)
+    return replace(own, rule={Rule.RUN: Rule.REFUSE_LATE, Rule.RESUME: Rule.NO_RESULT}.get(own.rule, own.rule))
+
+
 def _claim_compensation(connection: Connection, call: GuardedCall) -> Claim:
     """Claim the compensation's row, then the action's. If the first claim succeeds, return the action's row."""
-    own = _claim_own(connection, call, Query.UNDO)
-    if own.rule is not Rule.RUN or call.step.action_target is not ActionTarget.SAME:
+    step, own = call.step, _claim_own(connection, call, Query.UNDO)
+    happened = terms.is_known_to_have_happened(step)
+    if own.rule is Rule.REPEAT and happened:  # an older barrier may have skipped the undo and stored that as done
+        action = statements.read(connection, step.ledger, call.action_key)
+        if action is not None and action.state in {RowState.NULL, RowState.REJECTED}:
+            return Claim(Rule.UNRECORDED, None)
+    if own.rule is not Rule.RUN or step.action_target is not ActionTarget.SAME:
         return own
     action = statements.claim_or_read(connection, call.tombstone(RowState.NULL))
     if action is None:
         check_not_purged(connection, call)  # again: a purge may have run since the first claim
     rule = rule_for(Query.UNDONE_ACTION, action.state if action is not None else RowState.NEVER)
+    if action is not None and terms.was_declined(step, action):
+        rule = Rule.UNRECORDED if happened else Rule.NOTHING
+    elif rule is Rule.NOTHING and happened:
+        return _claim_unrecorded(connection, call, RowState.NULL if action is None else action.state)
     if rule is Rule.NOTHING:
         done = {"state": RowState.DONE.value, "response": b""}
-        statements.transition(connection, call.step.ledger, call.step.key, was=RowState.RUNNING, values=done)
+        statements.transition(connection, step.ledger, step.key, was=RowState.RUNNING, values=done)
     return Claim(rule, action)
+
+
+def _claim_unrecorded(connection: Connection, call: GuardedCall, state: RowState) -> Claim:
+    """Undo an action that ran without this barrier, or refuse. `undone` tells that from a skipped compensation."""
+    if not terms.may_undo_unrecorded(call.step):
+        return Claim(Rule.UNRECORDED, None)
+    ledger, undone = call.step.ledger, {"state": RowState.UNDONE.value}
+    statements.transition(connection, ledger, call.action_key, was=state, values=undone)
+    return Claim(Rule.RUN, statements.read(connection, ledger, call.action_key))
 
 
 def _claim_lookup(connection: Connection, call: GuardedCall) -> Claim:
@@ -153,8 +189,8 @@ def check_not_purged(connection: Connection, call: GuardedCall) -> None:
         )
 
 
-def _claim_own(connection: Connection, call: GuardedCall, query: Query) -> Claim:
-    row = statements.claim_or_read(connection, call.own_row(RowState.RUNNING))
+def _claim_own(connection: Connection, call: GuardedCall, query: Query, state: RowState = RowState.RUNNING) -> Claim:
+    row = statements.claim_or_read(connection, call.own_row(state))
     if row is None:
         check_not_purged(connection, call)
         return Claim(rule_for(query, RowState.NEVER), None)
@@ -179,10 +215,10 @@ def verdict_of(claimed: Claim, call: GuardedCall) -> Verdict | None:
         case Rule.REFUSE:
             assert claimed.row is not None
             return call.reject(refusal_of(claimed.row), sealed=True)
-        case Rule.REFUSE_LATE | Rule.ABSENT | Rule.ABSENT_SO_FAR:
-            text, reason, code = _NOT_RUN[claimed.rule]
+        case Rule.REFUSE_LATE | Rule.ABSENT | Rule.ABSENT_SO_FAR | Rule.NO_RESULT | Rule.UNRECORDED:
+            text, reason, code = _REFUSALS[claimed.rule]
             refusal = Rejected(f"the action of step {call.step.step} {text}", reason=reason, code=code)
-            return call.reject(refusal, sealed=claimed.rule is not Rule.ABSENT_SO_FAR)
+            return call.reject(refusal, sealed=claimed.rule in MUST_COMMIT)
         case Rule.RESUME if claimed.row is not None and is_lookup_of_undone(claimed.row, call):
             return _undone_verdict(claimed.row, call)
         case Rule.RESUME:
@@ -216,24 +252,18 @@ def refusal_of(row: Row) -> Rejected:
     metadata: dict[str, str] = {}
     with suppress(ValueError):  # another implementation of the barrier may leave plain text here
         metadata = json.loads(row.abort_reason or b"{}")
-    return Rejected(
-        row.message or "",
-        reason=row.reason or "REJECTED",
-        code=code,
-        sealed=True,
-        metadata=metadata,
-    )
+    return with_code(Rejected(row.message or "", reason=row.reason or "REJECTED", sealed=True, metadata=metadata), code)
 
 
 def storable(refusal: Rejected) -> Rejected:
     """Truncate a rejection and replace characters that a database cannot store."""
-    return Rejected(
+    cleaned = Rejected(
         _clean(refusal.message, wire.TEXT_LIMIT_BYTES),
         reason=_clean(refusal.reason, wire.REASON_LIMIT_BYTES),
-        code=refusal.code,
         sealed=True,
         metadata=fit_metadata(refusal.metadata, wire.METADATA_LIMIT_BYTES),
     )
+    return with_code(cleaned, refusal.code)
 
 
 def columns_of(refusal: Rejected) -> dict[str, object]:
@@ -247,7 +277,7 @@ def _clean(text: str, limit_bytes: int) -> str:
     return wire.cut_utf8(text.replace("\0", "\N{REPLACEMENT CHARACTER}"), limit_bytes).decode("utf-8")
 
 
-_NOT_RUN = {
+_REFUSALS = {
     Rule.REFUSE_LATE: (
         "came after its compensation or lookup and will never run",
         "HANGING_ACTION",
@@ -255,4 +285,13 @@ _NOT_RUN = {
     ),
     Rule.ABSENT: ("did not run and never will", "NEVER", grpc.StatusCode.NOT_FOUND),
     Rule.ABSENT_SO_FAR: ("has not run yet", "NOT_YET", grpc.StatusCode.NOT_FOUND),
+    Rule.NO_RESULT: ("started an effect and has no result", "NO_RESULT", grpc.StatusCode.FAILED_PRECONDITION),
+    Rule.UNRECORDED: (
+        (
+            "happened, but this barrier has no record of its success, so nothing was undone: check the participant's "
+            "database, and undo the action manually if its effect remains"
+        ),
+        "ACTION_NOT_RECORDED",
+        grpc.StatusCode.FAILED_PRECONDITION,
+    ),
 }

@@ -27,7 +27,7 @@ from amends.barrier import claims, statements
 from amends.barrier.databases import commit, connection_of, is_async
 from amends.barrier.errors import UndecidedError
 from amends.barrier.guards import AsyncBlock, GuardedWork, SyncBlock
-from amends.barrier.rules import RowState, Rule, is_recorded
+from amends.barrier.rules import RowState, Rule
 from amends.barrier.statements import Row, Values
 from amends.participant import _wire as wire
 from amends.participant._guards import Answer, Verdict
@@ -54,7 +54,7 @@ class Effect:
         action_key: The action's key, with which a compensation or lookup queries the provider. In an action, `key`.
         action_key_uuid: `action_key` as a UUID.
         started_before: Whether an earlier attempt entered this block.
-        action: What is known about the action; None in the action itself. `STARTED` if another participant ran it.
+        action: What is known about the action; None in the action itself. `STARTED` if this barrier has no row.
         action_response: In a compensation, the action's response if it is `DONE`.
     """
 
@@ -81,7 +81,7 @@ def effect(sessions: Callable[[], Any]) -> AbstractAsyncContextManager[Effect] |
     * Action: return the response if the provider accepts. Raise `Rejected(..., sealed=True)` if it declines this key.
       For compensatable and pivot steps that rejection is final, as is any rejection by the first attempt. An unsealed
       rejection by a later attempt is not, because the earlier attempt may have had its effect.
-    * Compensation: the block runs if the action started. The action never runs again.
+    * Compensation: the block runs if the action started and was not rejected. The action never runs again.
     * Lookup: the block runs if the action started and has no recorded result. Return the action's response, or raise
       `Rejected(..., code=NOT_FOUND)`. `sealed=True` promises that the provider will never run the action.
 
@@ -197,7 +197,7 @@ class _GuardedEffect(GuardedWork):
 
     def _rejection_values(self, refusal: Rejected) -> Values | None:
         step = self.call.step
-        if is_recorded(step.direction, step.kind):
+        if self.call.records(refusal):
             return {"state": RowState.REJECTED.value, **claims.columns_of(claims.storable(refusal))}
         seals = refusal.sealed and refusal.code is grpc.StatusCode.NOT_FOUND
         may_seal = step.direction is Direction.LOOKUP and step.kind is not StepKind.RETRIABLE

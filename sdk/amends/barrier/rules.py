@@ -6,6 +6,8 @@ A call claims a key by inserting its row. If the row exists, its state selects a
 * A compensation queries its own row (`UNDO`). If this participant also received the action, it then queries the
   action's row (`UNDONE_ACTION`). A missing row becomes a tombstone, which blocks a late action.
 * A lookup queries the action's row and leaves the same tombstone, except for a retriable step, which is never rejected.
+
+The call's headers can override the result: see `claims` and `terms`.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ class RowState(StrEnum):
     NULL = "null"
     """A tombstone: the action did not run and never will."""
     UNDONE = "undone"
-    """An effect's compensation started, so the action never runs again."""
+    """The compensation of an effect or of an unrecorded action started, so the action never runs again."""
 
 
 class Rule(StrEnum):
@@ -60,6 +62,10 @@ class Rule(StrEnum):
     """Return NOT_FOUND, unsealed: the action may still arrive."""
     WAIT = "wait"
     """Return ABORTED: a duplicate is running."""
+    NO_RESULT = "no_result"
+    """Return FAILED_PRECONDITION, unsealed: a replay found an effect that only started."""
+    UNRECORDED = "unrecorded"
+    """Return FAILED_PRECONDITION, unsealed: the action happened, but not according to this database."""
 
 
 class Query(StrEnum):

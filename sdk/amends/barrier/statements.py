@@ -55,6 +55,7 @@ _OF_KEY = (BARRIER.c.ledger == bindparam("of_ledger"), BARRIER.c.key == bindpara
 _READ = select(*(BARRIER.c[field.name] for field in fields(Row))).where(*_OF_KEY)
 _UPDATE = update(BARRIER).where(*_OF_KEY, BARRIER.c.state == bindparam("of_state"))
 _UPDATE_UNLESS_RESUMED = _UPDATE.where(BARRIER.c.message.is_(None))
+_REOPEN = _UPDATE.where(BARRIER.c.response == bindparam("of_response"))
 
 
 def read(connection: Connection, ledger: str, key: str) -> Row | None:
@@ -83,6 +84,12 @@ def transition(
     """Update a key's row if its state is `was`. Return whether it was updated."""
     of = {"of_ledger": ledger, "of_key": key, "of_state": was.value}
     return connection.execute(_UPDATE_UNLESS_RESUMED if unless_resumed else _UPDATE, {**of, **values}).rowcount == 1
+
+
+def reopen(connection: Connection, ledger: str, row: Row) -> bool:
+    """Claim a `done` row again. Return False if a duplicate has replaced its response."""
+    of = {"of_ledger": ledger, "of_key": row.key, "of_state": RowState.DONE.value, "of_response": row.response}
+    return connection.execute(_REOPEN, {**of, "state": RowState.RUNNING.value, "response": None}).rowcount == 1
 
 
 def mark_resumed(connection: Connection, ledger: str, key: str) -> bool:

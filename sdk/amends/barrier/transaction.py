@@ -15,7 +15,7 @@ from amends.barrier.claims import Claim
 from amends.barrier.databases import commit, connection_of, is_async, limit_lock_wait, translate_errors
 from amends.barrier.errors import BarrierUseError, UndecidedError
 from amends.barrier.guards import AsyncBlock, GuardedWork, SyncBlock
-from amends.barrier.rules import Query, RowState, Rule, is_recorded, rule_for
+from amends.barrier.rules import Query, RowState, Rule, rule_for
 from amends.participant import _wire as wire
 from amends.participant._guards import Answer, Verdict
 from amends.participant.context import Direction, StoredAction
@@ -96,7 +96,7 @@ class GuardedTransaction(GuardedWork):
 
     def _claim(self, connection: Connection) -> tuple[Verdict | None, bool]:
         claim = claims.claim(connection, self.call)
-        if claim.rule is Rule.RUN and claim.row is not None:  # a compensation found its action
+        if claim.rule is Rule.RUN and claim.row is not None and claim.row.state is RowState.DONE:  # the action's row
             self.call.step.state.stored_action = StoredAction(claim.row.method, claim.row.response or b"")
         self._root = connection.get_transaction()
         return claims.verdict_of(claim, self.call), claim.rule in claims.MUST_COMMIT
@@ -126,7 +126,7 @@ class GuardedTransaction(GuardedWork):
     def record(self, session: Session, refusal: Rejected) -> Verdict:
         """Record the rejection. If another call claimed the key since the rollback, its row decides the reply."""
         call, final = self.call, claims.storable(refusal)
-        if not is_recorded(call.step.direction, call.step.kind):
+        if not call.records(refusal):
             return call.reject(refusal, sealed=False)
         try:
             with translate_errors():

@@ -22,10 +22,16 @@ if TYPE_CHECKING:
 
 
 class Answer(NamedTuple):
-    """A serialized response. `abort_reason` (UTF-8), if set, asks for the saga to be rolled back anyway."""
+    """A serialized response.
+
+    Attributes:
+        abort_reason: UTF-8. If set, it asks for the saga to be rolled back anyway.
+        unguarded: the handler returned before it opened its guard, so an earlier attempt may have another response.
+    """
 
     response: bytes
     abort_reason: bytes | None = None
+    unguarded: bool = False
 
 
 Verdict: TypeAlias = Answer | Refusal

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, NamedTuple, NewType, TypeVar, cast
 from google.protobuf import descriptor_pool, message_factory
 
 from amends.participant._wire import cut_utf8
-from amends.participant.errors import NotInStep
+from amends.participant.errors import REFUSAL_CODES, NotInStep
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable
 
+    import grpc
     from google.protobuf.message import Message
 
     from amends.participant._guards import Guard, SyncGuard
@@ -42,6 +43,13 @@ STEP_TIME = "amends-step-time"
 ACTION_KEY = "amends-action-key"
 ACTION_KEY_UUID = "amends-action-key-uuid"
 ACTION_TARGET = "amends-action-target"
+IF_UNRECORDED = "amends-if-unrecorded"
+REJECTED_IF = "amends-rejected-if"
+REJECTED_CODES = "amends-rejected-codes"
+POLL_UNTIL = "amends-poll-until"
+REPLAY = "amends-replay"
+CONDITIONAL = "conditional-compensation"
+"""The direction of a compensation that must not run if the action's stored response matches `REJECTED_IF`."""
 REQUIRED_HEADERS = (SAGA_ID, KEY, KEY_UUID, LEDGER, STEP, KIND, DIRECTION, ATTEMPT)
 ABORT_REASON_LIMIT_BYTES = 512
 MAX_DEADLINE_S = 7 * 24 * 3600.0
@@ -73,7 +81,7 @@ class ActionTarget(StrEnum):
 
 
 _KINDS: Mapping[str, StepKind] = {kind.value: kind for kind in StepKind}
-_DIRECTIONS: Mapping[str, Direction] = {direction.value: direction for direction in Direction}
+_DIRECTIONS: Mapping[str, Direction] = {each.value: each for each in Direction} | {CONDITIONAL: Direction.COMPENSATION}
 _TARGETS: Mapping[str, ActionTarget] = {target.value: target for target in ActionTarget}
 
 
@@ -110,6 +118,17 @@ class StoredAction:
 
     method: str
     response: bytes
+
+    def parse(self) -> Message:
+        """Return the response. Raises `NotInStep` if the action's proto module is not imported."""
+        try:
+            method = descriptor_pool.Default().FindMethodByName(self.method.replace("/", "."))
+        except KeyError:
+            raise NotInStep(
+                f"cannot parse the stored response of {self.method}: import the module generated from its proto"
+            ) from None
+        response: Message = message_factory.GetMessageClass(method.output_type).FromString(self.response)
+        return response
 
 
 FIELDS = (
@@ -169,6 +188,11 @@ class StepContext:
         self._kind, self._direction = _member(_KINDS, texts[KIND]), _member(_DIRECTIONS, texts[DIRECTION])
         target, step_time = _header(said, ACTION_TARGET), _header(said, STEP_TIME)
         self._target = _member(_TARGETS, target) if target else None
+        if self._direction is Direction.COMPENSATION:
+            if IF_UNRECORDED in said:  # `ACTION_TARGET` may then be "other", so that an older barrier skips nothing
+                self._target = ActionTarget.SAME
+            if texts[DIRECTION].lower() == CONDITIONAL and REJECTED_IF not in said:
+                raise KeyError(REJECTED_IF)
         self._step_time = datetime.fromisoformat(step_time) if step_time else None
         self.ledger_key = _key_id((texts[LEDGER], texts[KEY]))
         action_key = _header(said, ACTION_KEY)
@@ -300,16 +324,7 @@ class StepContext:
             NotInStep: The action's proto module is not imported.
         """
         stored = self.state.stored_action
-        if stored is None:
-            return None
-        try:
-            method = descriptor_pool.Default().FindMethodByName(stored.method.replace("/", "."))
-        except KeyError:
-            raise NotInStep(
-                f"cannot parse the stored response of {stored.method}: import the module generated from its proto"
-            ) from None
-        response: Message = message_factory.GetMessageClass(method.output_type).FromString(stored.response)
-        return response
+        return None if stored is None else stored.parse()
 
     def time_remaining(self) -> float | None:
         """Return the seconds until the deadline (at least 0), or None. Pass it on to downstream calls."""
@@ -334,6 +349,12 @@ class StepContext:
                 "call abort_saga before the handler returns"
             )
         self.state.abort_reason = cut_utf8(str(reason), ABORT_REASON_LIMIT_BYTES)
+
+
+def is_rejection(step: StepContext, code: grpc.StatusCode) -> bool:
+    """Return whether the coordinator counts a status code of this call as a rejection."""
+    listed = step.header(REJECTED_CODES)
+    return code in REFUSAL_CODES if listed is None else code.name in listed.split(",")
 
 
 def by_key(metadata: Iterable[tuple[str, str | bytes]]) -> dict[str, str | bytes]:

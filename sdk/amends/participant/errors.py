@@ -90,6 +90,12 @@ class Rejected(NotDone):
         self.metadata = {str(key): str(value) for key, value in (metadata or {}).items()}
 
 
+def with_code(refusal: Rejected, code: grpc.StatusCode) -> Rejected:
+    """Set any code, for one that a step adds to its rejection codes."""
+    refusal.code = code
+    return refusal
+
+
 class TryLater(NotDone):
     """Ask for a retry: the handler did nothing, and the attempt counts as not sent.
 

@@ -27,8 +27,8 @@ MODULES_BOUND_S = 120.0
 BUILD_BOUND_S = 400.0
 
 
-def built() -> Path:
-    """Build the program under a file lock, or skip the test.
+def built(release: Path | None = None) -> Path:
+    """Build this checkout's program, or that of an extracted release, under a file lock. Otherwise skip the test.
 
     Go's caches stay in the checkout unless GOCACHE and GOMODCACHE are set.
     """
@@ -37,9 +37,10 @@ def built() -> Path:
     CACHE.mkdir(exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        _run_or_skip(["go", "mod", "download"], MODULES_BOUND_S, otherwise="its modules could not be downloaded")
-        program = CACHE / "points"
-        building = _go(["go", "build", *FAST_BUILD_FLAGS, "-o", str(program), "."], BUILD_BOUND_S)
+        go = ["go", "-C", str(SOURCES if release is None else release / "participants" / "go")]
+        _run_or_skip([*go, "mod", "download"], MODULES_BOUND_S, otherwise="its modules could not be downloaded")
+        program = (release or CACHE) / "points"
+        building = _go([*go, "build", *FAST_BUILD_FLAGS, "-o", str(program), "."], BUILD_BOUND_S)
         if building is None:
             pytest.skip(f"{NOT_TESTED}: it was not built within {BUILD_BOUND_S:.0f} s")
         assert building.returncode == 0, building.stderr

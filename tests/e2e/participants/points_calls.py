@@ -39,6 +39,7 @@ class Metadata:
     kind: str = "compensatable"
     target: str = "same"
     age: timedelta = timedelta()
+    terms: tuple[tuple[str, str], ...] = ()
 
     def of(self, direction: str) -> list[tuple[str, str]]:
         """The metadata of one call of the step."""
@@ -61,7 +62,7 @@ class Metadata:
             ]
         if direction == "compensation":
             metadata.append(("amends-action-target", self.target))
-        return metadata
+        return [*metadata, *self.terms]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

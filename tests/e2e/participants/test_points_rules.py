@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import uuid
 from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -69,6 +70,10 @@ class Served:
     ) -> Step:
         """A step of a saga."""
         return Step(self.channel, Metadata(saga_id=saga_id, kind=kind, target=target, age=age))
+
+    def told(self, saga_id: str, header: str, value: str, *, kind: str = "compensatable") -> Step:
+        """A step whose calls carry one more header."""
+        return Step(self.channel, Metadata(saga_id=saga_id, kind=kind, terms=((header, value),)))
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=["go", "python"], name="served")
@@ -267,3 +272,44 @@ async def test_long_rejection_passes_nginx(served):
     with nginx(served.address) as proxy:
         async with grpc.aio.insecure_channel(proxy.address) as channel:
             assert await Step(channel, Metadata(saga_id="long")).spend(0) == rejected
+
+
+@pytest.mark.parametrize(
+    ("kind", "header", "condition", "runs"),
+    [
+        ("retriable", "amends-rejected-if", '{"field":[2],"present":true}', 2),
+        ("retriable", "amends-rejected-if", '{"field":[1],"values":["no"]}', 1),
+        ("retriable", "amends-rejected-if", '{"field":[1],"values":["no"],"negated":true}', 3),
+        ("retriable", "amends-rejected-if", '{"field":[9],"present":true}', 1),
+        ("pivot", "amends-rejected-if", '{"field":[2],"present":true}', 1),
+        ("read_only", "amends-poll-until", '{"field":[2],"present":true,"negated":true}', 2),
+    ],
+)
+async def test_only_a_response_that_the_coordinator_retries_is_not_replayed(served, kind, header, condition, runs):
+    """S3: each run takes 50 points, and the second one leaves none."""
+    name = f"again-{uuid.uuid4()}"
+    step, ann = served.told(name, header, condition, kind=kind), served.points_db.open_account(name)
+    answers = [await step.spend(50, customer=ann) for _ in range(3)]
+    assert len({str(answer) for answer in answers}) == runs
+
+
+async def test_code_that_the_step_does_not_count_as_a_rejection_is_not_stored(served):
+    """S4."""
+    step = served.told("late-account", "amends-rejected-codes", "FAILED_PRECONDITION")
+    assert await step.spend(customer="bea") == NOT_YET
+    await step.spend(customer=served.points_db.open_account("bea"))
+    assert served.points_db.points("bea") == INITIAL_POINTS - 10
+
+
+async def test_replay_blocks_an_action_that_has_not_run(served):
+    """S4."""
+    ann = served.points_db.open_account("ann-replayed")
+    assert await served.told("replayed", "amends-replay", "1").spend(customer=ann) == GONE
+    assert await served.step("replayed").spend(customer=ann) == GONE
+
+
+async def test_stored_skip_is_not_replayed_for_an_action_that_happened(served):
+    """S4."""
+    await served.step("skipped").give_back()
+    again = await served.told("skipped", "amends-if-unrecorded", "undo").give_back()
+    assert again == Refused(code=grpc.StatusCode.FAILED_PRECONDITION)

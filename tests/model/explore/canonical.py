@@ -19,7 +19,7 @@ from amends_coordinator.core.model.states import (
     Resolution,
     SagaState,
 )
-from tests.model.explore.shapes import FAR_US, GRACE_US, TICK_US
+from tests.model.explore.shapes import FAR_US, GRACE_US, REDEPLOYED, TICK_US
 
 NODE = NodeId("node-1")
 MAX_ATTEMPTS = 2
@@ -153,6 +153,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
     created = max(intent.created_time - now, -window_us - _oldest(step, Direction.ACTION)) if window_us else 0
     is_action = intent.direction is Direction.ACTION
     doubles = step.guarantee is Guarantee.NONE or window_us or not call.guarantee_declared
+    doubles = doubles or step.participant == REDEPLOYED
     matters = intent.direction is not Direction.LOOKUP and (is_action or (doubles and is_open))
     waits = None if intent.next_attempt_time is None else max(0, intent.next_attempt_time - now)
     return IntentKey(

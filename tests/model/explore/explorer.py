@@ -10,7 +10,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.model.states import Direction, Guarantee, SagaState
 from tests.model.explore.evidence import ArbitraryParticipant, unsupported_claims
 from tests.model.explore.graph import Graph
 from tests.model.explore.participants import Participant
@@ -116,11 +116,16 @@ class Explorer:
     def _next(self, state: State) -> Iterator[tuple[str, State]]:
         graph, number = self.graph, state[0]
         facts = graph.facts[number]
+        if graph.scenario.declines or graph.scenario.redeploys:
+            state = self._with_terms(state)
+        if graph.scenario.redeploys:
+            yield from self._deployments(state)
         for place in facts.in_flight:
-            at = place[0] + 1
-            for answer, truth in self._participants[place[0]].responses(state[at], place[1]):
+            at, participant = place[0] + 1, self._participants[place[0]]
+            changed = participant.truths[state[at]].barrier_added
+            for answer, truth in participant.responses(state[at], place[1]):
                 answered = (number, *state[1:at], truth, *state[at + 1 :])
-                for edge in graph.answered(number, place, answer):
+                for edge in graph.answered(number, place, answer, barrier_changed=changed):
                     yield edge.label, self._follow(answered, edge)
         for edge in graph.edges(number):
             yield edge.label, self._follow(state, edge)
@@ -130,6 +135,26 @@ class Explorer:
         for step in facts.forgettable:
             truth = self._participants[step].forgotten(state[step + 1])
             yield f"the participant of step {step} forgets", (*state[: step + 1], truth, *state[step + 2 :])
+
+    def _with_terms(self, state: State) -> State:
+        truths = list(state)
+        for step, direction in self.graph.facts[state[0]].in_flight:
+            if direction is Direction.COMPENSATION:
+                participant = self._participants[step]
+                terms = self.graph.terms(
+                    state[0], step, barrier_added=participant.truths[state[step + 1]].barrier_added
+                )
+                truths[step + 1] = participant.told(state[step + 1], terms)
+        return tuple(truths)
+
+    def _deployments(self, state: State) -> Iterator[tuple[str, State]]:
+        """Nothing can detect an empty database, except a compensation whose action is known to have succeeded."""
+        facts = self.graph.facts[state[0]]
+        for step, participant in enumerate(self._participants):
+            detectable = facts.state is SagaState.COMPENSATING and step in facts.succeeded
+            if detectable or participant.step.guarantee is not Guarantee.BARRIER:
+                truth = participant.redeployed(state[step + 1])
+                yield f"the participant of step {step} is redeployed", (*state[: step + 1], truth, *state[step + 2 :])
 
     def _follow(self, state: State, edge: Edge) -> State:
         landed = self.graph.facts[edge.target].landed

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
+from amends_coordinator.core.barrier import barrier_terms
 from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import Command, CommandRefusedError, Refusal, Signal
 from amends_coordinator.core.decide import decide
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.barrier import BarrierTerms
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.plan import Plan
@@ -58,6 +60,7 @@ class Facts:
         forgettable: Steps whose idempotency keys may have expired.
         landed: Steps whose action can no longer arrive late.
         settled_late: Steps whose lookup was trusted without a seal.
+        succeeded: Steps whose action is recorded as succeeded.
     """
 
     state: SagaState
@@ -68,6 +71,7 @@ class Facts:
     forgettable: tuple[int, ...]
     landed: tuple[int, ...]
     settled_late: tuple[int, ...]
+    succeeded: tuple[int, ...]
 
 
 class Graph:
@@ -86,7 +90,7 @@ class Graph:
         self.decisions = 0
         self._numbers: dict[SagaKey, int] = {}
         self._edges: dict[int, tuple[Edge, ...]] = {}
-        self._answers: dict[tuple[int, CallKey, Answer], tuple[Edge, ...]] = {}
+        self._answers: dict[tuple[int, CallKey, Answer, bool], tuple[Edge, ...]] = {}
         self._place = {step.name: number for number, step in enumerate(self.steps)}
 
     def starts(self) -> Iterator[Edge]:
@@ -99,9 +103,11 @@ class Graph:
             for command in inputs.commands(saga, dataclasses.replace(self.scenario, operator=False)):
                 yield from self._commanded(saga, command)
 
-    def answered(self, number: int, place: CallKey, answer: Answer) -> tuple[Edge, ...]:
+    def answered(
+        self, number: int, place: CallKey, answer: Answer, *, barrier_changed: bool = False
+    ) -> tuple[Edge, ...]:
         """Return the transitions for one answer to an in-flight call."""
-        found = self._answers.get((number, place, answer))
+        found = self._answers.get((number, place, answer, barrier_changed))
         if found is None:
             saga = self.sagas[number]
             intent = self._in_flight(saga, place)
@@ -110,10 +116,18 @@ class Graph:
             if self.scenario.clock_faults:
                 contexts.append(moment(LONG_US, interrupted=True))
             for at in contexts:
-                event = AttemptEnded(at, intent.step, intent.direction, intent.attempt, answer)
+                context = replace(at, barrier_changed=barrier_changed)
+                event = AttemptEnded(context, intent.step, intent.direction, intent.attempt, answer)
                 edges.extend(self._decided(saga, event, describe(event)))
-            found = self._answers[number, place, answer] = tuple(edges)
+            found = self._answers[number, place, answer, barrier_changed] = tuple(edges)
         return found
+
+    def terms(self, number: int, step: int, *, barrier_added: bool) -> BarrierTerms:
+        """Return the terms of a step's in-flight compensation."""
+        undo, action = (
+            self._in_flight(self.sagas[number], (step, each)) for each in (Direction.COMPENSATION, Direction.ACTION)
+        )
+        return barrier_terms(self.steps[step], undo, action, barrier_added=barrier_added)
 
     def edges(self, number: int) -> tuple[Edge, ...]:
         """Return the transitions other than answers."""
@@ -306,6 +320,7 @@ class Graph:
             ),
             landed=tuple(n for n, name in enumerate(names) if self.scenario.settle and self._has_landed(saga, name)),
             settled_late=tuple(n for n, name in enumerate(names) if _is_settled_late(saga, name)),
+            succeeded=tuple(n for n, name in enumerate(names) if _has_succeeded(saga, name)),
         )
 
     def _has_landed(self, saga: Saga, name: StepName) -> bool:
@@ -344,6 +359,11 @@ def _is_excused(saga: Saga, name: StepName) -> bool:
         and compensation.state is IntentState.RESOLVED
         and compensation.resolution is not Resolution.DID_NOT_HAPPEN
     )
+
+
+def _has_succeeded(saga: Saga, name: StepName) -> bool:
+    action = saga.intent(name, Direction.ACTION)
+    return action is not None and action.state is IntentState.SUCCEEDED
 
 
 def _is_settled_late(saga: Saga, name: StepName) -> bool:

@@ -13,6 +13,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms, IfUnrecorded
 from amends_coordinator.core.model.plan import UNDO_ONLY, PollPlan
 from amends_coordinator.core.model.states import Direction, Guarantee, Outcome, StepKind
 from tests.model.answers import (
@@ -49,12 +50,14 @@ class Memory(IntEnum):
     SEALED = 2
     UNDONE = 3
     FORGOTTEN = 4
+    DECLINED = 5
 
 
 class Truth(NamedTuple):
     """A participant's state for one step.
 
     `standing` counts uncompensated effects. `actions`, `undos` and `asks` count the copies still in the network.
+    `terms` are those of the latest compensation.
     """
 
     memory: Memory = Memory.NOTHING
@@ -64,6 +67,8 @@ class Truth(NamedTuple):
     actions: int = 0
     undos: int = 0
     asks: int = 0
+    terms: BarrierTerms = NO_TERMS
+    barrier_added: bool = False
 
 
 class Participant:
@@ -95,6 +100,19 @@ class Participant:
             found = tuple((label, self._number(after)) for label, after in self._all_arrivals(self.truths[number]))
             self._arrivals[number] = found
         return found
+
+    def told(self, number: int, terms: BarrierTerms) -> int:
+        """Return the state in which a compensation and its copies carry `terms`."""
+        return self._number(self.truths[number]._replace(terms=terms))
+
+    def redeployed(self, number: int) -> int:
+        """Return the state after a deployment whose barrier has no rows. Calls to the old processes are lost."""
+        truth = self.truths[number]
+        if self.step.guarantee is Guarantee.BARRIER:
+            return number if truth.undo_runs else self.start
+        if truth.barrier_added:
+            return number
+        return self._number(truth._replace(memory=Memory.NOTHING, actions=0, undos=0, barrier_added=True))
 
     def left(self, number: int, direction: Direction) -> int:
         """Return the state after the coordinator abandons an in-flight call."""
@@ -152,7 +170,9 @@ class Participant:
     def _copied(self, truth: Truth, direction: Direction) -> Truth:
         if self.step.kind is StepKind.READ_ONLY:
             return truth
-        if direction is Direction.LOOKUP and not self.step.lookup_seals:
+        if direction is Direction.LOOKUP and self.step.lookup is None:  # a replay
+            direction = Direction.ACTION if self.scenario.released else direction
+        elif direction is Direction.LOOKUP and not self.step.lookup_seals:
             return truth
         name = _COPIES[direction]
         most = MAX_COUNT if direction is Direction.ACTION else 1
@@ -169,7 +189,7 @@ class Participant:
         if direction is Direction.LOOKUP and self.scenario.elsewhere:
             yield NOT_FOUND_SEALED, truth
             return
-        match self.step.guarantee:
+        match Guarantee.BARRIER if truth.barrier_added else self.step.guarantee:
             case Guarantee.BARRIER:
                 yield from self._behind_barrier(truth, direction)
             case Guarantee.KEY:
@@ -179,29 +199,56 @@ class Participant:
 
     def _behind_barrier(self, truth: Truth, direction: Direction) -> Iterator[tuple[Answer, Truth]]:
         seals = self.step.kind is not StepKind.RETRIABLE
-        match direction, truth.memory:
+        is_replay = direction is Direction.LOOKUP and self.step.lookup is None
+        match Direction.ACTION if is_replay else direction, truth.memory:
             case _, Memory.FORGOTTEN:
                 yield TOO_OLD, truth
+            case Direction.COMPENSATION, _:
+                yield from self._compensated_behind_barrier(truth)
+            case _, Memory.DECLINED:
+                yield DECLINED, truth
+            case Direction.ACTION, Memory.NOTHING if is_replay and not self.scenario.released:
+                yield REFUSED_SEALED, truth._replace(memory=Memory.SEALED)
             case Direction.ACTION, Memory.NOTHING:
-                yield from self._done(_performed(truth))
-                yield (REFUSED_SEALED, truth._replace(memory=Memory.SEALED)) if seals else (REFUSED, truth)
+                yield from self._run_behind_barrier(truth, seals=seals)
             case Direction.ACTION, Memory.DONE:
                 yield from self._done(truth)
             case Direction.ACTION, _:
                 yield REFUSED_SEALED, truth
-            case Direction.COMPENSATION, Memory.NOTHING:
-                yield OK, truth._replace(memory=Memory.SEALED)
-            case Direction.COMPENSATION, Memory.DONE:
-                yield OK, _undone(truth)
-                yield REFUSED, truth
-            case Direction.COMPENSATION, _:
-                yield OK, truth
             case Direction.LOOKUP, Memory.DONE:
                 yield from self._done(truth)
             case Direction.LOOKUP, Memory.NOTHING:
                 yield (NOT_FOUND_SEALED, truth._replace(memory=Memory.SEALED)) if seals else (NOT_FOUND, truth)
             case _:
                 yield NOT_FOUND_SEALED, truth
+
+    def _run_behind_barrier(self, truth: Truth, *, seals: bool) -> Iterator[tuple[Answer, Truth]]:
+        yield from self._done(_performed(truth))
+        yield (REFUSED_SEALED, truth._replace(memory=Memory.SEALED)) if seals else (REFUSED, truth)
+        if self.scenario.declines:
+            yield DECLINED, truth._replace(memory=Memory.DECLINED) if seals or self.scenario.released else truth
+
+    def _compensated_behind_barrier(self, truth: Truth) -> Iterator[tuple[Answer, Truth]]:
+        terms, memory = truth.terms, truth.memory
+        if self.scenario.released:
+            if terms.conditional:
+                yield MISWIRED, truth
+                return
+            runs, refuses = terms.row_in_doubt or memory in (Memory.DONE, Memory.DECLINED), False
+        elif memory is Memory.DECLINED:
+            runs, refuses = not terms.rejected_if, terms.if_unrecorded is not None
+        else:
+            runs = memory is Memory.DONE or terms.if_unrecorded is IfUnrecorded.UNDO
+            refuses = terms.if_unrecorded is not None
+        if memory is Memory.UNDONE:
+            yield OK, truth
+        elif runs:
+            yield OK, _undone(truth)
+            yield REFUSED, truth
+        elif refuses:
+            yield REFUSED, truth
+        else:
+            yield OK, truth._replace(memory=Memory.SEALED)
 
     def _with_key(self, truth: Truth, direction: Direction) -> Iterator[tuple[Answer, Truth]]:
         match direction, truth.memory:

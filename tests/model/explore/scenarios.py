@@ -170,14 +170,37 @@ def _flow() -> list[Scenario]:
     ]
 
 
-FLOW = tuple(_flow())
-EVERYTHING = (*FLOW, *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
+def _barriers() -> list[Scenario]:
+    """Rejections that a barrier stores as responses, and barriers without a row for an action that happened."""
+    found: list[Scenario] = []
+    for released, lookup in product((False, True), repeat=2):
+        base = replace(PLAIN, shape="C", released=released, lookup=lookup, timeouts=False)
+        declines, added = replace(base, declines=True), replace(base, redeploys=True, guarantee=Guarantee.KEY)
+        found += [
+            replace(declines, operator=True, terminate=True, bindings=True, crashes=False),
+            replace(declines, outages=True),
+            replace(declines, at_most_once=True, copies=True, soft_aborts=True),
+            replace(declines, shape="R", operator=True, refusals=2),
+            replace(declines, shape="(C|C)", crashes=False),
+            replace(declines, shape="C2", crashes=False),
+            replace(added, rounds=2),
+            replace(added, operator=True, crashes=False),
+            replace(added, shape="P", rounds=2),
+            replace(base, redeploys=True, operator=True),
+        ]
+    return found
+
+
+FLOW, BARRIERS = tuple(_flow()), tuple(_barriers())
+EVERYTHING = (*FLOW, *BARRIERS, *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
 
 
 def _is_in_the_slice(scenario: Scenario) -> bool:
     """Select every option with one guarantee, every guarantee on chains, and every command on parallel steps."""
     if scenario in FLOW:
         return scenario.shape.count("-") < 2 and not re.search("C[23]|P-R2", scenario.shape)
+    if scenario in BARRIERS:
+        return scenario.shape in KINDS_ALONE and not scenario.lookup
     if scenario.arbitrary or scenario.undeclared or scenario.clock_faults:
         return True
     if scenario.shape in KINDS_ALONE:

@@ -30,6 +30,9 @@ FAR_US = 1_000_000 * TICK_US
 ELSEWHERE = "other.Other/Find"
 """The lookup of another participant."""
 
+REDEPLOYED = "redeployed"
+"""The participant of a step that may get a barrier, which makes unknown attempts of its compensation matter."""
+
 WINDOW_US = 4 * TICK_US
 SETTLE_US = TICK_US
 GRACE_US = TICK_US
@@ -69,6 +72,8 @@ class Scenario:
         undeclared: Participants keep `guarantee`, but the core sees only the default, KEY.
         clock_faults: The coordinator pauses during a call, or restarts with an earlier clock.
         declines: Participants may also refuse in an OK response that matches `rejected_if`.
+        released: Barriers are those of the releases, which ignore `BarrierTerms` and refuse a conditional compensation.
+        redeploys: A deployment gives a KEY participant a barrier, or moves a barrier to an empty database.
         attempts: The `maximum_attempts` of every call.
     """
 
@@ -103,6 +108,8 @@ class Scenario:
     undeclared: bool = False
     clock_faults: bool = False
     declines: bool = False
+    released: bool = False
+    redeploys: bool = False
     attempts: int = 0
 
     def __str__(self) -> str:
@@ -176,6 +183,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             retry=retry,
             already_done_codes=already_done,
             rejection_in={b"declined": Rejection("DECLINED", "")}.get if scenario.declines else None,
+            rejected_if="declined" if scenario.declines else "",
             idempotency_window_us=window_us,
         ),
         compensation=CallPlan(
@@ -190,6 +198,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         lookup=CallPlan(method=ELSEWHERE if scenario.elsewhere else "shop.Shop/Find", timeout_us=TICK_US, retry=retry)
         if looked_up
         else None,
+        participant=REDEPLOYED if scenario.redeploys else "",
         guarantee=scenario.guarantee,
         lookup_seals=looked_up
         and not scenario.elsewhere

@@ -51,6 +51,8 @@ def _compensated(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterato
             continue
         if truth.standing and (not facts.unproven or number in facts.settled_late):
             yield f"S4: compensated, but the effect of {step.name} remains"
+        elif truth.standing and not truth.undo_runs and number in facts.succeeded:
+            yield f"S4: compensated, but the undo of {step.name} was skipped although the step succeeded"
         elif truth.undo_runs > truth.effects and not facts.unproven:
             yield f"S4: compensated, but {step.name} was undone more often than it happened"
     proven = scenario.guarantee is Guarantee.BARRIER and not (scenario.settle or facts.forced)

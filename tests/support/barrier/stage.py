@@ -67,6 +67,7 @@ class Step:
     target: str = "same"
     ledger: str = "default"
     step_time: datetime = field(default_factory=lambda: datetime.now(UTC))
+    headers: Pairs = ()
 
     def metadata(self, direction: str, attempt: int = 1) -> Pairs:
         common = {
@@ -82,7 +83,7 @@ class Step:
         }
         action = {"amends-action-key": f"{self.saga_id}/do/action"} if direction != "action" else {}
         target = {"amends-action-target": self.target} if direction == "compensation" else {}
-        return tuple({**common, **action, **target}.items())
+        return tuple({**common, **action, **target, **dict(self.headers)}.items())
 
 
 async def at_once() -> None:

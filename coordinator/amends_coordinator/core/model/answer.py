@@ -34,6 +34,7 @@ class Answer:
         status_code: The gRPC code name, or "" if no reply arrived.
         reason: The participant's machine-readable reason.
         sealed: The participant guarantees that it will never execute this key.
+        unguarded: The handler returned its response without entering its barrier, so no other attempt is covered.
         abort_reason: Set if the participant succeeded but requests a rollback.
         retry_delay_us: The delay requested through `RetryInfo`.
         metadata: The participant's `ErrorInfo.metadata`.
@@ -48,6 +49,7 @@ class Answer:
     abort_reason: str | None = None
     retry_delay_us: int | None = None
     metadata: Metadata = ()
+    unguarded: bool = False
 
 
 def classify(status_code: str, trailers: Mapping[str, str | bytes], *, parses: bool) -> Outcome:

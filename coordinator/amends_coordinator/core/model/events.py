@@ -30,6 +30,7 @@ class EventContext(Struct, frozen=True):
         interrupted: The attempt that this event ends was held, or the coordinator was paused or delayed during it.
         static_participants: The static ones among the participants whose calls may be retried.
         ledger_uptime: None means that the ledger was always reachable.
+        barrier_changed: The method whose attempt ends has gained or lost its barrier since the saga's definition.
     """
 
     now: Instant
@@ -39,6 +40,7 @@ class EventContext(Struct, frozen=True):
     interrupted: bool = False
     static_participants: frozenset[str] = frozenset()
     ledger_uptime: Uptime | None = None
+    barrier_changed: bool = False
 
 
 class Started(Struct, frozen=True):

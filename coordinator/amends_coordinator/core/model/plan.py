@@ -17,6 +17,9 @@ REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUN
 
 NOTHING_TO_UNDO_CODES = frozenset({"NOT_FOUND"})
 
+MAX_REPLAYS = 3
+"""The most attempts of a replay. They delay a rollback, which has a conditional compensation to fall back on."""
+
 MAX_ITEMS = 1_000
 """The most items of one fan-out. Each decision visits all of them."""
 
@@ -55,6 +58,8 @@ class CallPlan:
         idempotency_window_us: How long after the first attempt the participant keeps a key. 0 means forever.
         guarantee_declared: The guarantee was stated explicitly and is not just the default.
         rejection_in: Returns the rejection that an OK response reports, if any.
+        rejected_if: The condition of `rejection_in`, encoded for participants.
+        barrier_annotated: The method's annotation declared a barrier when the definition was registered.
     """
 
     method: str
@@ -68,6 +73,8 @@ class CallPlan:
     idempotency_window_us: int = 0
     guarantee_declared: bool = True
     rejection_in: Callable[[bytes], Rejection | None] | None = field(default=None, compare=False)
+    rejected_if: str = ""
+    barrier_annotated: bool = False
 
     @property
     def finds_unanswered_work(self) -> bool:
@@ -130,10 +137,11 @@ class SignalPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PollPlan:
-    """Repeats an action until `is_done` accepts its response."""
+    """Repeats an action until `is_done` accepts its response. `until` is that condition, encoded for participants."""
 
     interval_us: int
     is_done: Callable[[bytes], bool] = field(compare=False)
+    until: str = ""
 
 
 StepForm: TypeAlias = SingleCallPlan | PollPlan | SignalPlan | UndoOnlyPlan | ForEachPlan
@@ -202,6 +210,20 @@ class StepPlan:
             case _:
                 assert_never(self.form)
 
+    @property
+    def replay(self) -> CallPlan | None:
+        """The call that stands in for a missing lookup before a barrier step with `rejected_if` is compensated.
+
+        It repeats the action to get the stored response. An older barrier runs an action that it has not seen, like a
+        delayed attempt, so a step that limits when its action may be repeated has no replay.
+        """
+        action, undo = self.action, self.compensation
+        if action.rejection_in is None or undo is None or self.guarantee is not Guarantee.BARRIER:
+            return None
+        if self.lookup is not None or self.at_most_once or action.idempotency_window_us:
+            return None
+        return replace(action, retry=replace(undo.retry, maximum_attempts=MAX_REPLAYS, maximum_refusals=1))
+
     def calls(self) -> Iterator[tuple[Direction, CallPlan]]:
         """Yield every call that the step can send to a participant, including those of a fan-out's items."""
         step = self.declared
@@ -224,7 +246,7 @@ class StepPlan:
         """Return the plan of one direction, or raise `KeyError` if the step has none."""
         if direction is ACTION:
             return self.action
-        plan = self.compensation if direction is Direction.COMPENSATION else self.lookup
+        plan = self.compensation if direction is Direction.COMPENSATION else self.lookup or self.replay
         if plan is None:
             raise KeyError(f"step {self.name} has no {direction}")
         return plan

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.bindings.moves import Value
 
 DEFAULT_REASON = "RESPONSE_REJECTED"
+CONDITION_LIMIT_BYTES = 2_048
+"""With the saga's metadata and trace context, a longer header could exceed gRPC's default limit of 8 KiB."""
 
 
 def rejection_reader(condition: pb.Condition, response: Descriptor) -> Callable[[bytes], Rejection | None]:
@@ -50,6 +53,21 @@ def rejection_reader(condition: pb.Condition, response: Descriptor) -> Callable[
         )
 
     return read
+
+
+def condition_header(condition: pb.Condition, response: Descriptor) -> str:
+    """Encode a condition on a response for barriers, or return "" if it is too long. Numbers survive a rename."""
+    fields = find_path(response, condition.response)
+    encoded: dict[str, object] = {"field": [field.number for field in fields]}
+    if condition.values:
+        enum = fields[-1].enum_type
+        encoded["values"] = [name if enum is None else enum.values_by_name[name].number for name in condition.values]
+    if condition.present:
+        encoded["present"] = True
+    if condition.negated:
+        encoded["negated"] = True
+    text = json.dumps(encoded, separators=(",", ":"))
+    return text if len(text) <= CONDITION_LIMIT_BYTES else ""
 
 
 def error_info(status: bytes, redact: Callable[[str], str] = str) -> tuple[str, Metadata]:

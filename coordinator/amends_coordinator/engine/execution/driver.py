@@ -493,7 +493,9 @@ class Driver:
             intent, now = self._saga.intent(*call.key), context.clock.now()
             assert intent is not None
             interrupted = now - intent.attempt_start_time > PAUSE_US  # held up by the lease or a slow insert
-            request = call_request(self._saga, intent, effect, self._definition, context.settings, now)
+            request = call_request(
+                self._saga, intent, effect, self._definition, context.settings, now, directory=context.directory
+            )
             held = context.holds.answer(self._saga, request) if context.holds.active else None
             answer = held or await self._send(request)
             if held is None and answer.outcome is Outcome.NOT_SENT and context.holds.active:

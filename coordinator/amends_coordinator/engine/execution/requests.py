@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.barrier import barrier_terms
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.guards import abort_applies
 from amends_coordinator.core.model.effects import Call
-from amends_coordinator.core.model.events import Adopted, BindingFailed, Event, EventContext
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, EventContext
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Intent, Saga, idempotency_key
-from amends_coordinator.core.model.states import ACTION, Direction, SagaState
+from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, SagaState
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.core.tracing import attempt_traceparent
 from amends_coordinator.definitions.errors import BindingError
@@ -40,6 +41,8 @@ def decide_and_bind(
     if may_be_retried:
         static = frozenset(intent.participant for intent in may_be_retried if _is_static(intent, directory))
         event = replace(event, at=replace(event.at, static_participants=static))
+    if isinstance(event, AttemptEnded) and _follows_unknown_attempt_at_changed_barrier(saga, event, directory):
+        event = replace(event, at=replace(event.at, barrier_changed=True))
     decision = _bind(decide(saga, event), event.at, definition, directory, payload_limit_bytes)
     if decision.changed and decision.saga.state is SagaState.COMMITTED:
         return replace(decision, saga=replace(decision.saga, output=definition.output(decision.saga)))
@@ -49,6 +52,24 @@ def decide_and_bind(
 def _is_static(intent: Intent, directory: Directory) -> bool:
     instances = directory.instances(service=service_of(intent.method), participant=intent.participant)
     return bool(intent.participant) and any(instance.connection is not None for instance in instances)
+
+
+def _follows_unknown_attempt_at_changed_barrier(saga: Saga, event: AttemptEnded, directory: Directory) -> bool:
+    if event.direction is ACTION and event.attempt == 1:
+        return False
+    intent = saga.intent(event.step, event.direction)
+    return intent is not None and _barrier_changed(saga, intent, directory)
+
+
+def _barrier_changed(saga: Saga, intent: Intent, directory: Directory) -> bool:
+    """Whether the participant's annotation has gained or lost the barrier that the saga's definition saw."""
+    instances = directory.instances(service=service_of(intent.method), participant=intent.participant)
+    if not instances or (methods := instances[0].barrier_methods) is None:
+        return False
+    step = saga.plan.by_name[intent.step]
+    if step.call(intent.direction).barrier_annotated:
+        return intent.method not in methods
+    return intent.method in methods and step.guarantee is not Guarantee.BARRIER
 
 
 def _bind(
@@ -72,6 +93,9 @@ def _bind(
 
 
 def _build(saga: Saga, intent: Intent, definition: CompiledDefinition, payload_limit_bytes: int) -> bytes:
+    is_replay = intent.direction is Direction.LOOKUP and saga.plan.by_name[intent.step].lookup is None
+    if is_replay and (action := saga.intent(intent.step, ACTION)) is not None:
+        return action.request
     request = definition.bind(saga, intent.step, intent.direction)
     limit_bytes = definition.request_limit_bytes(intent.step, intent.direction, payload_limit_bytes)
     if len(request) > limit_bytes:
@@ -111,11 +135,24 @@ def service_of(method: str) -> str:
 
 
 def call_request(
-    saga: Saga, intent: Intent, effect: Call, definition: CompiledDefinition, settings: EngineSettings, now: Instant
+    saga: Saga,
+    intent: Intent,
+    effect: Call,
+    definition: CompiledDefinition,
+    settings: EngineSettings,
+    now: Instant,
+    *,
+    directory: Directory,
 ) -> CallRequest:
     """Build the request for an attempt whose intent is durable (S1)."""
     step, direction = intent.key
     action = intent if direction is ACTION else saga.intent(step, ACTION) or intent
+    plan = saga.plan.by_name[step]
+    barrier_added = (
+        direction is Direction.COMPENSATION
+        and not plan.call(direction).barrier_annotated
+        and _barrier_changed(saga, intent, directory)
+    )
     # `on_compensated` actions may run long after the saga's deadline.
     saga_deadline = saga.deadline_time if direction is ACTION and abort_applies(saga) else None
     # The timeout starts now. Otherwise a slow ledger could use up a short timeout before every attempt.
@@ -129,7 +166,7 @@ def call_request(
         saga_id=saga.id,
         step=step,
         direction=direction,
-        kind=saga.plan.by_name[step].kind,
+        kind=plan.kind,
         method=intent.method,
         participant=intent.participant,
         key=idempotency_key(saga.id, step, direction),
@@ -146,6 +183,7 @@ def call_request(
         metadata=saga.metadata,
         parses=definition.for_saga(saga).parser(step, direction),
         saga_deadline_time=saga_deadline,
+        barrier=barrier_terms(plan, intent, action, barrier_added=barrier_added),
     )
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
+from amends.v1 import annotations_pb2
 from amends_coordinator.definitions.protobuf.descriptors import is_infrastructure_service, services_of
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.errors import UnclearServicesError, UndescribedServicesError
@@ -59,6 +60,17 @@ def callable_services(files: FileDescriptorSet) -> tuple[str, ...]:
     if not 0 < len(found) <= MAX_SERVICES:
         raise UnclearServicesError(len(found))
     return found
+
+
+def barrier_methods(files: FileDescriptorSet) -> frozenset[str]:
+    """Return the methods whose annotation declares a barrier, as "package.Service/Method"."""
+    return frozenset(
+        f"{file.package}.{service.name}/{method.name}".removeprefix(".")
+        for file in files.file
+        for service in file.service
+        for method in service.method
+        if method.options.Extensions[annotations_pb2.step].guarantee == annotations_pb2.GUARANTEE_BARRIER
+    )
 
 
 def load_services(files: FileDescriptorSet, services: Iterable[str]) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.protobuf.compatibility import Symbols, participant_symbols
-from amends_coordinator.engine.registry.announcements import Announced, StaticParticipant
+from amends_coordinator.engine.registry.announcements import Announced, StaticParticipant, barrier_methods
 from amends_coordinator.engine.registry.connections import connection_from_bytes
 from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
 
@@ -33,6 +34,7 @@ class KnownParticipants:
         self._by_participant: dict[tuple[str, str], tuple[InstanceRow, ...]] = {}
         self._schemas: dict[str, FileDescriptorSet] = {}
         self._symbols: dict[str, Symbols] = {}
+        self._barrier_methods: dict[str, frozenset[str]] = {}
 
     def get(self, name: str) -> ParticipantRow | None:
         """Return a participant by name."""
@@ -114,6 +116,7 @@ class KnownParticipants:
         known = self._participants.get(participant.name)
         if known is None or known.descriptors != participant.descriptors:
             self._schemas[participant.name] = FileDescriptorSet.FromString(participant.descriptors)
+            self._barrier_methods[participant.name] = barrier_methods(self._schemas[participant.name])
             self._symbols.pop(participant.name, None)
         self._participants[participant.name] = participant
         if connection is not None:
@@ -134,15 +137,17 @@ class KnownParticipants:
         """Forget a participant."""
         self._instances.pop(name, None)
         self._symbols.pop(name, None)
-        del self._participants[name], self._schemas[name]
+        del self._participants[name], self._schemas[name], self._barrier_methods[name]
 
     def index(self) -> None:
         """Rebuild the lookup tables by service."""
         by_service: dict[str, list[InstanceRow]] = {}
         by_participant: dict[tuple[str, str], list[InstanceRow]] = {}
         for name in sorted(self._participants):
-            latest = self._participants[name].services
+            latest, methods = self._participants[name].services, self._barrier_methods[name]
             for row in self.instances_of(name):
+                if row.barrier_methods is not methods:
+                    row = self._instances[name][row.instance_id] = replace(row, barrier_methods=methods)  # noqa: PLW2901 - kept for the next call
                 for service in row.services or latest:
                     by_service.setdefault(service, []).append(row)
                     by_participant.setdefault((name, service), []).append(row)

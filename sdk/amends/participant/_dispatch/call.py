@@ -108,6 +108,9 @@ class Call(NamedTuple):
         trailers: wire.Trailers = tuple(self.executor.context.trailing_metadata() or ())
         if isinstance(verdict, wire.Refusal):
             text, trailers = verdict.text, (*trailers, *verdict.trailers)
-        elif verdict.abort_reason is not None:
-            trailers = (*trailers, (wire.ABORT_TRAILER, verdict.abort_reason))
+        else:
+            if verdict.abort_reason is not None:
+                trailers = (*trailers, (wire.ABORT_TRAILER, verdict.abort_reason))
+            if verdict.unguarded:
+                trailers = (*trailers, (wire.SEALED_TRAILER, "0"))
         return wire.fit(text, trailers) if (text or trailers) and SAGA_ID in self.metadata else (text, trailers)

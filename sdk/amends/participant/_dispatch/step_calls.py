@@ -39,8 +39,8 @@ from amends.participant._dispatch.concurrency import (
 from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.tracing import StepSpan
 from amends.participant._guards import Answer, Guard, SyncGuard, Verdict, about_to_commit
-from amends.participant.context import ServedCall, StepContext, step_context, step_of
-from amends.participant.errors import REFUSAL_CODES, NotInStep, Rejected, TryLater, refusal_in
+from amends.participant.context import REPLAY, ServedCall, StepContext, is_rejection, step_context, step_of
+from amends.participant.errors import NotInStep, Rejected, TryLater, refusal_in, with_code
 
 if TYPE_CHECKING:
     from amends.participant._dispatch.handler_contexts import HandlerContext
@@ -61,6 +61,7 @@ class StepCalls:
         arguments.check_type("participant", participant, str)
         self.participant, self._capacity = participant, arguments.integer("capacity", capacity)
         self._in_flight, self._keys = in_flight, KeyMemory()
+        self._guarded_methods: set[str] = set()
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
 
     async def answer(self, call: Call) -> Verdict:
@@ -74,9 +75,14 @@ class StepCalls:
                 await call.executor.wait(other, step)
             try:
                 traced = step.traceparent or step.baggage
-                return await call.executor.run(self._traced(call, step) if traced else self._invoke(call, step))
+                verdict = await call.executor.run(self._traced(call, step) if traced else self._invoke(call, step))
             finally:
                 self._keys.end(step)
+                if step.state.guard is not None:
+                    self._guarded_methods.add(call.method.name)
+            if step.attempt > 1 and isinstance(verdict, Answer) and self._skipped_its_guard(call, step):
+                return verdict._replace(unguarded=True)
+            return verdict
         except TryLater as later:
             return wire.try_later(later)
         except MalformedStepError as error:
@@ -87,6 +93,10 @@ class StepCalls:
             return wire.aborted(str(error))
         finally:
             self._in_flight.end()
+
+    def _skipped_its_guard(self, call: Call, step: StepContext) -> bool:
+        """A handler that has never opened a guard may implement the barrier itself, but then it ignores replays."""
+        return step.state.guard is None and (call.method.name in self._guarded_methods or REPLAY in call.metadata)
 
     def _step(self, call: Call) -> StepContext | None:
         """Parse the step and check that the call may run."""
@@ -190,9 +200,8 @@ async def _guarded(
             await _finish_guard(guard.raised(crash))
             raise
         return await _finish_guard(guard.returned(returned, abort_reason=step.state.abort_reason))
-    refused = (
-        _context_rejection(call.executor.context) if error is None or isinstance(error, grpc.aio.AbortError) else None
-    )
+    ended_by_context = error is None or isinstance(error, grpc.aio.AbortError)
+    refused = _context_rejection(call.executor.context, step) if ended_by_context else None
     return await _finish_guard(
         guard.raised(refused or error or RuntimeError("the handler answered without a response"))
     )
@@ -223,10 +232,10 @@ def _encode_response(call: Call, step: StepContext | None, returned: object) -> 
     return Answer(response=response, abort_reason=step.state.abort_reason if step is not None else None)
 
 
-def _context_rejection(context: HandlerContext) -> Rejected | None:
+def _context_rejection(context: HandlerContext, step: StepContext) -> Rejected | None:
     """Convert a rejection code set on the context to `Rejected`, so that the guard records it."""
     status = _context_status(context)
-    return Rejected(status.text, code=status.code) if status.code in REFUSAL_CODES else None
+    return with_code(Rejected(status.text), status.code) if is_rejection(step, status.code) else None
 
 
 def _context_status(context: HandlerContext) -> wire.Refusal:

@@ -1,0 +1,49 @@
+"""Keeps the coordinator and its participants' barriers in agreement about what an action did.
+
+A barrier knows only its rows, and the coordinator only the replies that arrived. They can differ in three ways:
+
+* A row holds a response that matches `rejected_if`, but the reply was lost. The rollback first looks the action up or
+  replays it. If that settles nothing, the compensation is conditional: a barrier tests the stored response, and one
+  that is too old to do so refuses the call.
+* An action happened but has no row. Its compensation says so, and the barrier runs the undo or refuses.
+* A deployment added or removed the barrier after an unknown attempt. It then proves nothing about that attempt.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms, IfUnrecorded
+from amends_coordinator.core.model.plan import REJECTED_CODES, PollPlan
+from amends_coordinator.core.model.states import ACTION, Direction, IntentState, StepKind
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.saga import Intent
+
+_NEVER_SEALED = frozenset({StepKind.RETRIABLE, StepKind.READ_ONLY})
+
+
+def barrier_terms(step: StepPlan, intent: Intent, action: Intent, *, barrier_added: bool = False) -> BarrierTerms:
+    """Return the terms of a call. `barrier_added`: the method declares a barrier that the definition did not know."""
+    if intent.direction is ACTION:
+        return _action_terms(step)
+    if intent.direction is Direction.LOOKUP:
+        return NO_TERMS if step.lookup is not None else _action_terms(step)._replace(replay_after=action.attempt)
+    rejected_if = "" if action.state is IntentState.SUCCEEDED else step.action.rejected_if
+    if not guards.is_known_to_have_happened(action):
+        return BarrierTerms(rejected_if=rejected_if, conditional=guards.may_have_declined(step))
+    return BarrierTerms(
+        rejected_if=rejected_if,
+        if_unrecorded=IfUnrecorded.UNDO if guards.may_undo_unrecorded(step, intent) else IfUnrecorded.REFUSE,
+        row_in_doubt=guards.row_is_in_doubt(step, action, barrier_added),
+    )
+
+
+def _action_terms(step: StepPlan) -> BarrierTerms:
+    call = step.action
+    if step.kind in _NEVER_SEALED:  # a barrier must not replay a response that the coordinator retries
+        until = step.form.until if isinstance(step.form, PollPlan) else ""
+        return BarrierTerms(rejected_if=call.rejected_if, poll_until=until) if call.rejected_if or until else NO_TERMS
+    return NO_TERMS if call.rejected_codes == REJECTED_CODES else BarrierTerms(rejected_codes=call.rejected_codes)

@@ -1,0 +1,38 @@
+"""What a call tells its participant's barrier. docs/reference/barrier-protocol.md describes how a barrier responds."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from amends_coordinator.core.model.states import FastStrEnum
+
+
+class IfUnrecorded(FastStrEnum):
+    """What a barrier does with a compensation if it has no record of an action that is known to have happened."""
+
+    UNDO = "undo"
+    REFUSE = "refuse"
+
+
+class BarrierTerms(NamedTuple):
+    """The facts that a barrier needs to judge a call as the coordinator does.
+
+    Attributes:
+        rejected_if, poll_until: The step's conditions on the action's response, encoded for participants.
+        rejected_codes: The action's rejection codes, if they are not the default ones.
+        replay_after: For a replay, the number of the action's last attempt. Otherwise 0.
+        conditional: Only a barrier that tests `rejected_if` may accept this compensation.
+        if_unrecorded: Set on a compensation whose action is known to have happened.
+        row_in_doubt: The action may have no row, so a barrier that ignores `if_unrecorded` must not look for one.
+    """
+
+    rejected_if: str = ""
+    poll_until: str = ""
+    rejected_codes: frozenset[str] | None = None
+    replay_after: int = 0
+    conditional: bool = False
+    if_unrecorded: IfUnrecorded | None = None
+    row_in_doubt: bool = False
+
+
+NO_TERMS = BarrierTerms()

@@ -1,0 +1,1 @@
+"""Sagas whose participants use the barrier, on the real engine with virtual time."""
