@@ -26,9 +26,7 @@ from amends_coordinator.engine.registry.static_participants import StaticPartici
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.grpc_api.server import Api, ApiServer, ApiSettings
 from amends_coordinator.participants_file import DeclaredParticipants, read_participants
-from amends_coordinator.ports.engine import Actor
 from amends_coordinator.ports.ledger import LedgerError
-from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from amends_coordinator.security import Security
 from amends_coordinator.system import SystemClock, SystemIds
 from amends_coordinator.telemetry import names
@@ -141,8 +139,7 @@ class Coordinator:
             opened.set()
             await liveness
         if self._settings.start_held:
-            actor = Actor(actor=f"node:{self.node}", claimed_actor="", reason="a node was started with --start-held")
-            await self._engine.commands.place_hold(HoldKey(HoldScope.EVERYTHING), actor)
+            await self._engine.commands.hold_after_restore()
         await self._registry.load()
         await self._declared.add_known()
         await self._server.attach(self._api)

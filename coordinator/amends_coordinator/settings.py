@@ -132,7 +132,7 @@ class Settings(BaseSettings):
     """The prefix of this process's node ids in the ledger and in logs. Default: the host name."""
 
     start_held: bool = False
-    """Place a hold on everything before this process runs a saga. Set it for the first start after a restore."""
+    """Place a hold on everything and pause all unfinished sagas. Set it for the first start after a restore."""
 
     lease_ttl_s: Seconds = 10.0
     """Seconds for which a node may drive sagas after its last heartbeat."""

@@ -52,6 +52,7 @@ def is_code(path: str) -> bool:
 ON_VIRTUAL_TIME = (
     "tests/unit/engine/test_cluster.py",
     "tests/unit/engine/test_holds.py",
+    "tests/unit/engine/test_restore.py",
     "tests/unit/testing/",
     "tests/integration/client_driven/test_rules.py",
     "tests/support/api/client_driven.py",

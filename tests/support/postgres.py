@@ -76,7 +76,7 @@ class PostgresServer:
         if primary is None:
             self._initialize()
         else:
-            self._clone(primary)
+            self._copy(primary, "data", "--write-recovery-conf")
         for _ in range(PORTS_TRIED):
             self.port = free_port()
             self.start()
@@ -118,6 +118,26 @@ class PostgresServer:
         """Turn this standby into a primary."""
         self._administer("SELECT pg_promote()")
 
+    def back_up(self) -> None:
+        """Restart with WAL archiving, and take a base backup."""
+        self._administer("ALTER SYSTEM SET archive_mode = on")
+        self._administer(f"ALTER SYSTEM SET archive_command = 'cp %p {self.folder}/%f'")
+        self._end(signal.SIGINT)
+        self.start()
+        self._copy(self, "backup")
+
+    def restore(self, point: str) -> None:
+        """Replace the data by the backup, and recover up to a `pg_create_restore_point`."""
+        self._administer("SELECT pg_switch_wal()")
+        self._end(signal.SIGINT)  # The archiver finishes first.
+        shutil.rmtree(data := self.folder / "data")
+        (self.folder / "backup").rename(data)
+        (data / "recovery.signal").touch()
+        with (data / "postgresql.auto.conf").open("a") as settings:
+            settings.write(f"restore_command = 'cp {self.folder}/%f %p'\nrecovery_target_name = '{point}'\n")
+            settings.write("recovery_target_action = promote\nhot_standby = off\n")
+        self.start()
+
     def configure(self, name: str, value: str) -> None:
         """Change a server-wide setting and wait until new sessions have it."""
         self._administer(f"ALTER SYSTEM SET {name} = '{value}'")
@@ -158,9 +178,9 @@ class PostgresServer:
         assert initializing.wait(START_BOUND_S) == 0, self.log()
         (data / "postgresql.auto.conf").write_text(CONFIGURATION)
 
-    def _clone(self, primary: PostgresServer) -> None:
-        options = ["-d", primary.url("postgres"), "--write-recovery-conf", "--checkpoint=fast", "--no-sync"]
-        copying = self.spawn(["pg_basebackup", "-D", str(self.folder / "data"), *options])
+    def _copy(self, source: PostgresServer, folder: str, *extra: str) -> None:
+        options = ["-d", source.url("postgres"), "--checkpoint=fast", "--no-sync", *extra]
+        copying = self.spawn(["pg_basebackup", "-D", str(self.folder / folder), *options])
         assert copying.wait(START_BOUND_S) == 0, self.log()
 
     def _require_standby(self) -> None:

@@ -37,6 +37,9 @@ RETRY_DELAY_S = 0.05
 BUSY_TIMEOUT_S, HEARTBEAT_BUSY_TIMEOUT_S = 3.0, 0.5
 """How long a request waits for its saga. Past the client's deadline, the client would take this node for dead."""
 
+_BUSY = "busy on another node or its driver is restarting"
+_PAUSED = "paused after a restore until an operator releases the hold on everything"
+
 
 class ClientRunner:
     """Implements `ClientSagas`."""
@@ -93,14 +96,13 @@ class ClientRunner:
         end_s = clock.elapsed_s() + (HEARTBEAT_BUSY_TIMEOUT_S if isinstance(request, KeepAlive) else BUSY_TIMEOUT_S)
         while True:
             self._require_running()
-            if not self._supervisor.holds(saga_id):
-                await self._load(saga_id)
+            is_paused = not self._supervisor.holds(saga_id) and (await self._load(saga_id)).paused_time is not None
             if (driver := self._supervisor.driver(saga_id)) is not None:
                 _client_driven(saga_id, driver.stored)
                 if (stored := await driver.submit(request)) is not None:
                     return stored
             if (left_s := end_s - clock.elapsed_s()) < RETRY_DELAY_S:
-                raise SagaBusyError(f"saga {saga_id} is busy on another node or its driver is restarting; try again")
+                raise SagaBusyError(f"saga {saga_id} is {_PAUSED if is_paused else _BUSY}; try again")
             await asyncio.sleep(min(delay_s, left_s))
             delay_s *= 2
 
@@ -116,18 +118,21 @@ class ClientRunner:
                         await subscription.newer_than(0)
             return subscription.latest or stored
 
-    async def _load(self, saga_id: SagaId) -> None:
-        """Start a driver if this node can own the saga.
+    async def _load(self, saga_id: SagaId) -> StoredSaga:
+        """Start a driver if this node can own the saga, and return the saga as it was loaded.
 
         A full node admits the saga too. Otherwise its heartbeats would fail and the saga would roll back (S12).
         """
         stored = _client_driven(saga_id, await self._context.ledger.load(saga_id))
+        if stored.paused_time is not None:
+            return stored
         # After a node dies, all its clients poll here. Futile takeovers would occupy the ledger's writer.
         is_calling = any(intent.in_flight and not intent.by_client for intent in stored.saga.intents)
         if stored.owner is None or (stored.owner != self._context.node and not is_calling):
             stored = _client_driven(saga_id, await self._context.ledger.take_over(saga_id))
         if stored.owner == self._context.node:
             await self._supervisor.adopt(stored)
+        return stored
 
     def _require_running(self) -> None:
         if self._supervisor.stopping:

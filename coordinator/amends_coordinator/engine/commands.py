@@ -28,9 +28,9 @@ from amends_coordinator.core.commands import (
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution
 from amends_coordinator.core.text import clean_text
-from amends_coordinator.ports.engine import SagaBusyError
+from amends_coordinator.ports.engine import Actor, SagaBusyError
 from amends_coordinator.ports.ledger import AuditEntry, LedgerUnavailableError, StoredSaga, SupersededError, Write
-from amends_coordinator.ports.ledger.holds import Hold, HoldKey
+from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
     from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.ports.clock import Ids
-    from amends_coordinator.ports.engine import Actor
     from amends_coordinator.ports.ledger import AbortResult
 
 
@@ -139,7 +138,7 @@ class CommandRunner:
         reason = clean_text(actor.reason)
         return await self._execute(request, lambda: Terminate(at=self._context.event_context(), reason=reason))
 
-    async def place_hold(self, key: HoldKey, actor: Actor) -> Hold:
+    async def place_hold(self, key: HoldKey, actor: Actor, *, after_restore: bool = False) -> Hold:
         audit = self._hold_audit("PlaceHold", key, actor)
         hold = Hold(
             key=key,
@@ -147,10 +146,17 @@ class CommandRunner:
             actor=actor.actor,
             claimed_actor=actor.claimed_actor,
             created_time=audit.created_time,
+            after_restore=after_restore,
         )
         await self._context.ledger.place_hold(hold, audit)
         await self._context.holds.load()
         return self._context.holds.active.get(key, hold)
+
+    async def hold_after_restore(self) -> None:
+        """Hold everything and pause the unfinished sagas. This must precede the node's first heartbeat and claim."""
+        reason = "a node was started with --start-held"
+        actor = Actor(actor=f"node:{self._context.node}", claimed_actor="", reason=reason)
+        await self.place_hold(HoldKey(HoldScope.EVERYTHING), actor, after_restore=True)
 
     async def release_hold(self, key: HoldKey, actor: Actor) -> bool:
         released = await self._context.ledger.release_hold(key, self._hold_audit("ReleaseHold", key, actor))
@@ -239,7 +245,8 @@ class CommandRunner:
             CommandRefusedError: The resolution is invalid anyway, so the lookup is skipped.
         """
         stored = await self._context.ledger.load(request.saga_id)
-        if stored is None or not needs_lookup_first(stored.saga, letter_id):
+        # No driver would run the lookup of a paused saga.
+        if stored is None or stored.paused_time is not None or not needs_lookup_first(stored.saga, letter_id):
             return None
         decide_command(stored.saga, make_command())
         letter = _letter(stored.saga, letter_id)

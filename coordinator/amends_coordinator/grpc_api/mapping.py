@@ -112,6 +112,13 @@ def write_summary(
         message.labels.update(saga.labels)
     if saga.failure is not None:
         message.failure.CopyFrom(failure_message(saga.failure))
+    _write_times(message, stored)
+    if saga.output is not None and definition.output_type is not None:
+        _write_any(message.output, definition.output_type, saga.output, definition.schema, result_of=plan.name)
+
+
+def _write_times(message: saga_pb2.Saga, stored: StoredSaga) -> None:
+    saga = stored.saga
     if saga.due_time is not None and saga.state is not SagaState.COMMITTED:
         _write_time(message.due_time, saga.due_time)
     _write_time(message.create_time, saga.created_time)
@@ -120,8 +127,8 @@ def write_summary(
     if saga.ended_time is not None:
         _write_time(message.end_time, saga.ended_time)
     _write_time(message.deadline_time, saga.deadline_time)
-    if saga.output is not None and definition.output_type is not None:
-        _write_any(message.output, definition.output_type, saga.output, definition.schema, result_of=plan.name)
+    if stored.paused_time is not None:
+        _write_time(message.pause_time, stored.paused_time)
 
 
 def _done_count(saga: Saga, steps_done: frozenset[StepName] | None) -> int:

@@ -1,12 +1,16 @@
-"""Selects the due sagas that a claim takes, within its limit and the per-participant quota."""
+"""The parts of a claim that all adapters share: which due sagas it takes, and how it resumes paused ones."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.model.events import EventContext
+from amends_coordinator.core.restore import resume_paused
+from amends_coordinator.ports.ledger import Write
+
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.ids import SagaId
-    from amends_coordinator.ports.ledger import ClaimQuota
+    from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
+    from amends_coordinator.ports.ledger import ClaimQuota, StoredSaga
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 CRASH_LOOP_ERROR = "several nodes in a row crashed while running this saga; fix the cause, then retry the dead letter"
@@ -43,3 +47,11 @@ class ClaimSelector:
             if count >= self._room.left.get(waits_for, self._room.each):
                 self.saturated.add(waits_for)
         return True
+
+
+def resuming_write(stored: StoredSaga, node: NodeId, now: Instant) -> Write | None:
+    """Return the write that ends a saga's pause, or None if the saga is not paused."""
+    if stored.paused_time is None:
+        return None
+    decision = resume_paused(stored.saga, stored.paused_time, EventContext(now, node))
+    return Write(saga=decision.saga, seen_version=stored.version, intents=decision.records.intents)

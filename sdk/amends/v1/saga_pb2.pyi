@@ -243,6 +243,7 @@ class Saga(_message.Message):
     IDLE_TIMEOUT_FIELD_NUMBER: _builtins.int
     FAILED_STEPS_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
+    PAUSE_TIME_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -346,6 +347,12 @@ class Saga(_message.Message):
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The headers sent with every call of the saga. Empty once `purged`."""
 
+    @_builtins.property
+    def pause_time(self) -> _timestamp_pb2.Timestamp:
+        """When the saga's timers stopped, if it is paused after a restore. Releasing the hold on everything resumes the saga
+        and moves `deadline_time` by the time since.
+        """
+
     def __init__(
         self,
         *,
@@ -381,10 +388,11 @@ class Saga(_message.Message):
         idle_timeout: _duration_pb2.Duration | None = ...,
         failed_steps: _abc.Iterable[_builtins.str] | None = ...,
         metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        pause_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "progress_time", b"progress_time", "update_time", b"update_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "output", b"output", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "output", b"output", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,13 +1,18 @@
-"""Storing holds with their audit entries."""
+"""Storing holds with their audit entries, and pausing sagas after a restore."""
 
 from dataclasses import replace
 
+from msgspec import structs
+
+from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
-from tests.support.ledger.commands import entry
-from tests.support.ledger.sagas import after
+from tests.support.ledger.commands import cause, entry, parked, put
+from tests.support.ledger.rigs import opened
+from tests.support.ledger.sagas import NODE, after, new, saga
 
 KEY = HoldKey(HoldScope.PARTICIPANT, "payments")
 HOLD = Hold(key=KEY, reason="maintenance", actor="operator", claimed_actor="", created_time=after(1))
+RESTORE = replace(HOLD, key=HoldKey(HoldScope.EVERYTHING), created_time=after(5_000), after_restore=True)
 
 
 def audit(number):
@@ -32,3 +37,83 @@ async def test_resent_write_does_not_undo_a_later_one(ledger):
     await ledger.place_hold(HOLD, audit(3))
     assert await ledger.release_hold(KEY, audit(2))
     assert await ledger.list_holds() == [HOLD]
+
+
+async def claim(ledger, now, limit=9):
+    return {each.saga.id: each for each in await ledger.claim(now=after(now), limit=limit, held=frozenset())}
+
+
+async def test_restored_sagas_are_left_alone_until_the_release(rig):
+    """The first node wrote the backup. The second places the hold and crashes, and the third releases it."""
+    first = await opened(rig)
+    await first.start(new(saga("running")))
+    await first.start(new(saga("late", time=after(300)), owner=None))
+    await put(first, parked("parked"))
+    await put(first, structs.replace(saga("ended"), state=SagaState.COMMITTED, due_time=None, ended_time=after(1)))
+    await first.heartbeat(after(100))
+    await rig.crash(first)
+    second = await opened(rig, "node-2")
+    await second.place_hold(RESTORE, audit(1))
+    restored = {saga_id: await second.load(saga_id) for saga_id in ("running", "late", "parked", "ended")}
+    assert [each.paused_time for each in restored.values()] == [after(100), after(300), after(100), None]
+    await second.heartbeat(after(6_000))
+    await rig.crash(second)
+
+    third = await opened(rig, "node-3")
+    await third.place_hold(replace(RESTORE, created_time=after(7_000)), audit(2))
+    await third.start(new(saga("new", time=after(8_000)), owner=None))
+    await third.take_over("late")
+    assert await third.purge(ended_before=after(9_000), limit=9) == 0
+    assert (await third.measure(after(9_000))).oldest_due_time == after(8_000)
+    assert list(await claim(third, 9_000)) == ["new"]
+    assert {saga_id: await third.load(saga_id) for saga_id in restored} == restored
+    assert await third.list_holds() == [RESTORE]
+
+    await third.release_hold(RESTORE.key, audit(3))
+    for _ in range(2):  # The timers move only once.
+        assert set(await claim(third, 10_000)) == {*restored, "new"} - {"ended"}
+        for saga_id, lost_us in (("running", 9_900), ("late", 9_700), ("parked", 9_900)):
+            found = await third.load(saga_id)
+            assert (found.paused_time, found.saga.deadline_time - lost_us) == (
+                None,
+                restored[saga_id].saga.deadline_time,
+            )
+    assert await third.purge(ended_before=after(9_000), limit=9) == 1
+    await third.close()
+
+
+async def test_pausing_keeps_a_live_owners_sagas_until_its_next_heartbeat(ledger):
+    """S2: nothing else shows that the owner outlived the backup."""
+    await ledger.start(new(saga("s")))
+    await ledger.place_hold(RESTORE, audit(1))
+    await ledger.release_hold(RESTORE.key, audit(2))
+    assert await claim(ledger, 9_000) == {}
+    await ledger.heartbeat(after(9_000))
+    assert (await claim(ledger, 9_000))["s"].owner == NODE
+
+
+async def test_restore_takes_over_an_ordinary_hold_and_accepts_commands(ledger):
+    ordinary = replace(RESTORE, reason="placed before the backup", after_restore=False)
+    await ledger.start(new(saga("s"), owner=None))
+    await ledger.place_hold(ordinary, audit(1))
+    assert (await ledger.load("s")).paused_time is None
+    await ledger.place_hold(RESTORE, audit(2))
+    assert await ledger.list_holds() == [replace(ordinary, after_restore=True)]
+    assert (await ledger.request_abort("s", failure=cause(), audit=entry("s", 3))).accepted
+    assert await claim(ledger, 9_000) == {}
+    await ledger.release_hold(RESTORE.key, audit(4))
+    assert (await claim(ledger, 9_000))["s"].saga.abort_requested
+
+
+async def test_sagas_resume_in_slices_beside_an_unreadable_one(rig, ledger):
+    """L2."""
+    for saga_id in "abcde":
+        await ledger.start(new(saga(saga_id), owner=None))
+    await ledger.place_hold(RESTORE, audit(1))
+    rig.make_unreadable("a")
+    await ledger.release_hold(RESTORE.key, audit(2))
+    claimed = frozenset()
+    for _ in range(4):
+        claimed |= {each.saga.id for each in await ledger.claim(now=after(9_000), limit=2, held=claimed)}
+    assert claimed == set("bcde")
+    assert await ledger.load_dead_letter("a/-/-/1") is not None

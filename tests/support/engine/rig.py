@@ -205,6 +205,7 @@ async def rig(
     node: NodeId = NODE,
     clock: SystemClock | None = None,
     check_leaks: bool = True,
+    start_held: bool = False,
     **settings: float,
 ) -> AsyncGenerator[Rig]:
     """Run an engine, then stop it and check that it leaked no task."""
@@ -223,6 +224,8 @@ async def rig(
         node=node,
     )
     await engine.open()
+    if start_held:
+        await engine.commands.hold_after_restore()
     running = asyncio.create_task(engine.run())
     try:
         yield Rig(engine=engine, ledger=ledger, participants=participants, telemetry=telemetry, running=running)

@@ -4,6 +4,8 @@ A driver checks each attempt just before it sends it. A held attempt ends as not
 budget, never counts as stalled and does not fail a best-effort step. If one hold covers all that a saga waits for, the
 saga leaves memory and joins that hold's queue. Claims skip the queue while the hold is active, so the saga is not
 written again until the release, a command or its timeout. Any other held call is checked again after its backoff.
+
+The hold of `--start-held` also pauses the restored sagas, which then have no driver at all. The ledger enforces that.
 """
 
 from __future__ import annotations

@@ -65,7 +65,8 @@ class MemoryClusterStore(MemoryAccess):
             return None
         stored = record.stored
         in_flight = any(intent.in_flight and not intent.by_client for intent in stored.saga.pending)
-        if stored.owner != node and not record.is_suspect and (self._is_unowned(stored) or not in_flight):
+        is_movable = stored.owner != node and not record.is_suspect and stored.paused_time is None
+        if is_movable and (self._is_unowned(stored) or not in_flight):
             record.stored = replace(stored, owner=node, version=stored.version + 1)
         return self._readable(record.stored)
 
@@ -95,7 +96,7 @@ class MemoryClusterStore(MemoryAccess):
     def _release(self, owners: Sequence[NodeId], *, crashed: bool) -> None:
         for record in self.store.records.values():
             stored = record.stored
-            if stored.owner in owners and (stored.saga.due_time is not None or not stored.saga.state.ended):
+            if stored.owner in owners and record.is_running:
                 saga = replace(stored.saga, due_time=stored.saga.updated_time)
                 record.stored = replace(stored, saga=saga, version=stored.version + 1, owner=None)
                 record.goes_first = True

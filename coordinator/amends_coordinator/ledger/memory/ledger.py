@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
-from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector
+from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
 from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, goes_first, merged, purged
@@ -122,11 +122,15 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
     ) -> Sequence[StoredSaga]:
         node = await self._writing()
+        if not self.store.is_restoring:
+            for record in [each for each in self.store.records.values() if self._may_resume(each.stored)][:limit]:
+                self._resume(record, node, now)
         due = sorted(
             (not record.goes_first, record.stored.saga.due_time, saga_id)
             for saga_id, record in self.store.records.items()
             if record.stored.saga.due_time is not None
             and record.stored.saga.due_time <= now
+            and record.stored.paused_time is None
             and (record.stored.owner == node or self._is_unowned(record.stored))
         )
         selector = ClaimSelector(limit=limit, held=held, room=room)
@@ -155,6 +159,19 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             claimed.append(replace(stored, waits_for=record.waits_for))
         return claimed
 
+    def _may_resume(self, stored: StoredSaga) -> bool:
+        if stored.paused_time is None:
+            return False
+        owner = None if stored.owner is None else self.store.nodes.get(stored.owner)
+        return owner is None or owner.fenced or (owner.heartbeat or 0) > stored.paused_time
+
+    def _resume(self, record: Record, node: NodeId, now: Instant) -> None:
+        stored = record.stored
+        if (write := resuming_write(stored, node, now)) is not None:
+            saga = merged(stored.saga, write)
+            record.stored = replace(stored, saga=saga, version=stored.version + 1, paused_time=None)
+            record.goes_first, record.waits_for = goes_first(saga), None
+
     async def reschedule_future(self, now: Instant) -> None:
         await self._writing()
         for record in self.store.records.values():
@@ -164,6 +181,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
 
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
         await self._writing()
+        if self.store.is_restoring:
+            return 0
         over = sorted(
             (record.stored.saga.ended_time, saga_id)
             for saga_id, record in self.store.records.items()
@@ -295,7 +314,7 @@ def measures_of(records: Sequence[Record], now: Instant) -> Measures:
     stored = [record.stored for record in records]
     sagas = [each.saga for each in stored]
     letters = [letter.opened_time for saga in sagas for letter in saga.dead_letters if letter.closed_time is None]
-    unheld = [record.stored for record in records if not record.waits(WaitKind.HOLD)]
+    unheld = [record.stored for record in records if record.is_running and not record.waits(WaitKind.HOLD)]
     due_times = [each.saga.due_time for each in unheld if each.owner is None and each.saga.due_time is not None]
     compensating = (saga for saga in sagas if saga.state is SagaState.COMPENSATING)
     return Measures(

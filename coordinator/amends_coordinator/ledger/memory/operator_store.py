@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from bisect import bisect_right
 from typing import TYPE_CHECKING
 
@@ -150,8 +151,20 @@ class MemoryOperatorStore(MemoryAccess):
 
     async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
         await self._writing()
-        if audit.id not in self.store.audit and hold.key not in self.store.holds:
-            self.store.holds[hold.key], self.store.audit[audit.id] = hold, audit
+        if audit.id in self.store.audit:
+            return
+        before = self.store.holds.get(hold.key)
+        placed = before or hold
+        self.store.holds[hold.key] = dataclasses.replace(placed, after_restore=True) if hold.after_restore else placed
+        if (hold.after_restore and self._pause_sagas(hold.created_time)) or self.store.holds[hold.key] != before:
+            self.store.audit[audit.id] = audit
+
+    def _pause_sagas(self, now: Instant) -> bool:
+        beats = [node.heartbeat for node in self.store.nodes.values() if node.heartbeat and node.heartbeat <= now]
+        running = [record for record in self.store.records.values() if record.is_running]
+        for record in running:
+            record.stored = replace(record.stored, paused_time=max([*beats, record.stored.saga.updated_time]))
+        return bool(running)
 
     async def release_hold(self, key: HoldKey, audit: AuditEntry) -> bool:
         await self._writing()

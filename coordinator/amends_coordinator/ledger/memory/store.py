@@ -54,6 +54,12 @@ class Record:
     def is_suspect(self) -> bool:
         return self.waits(WaitKind.CRASH)
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the saga has work left and is not paused."""
+        saga = self.stored.saga
+        return (saga.due_time is not None or not saga.state.ended) and self.stored.paused_time is None
+
     def waits(self, kind: WaitKind) -> bool:
         return self.waits_for is not None and self.waits_for.kind is kind
 
@@ -87,6 +93,10 @@ class MemoryStore:
     """Whether several nodes may use the store at once, as on PostgreSQL."""
     clock: Callable[[], Instant] | None = None
     """The simulated database's clock. Without it, each node uses its own."""
+
+    @property
+    def is_restoring(self) -> bool:
+        return any(hold.after_restore for hold in self.holds.values())
 
     def fence(self, node: NodeId) -> None:
         self.nodes[node].fenced = True

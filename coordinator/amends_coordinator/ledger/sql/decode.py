@@ -110,6 +110,7 @@ def stored_saga(
         purged=InputHash(value=row["input_hash"], recipe=row["input_hash_recipe"]) if row["purged"] else None,
         waits_for=from_column(row["waits_for"]),
         crash_count=row["crash_count"],
+        paused_time=row["paused_time"],
     )
 
 

@@ -13,6 +13,7 @@ import structlog
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
+from amends_coordinator.ledger.claims import resuming_write
 from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.sql import holds, membership, migrate
 from amends_coordinator.ledger.sql.key_rotation import register_key
@@ -256,11 +257,18 @@ class SqlLedger:
     ) -> Sequence[StoredSaga]:
         access = self._opened()
         letters: set[DeadLetterId] = set()
-        ids = await access.writer.run(
-            lambda connection: tasks.claim(
-                connection, access.node, now=now, limit=limit, held=held, room=room, on_crash_loop=letters.add
-            )
+        take = partial(
+            tasks.claim, node_id=access.node, now=now, limit=limit, held=held, room=room, on_crash_loop=letters.add
         )
+
+        def take_unless_paused(connection: Connection) -> tuple[Sequence[SagaId], Sequence[SagaId]]:
+            paused = holds.resumable(connection, limit)
+            return paused, () if paused else take(connection)
+
+        paused, ids = await access.writer.run(take_unless_paused)
+        if paused:
+            await self._resume(paused, now)
+            ids = await access.writer.run(take)
         self._notify_opened(DeadLetterReason.DRIVER_FAILED, letters)
         if not ids:
             return []
@@ -275,12 +283,20 @@ class SqlLedger:
         loaded = (found.get(saga_id) for saga_id in ids)
         return [stored for stored in loaded if isinstance(stored, StoredSaga) and stored.owner == access.node]
 
+    async def _resume(self, ids: Sequence[SagaId], now: Instant) -> None:
+        access, found = self._opened(), await self._load(ids)
+        readable = {saga_id: stored for saga_id, stored in found.items() if isinstance(stored, StoredSaga)}
+        writes = [write for stored in readable.values() if (write := resuming_write(stored, access.node, now))]
+        unreadable = [saga_id for saga_id in ids if saga_id not in readable]
+        await access.writer.run(lambda connection: holds.resume(connection, self._dialect, writes, unreadable))
+
     async def reschedule_future(self, now: Instant) -> None:
         await self._opened().writer.run(lambda connection: tasks.reschedule_future(connection, now))
 
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
+        purge = partial(tasks.purge, ended_before=ended_before, limit=limit)
         return await self._opened().writer.run(
-            lambda connection: tasks.purge(connection, ended_before=ended_before, limit=limit)
+            lambda connection: 0 if holds.is_restoring(connection) else purge(connection)
         )
 
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
@@ -392,7 +408,9 @@ class SqlLedger:
         return await self._opened().pool.run(dead_letters.nodes)
 
     async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
-        await self._opened().writer.run(lambda connection: holds.place(connection, self._dialect, hold, audit))
+        place = partial(holds.place, dialect=self._dialect, hold=hold, audit=audit)
+        # Workers start together, and the first one locks the hold's row until it has paused every saga.
+        await self._opened().writer.run(place, wait_briefly=not hold.after_restore)
 
     async def release_hold(self, key: HoldKey, audit: AuditEntry) -> bool:
         return await self._opened().writer.run(lambda connection: holds.release(connection, key, audit))

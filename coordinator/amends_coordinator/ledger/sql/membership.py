@@ -11,7 +11,16 @@ from sqlalchemy import bindparam, case, exists, false, func, or_, select, text, 
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ledger.sql.instants import InstantType
-from amends_coordinator.ledger.sql.schema import ACTIVE, FORMAT, REVISION, compatibility, intent, node, saga
+from amends_coordinator.ledger.sql.schema import (
+    ACTIVE,
+    FORMAT,
+    PAUSED_TIME,
+    REVISION,
+    compatibility,
+    intent,
+    node,
+    saga,
+)
 from amends_coordinator.ports.ledger import LedgerSchemaError, LedgerUnavailableError, NodeFencedError
 from amends_coordinator.ports.ledger.cluster import ClusterView, Member, SlotClaim
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
@@ -119,8 +128,11 @@ def retire(connection: Connection, node_id: NodeId) -> bool:
 
 
 def _release(connection: Connection, owners: Sequence[str], **changes: object) -> bool:
-    """Released sagas become due as of their last write, so the oldest are claimed first."""
-    owned = select(saga.c.id).where(text(ACTIVE), saga.c.owner.in_(owners))
+    """Released sagas become due as of their last write, so the oldest are claimed first.
+
+    Paused sagas are left as they are. They count as unowned once their node is marked as released.
+    """
+    owned = select(saga.c.id).where(text(ACTIVE), saga.c.owner.in_(owners), PAUSED_TIME.is_(None))
     ids = connection.execute(owned.limit(SLICE).with_for_update(key_share=True, skip_locked=True)).scalars().all()
     if ids:
         changes |= {"owner": None, "goes_first": True, "due_time": saga.c.updated_time, "version": saga.c.version + 1}
@@ -143,7 +155,7 @@ def clear_crashes(connection: Connection, ids: Sequence[SagaId]) -> None:
 def take_over(connection: Connection, node_id: NodeId, saga_id: SagaId) -> None:
     """The row is locked in its own statement, so that the update sees the intents of the owner's last commit."""
     movable = (saga.c.id == saga_id, saga.c.owner.is_distinct_from(node_id), saga.c.format <= FORMAT, ~IS_SUSPECT)
-    if _lock(connection, *movable):
+    if _lock(connection, *movable, PAUSED_TIME.is_(None)):
         in_flight = exists().where(
             intent.c.saga_id == saga_id,
             intent.c.state == IntentState.PENDING.value,

@@ -22,6 +22,7 @@ from sqlalchemy import (
     Table,
     Text,
     false,
+    select,
     text,
 )
 
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0010"
+REVISION = "0011"
 """The newest revision in `migrations`."""
 
 FORMAT = 1
@@ -410,5 +411,20 @@ hold = Table(
     _text("actor", "The authenticated caller that placed the hold."),
     _text("claimed_actor", "The caller's self-reported name."),
     _instant("created_time", "When the hold was placed (UTC)."),
+    _added_flag(
+        "after_restore", "Whether --start-held placed it, so that it also pauses restored sagas and retention."
+    ),
     comment="The active holds, which pause calls to participants.",
 )
+
+paused_saga = Table(
+    "amends_paused_saga",
+    metadata,
+    # A foreign key would lock every unfinished saga while the table is filled.
+    Column("saga_id", _id_of_saga(), primary_key=True, comment="The saga's id."),
+    _instant("paused_time", "When its timers stopped (UTC)."),
+    comment="The restored sagas that no node may run yet.",
+)
+
+PAUSED_TIME = select(paused_saga.c.paused_time).where(paused_saga.c.saga_id == saga.c.id).scalar_subquery()
+"""Null unless the saga is paused. Unlike EXISTS, this never becomes a join that changes a query's plan."""

@@ -38,20 +38,28 @@ class HoldKey(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hold:
-    """An active hold. See `AuditEntry` for the actor fields."""
+    """An active hold. See `AuditEntry` for the actor fields, and `HoldStore.place_hold` for `after_restore`."""
 
     key: HoldKey
     reason: str
     actor: str
     claimed_actor: str
     created_time: Instant
+    after_restore: bool = False
 
 
 class HoldStore(Protocol):
     """Storage for holds. A change commits with its audit entry, and a resend of that entry changes nothing."""
 
     async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
-        """Store a hold, unless one with its key exists."""
+        """Store a hold, unless one with its key exists.
+
+        With `after_restore`, an existing hold gets that flag too, and every saga with work left is paused. Its
+        `paused_time` is the last heartbeat of any node, or its own last write if that is later. A saga that is already
+        paused keeps its time. Only commands write a paused saga: no node claims, takes over or releases it.
+
+        Nothing is purged while such a hold exists. After its release, `Ledger.claim` resumes the paused sagas.
+        """
         ...
 
     async def release_hold(self, key: HoldKey, audit: AuditEntry) -> bool:

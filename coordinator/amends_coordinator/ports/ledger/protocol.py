@@ -170,6 +170,9 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
         Sagas beyond `room` are skipped, unless their timeout rolls them back. An unreadable saga is logged,
         dead-lettered and postponed by a minute. Neither kind delays other sagas. A saga in the `CRASH_LOOP` queue is
         dead-lettered, and only a command makes it due again.
+
+        Once the hold that paused them is gone, up to `limit` paused sagas are first resumed with `core.restore`. One
+        stays paused until its owner has been fenced or has written a heartbeat, so that it loses no time to a lease.
         """
         ...
 

@@ -85,6 +85,7 @@ class StoredSaga(Struct, frozen=True, kw_only=True):
 
     `purged` is set once retention has removed its payloads, labels and intents. See `Write` for `waits_for`.
     `crash_count` is the number of consecutive owners that crashed before the saga made progress.
+    `paused_time` is when its timers stopped, if it is paused after a restore (see `HoldStore.place_hold`).
     """
 
     saga: Saga
@@ -93,6 +94,7 @@ class StoredSaga(Struct, frozen=True, kw_only=True):
     purged: InputHash | None = None
     waits_for: WaitReason | None = None
     crash_count: int = 0
+    paused_time: Instant | None = None
 
 
 class NewSaga(Struct, frozen=True, kw_only=True):

@@ -125,6 +125,8 @@ def _headline(saga: Saga) -> Text:
 
 
 def _notes(saga: Saga) -> Iterator[Text]:
+    if saga.HasField("pause_time"):
+        yield Text(f"on hold (everything): restored, with its timers stopped at {instant(saga.pause_time)}", BACKWARD)
     if saga.HasField("failure"):
         yield _failure_line(saga.failure)
     if saga.attention_required:

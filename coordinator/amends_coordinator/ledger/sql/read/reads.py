@@ -321,7 +321,9 @@ def _of_sagas(table: Table, *order: str) -> Select[*tuple[Any, ...]]:
     return select(table).where(chosen).order_by(table.c.saga_id, *(table.c[name] for name in order))
 
 
-_SAGAS = select(schema.saga).where(schema.saga.c.id.in_(bindparam("ids", expanding=True)))
+_SAGAS = select(schema.saga, schema.PAUSED_TIME.label("paused_time")).where(
+    schema.saga.c.id.in_(bindparam("ids", expanding=True))
+)
 _WRITE_COUNTS = select(schema.saga.c.id, schema.saga.c.version).where(
     schema.saga.c.id.in_(bindparam("ids", expanding=True))
 )
@@ -404,7 +406,7 @@ def _oldest_due_time(connection: Connection, now: Instant) -> Instant | None:
         connection.execute(
             select(saga.c.due_time)
             .where(text(schema.ACTIVE), saga.c.goes_first == first, saga.c.due_time <= now, saga.c.owner.is_(None))
-            .where(~saga.c.waits_for.startswith(ON_HOLD))
+            .where(~saga.c.waits_for.startswith(ON_HOLD), schema.PAUSED_TIME.is_(None))
             .order_by(saga.c.due_time)
             .limit(1)
         ).scalar()

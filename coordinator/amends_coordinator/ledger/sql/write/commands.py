@@ -70,6 +70,22 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
             return None
         put_audit(connection, audit)
         return version + 1
+    _store(connection, dialect, write)
+    put_audit(connection, audit)
+    return version + 1
+
+
+def append_if_unchanged(connection: Connection, dialect: SqlDialect, write: Write) -> bool:
+    """Store a decision for any owner. Returns False if the saga has changed or its row is locked."""
+    with suppress(SagaLockedError):
+        row = _locked(connection, write.saga.id)
+        if row is not None and row["version"] == write.seen_version:
+            _store(connection, dialect, write)
+            return True
+    return False
+
+
+def _store(connection: Connection, dialect: SqlDialect, write: Write) -> None:
     encrypt = dialect.keyring.encrypt
     *changes, _ = encrypt(schema.saga, (*encode.SAGA_CHANGES, "id"), [encode.saga_update(write, "", _identity)])[0]
     columns = zip(encode.SAGA_CHANGES, changes, strict=True)
@@ -84,8 +100,6 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
     if letters:
         put = _upsert(dialect, schema.dead_letter, ("id",), encode.DEAD_LETTER_CHANGES)
         connection.execute(put, _named(encode.DEAD_LETTER_COLUMNS, letters))
-    put_audit(connection, audit)
-    return version + 1
 
 
 def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> bool:

@@ -111,6 +111,7 @@ def _due(*, goes_first: bool, any_saturated: bool) -> Select[Any, Any, Any, bool
             fits,
             or_(saga.c.owner == bindparam("me"), IS_UNOWNED),
             saga.c.format <= schema.FORMAT,
+            schema.PAUSED_TIME.is_(None),
         )
         .order_by(saga.c.due_time, saga.c.id)
         .limit(bindparam("most", type_=Integer()))

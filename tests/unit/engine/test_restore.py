@@ -1,0 +1,178 @@
+"""Every timer of a saga after a restore, on a cluster of engines in virtual time.
+
+A crash of the only node stands for the backup, and 18 hours pass before the next node starts.
+"""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from amends import Retry, Saga, is_set
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, StepRole
+from amends_coordinator.core.model.plan import StoredDefinition
+from amends_coordinator.core.model.states import Outcome, Resolution, SagaState
+from amends_coordinator.definitions.catalog import Catalog
+from amends_coordinator.definitions.client_driven import RequestedSteps, empty_definition, resolve_header
+from amends_coordinator.ports.engine import SagaBusyError, StartRequest
+from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
+from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
+from tests.support.engine.rig import LOST, stored, succeed
+from tests.support.scenarios.sagas import Do, Undo
+from tests.unit.engine.test_cluster import ACTOR, in_cluster, takes
+
+EVERYTHING = HoldKey(HoldScope.EVERYTHING)
+MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
+LOST_S = 18 * 3_600
+BACKUP_S = 56
+"""The age of the saga at the backup. Less than a lease is left of a one-minute timeout."""
+
+
+@pytest.fixture
+def cluster():
+    """A placeholder for `in_cluster`."""
+
+
+def order(timeout=HOUR, **options):
+    saga = Saga("order", input=ScenarioInput, timeout=timeout)
+    saga.step("a", Do(name="a"), **{"timeout": HOUR} | options).compensated_by(Undo(name="a"), by_key=True)
+    return saga
+
+
+async def start(node, saga):
+    definition = await node.ledger.put_definition(stored(saga))
+    await node.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
+
+
+async def restore(cluster, node, *, held_s=100, **settings):
+    """Crash `node`, start another under the hold, and check that the saga does not change there."""
+    await asyncio.sleep(BACKUP_S)
+    node.running.cancel()
+    await node.engine.stop(0)
+    node.ledger.abandon()
+    await asyncio.sleep(LOST_S)
+    before = cluster.store.records["s"].stored
+    node = await cluster.add(start_held=True, **settings)
+    await asyncio.sleep(held_s)
+    assert cluster.store.records["s"].stored.saga == before.saga
+    assert (cluster.store.records["s"].stored.version, node.participants.calls) == (before.version, [])
+    return node
+
+
+async def release(node):
+    assert await node.engine.commands.release_hold(EVERYTHING, ACTOR)
+
+
+@pytest.mark.parametrize("held_s", [0, 100])
+@in_cluster
+async def test_saga_timeout_stops(cluster, held_s):
+    """S12: a quick release must not spend the rest of the timeout on the dead owner's lease."""
+    await start(node := await cluster.add(takes(LOST_S)), order(MINUTE))
+    await release(node := await restore(cluster, node, held_s=held_s))
+    assert (await node.end("s")).saga.state is SagaState.COMMITTED
+
+
+@in_cluster
+async def test_hold_outlasts_its_node(cluster):
+    await start(node := await cluster.add(takes(LOST_S)), order(MINUTE))
+    node = await restore(cluster, await restore(cluster, node))
+    other = await cluster.add()
+    await asyncio.sleep(100)
+    assert other.participants.calls == []
+    await release(other)
+    assert (await node.end("s")).saga.state is SagaState.COMMITTED
+
+
+@pytest.mark.parametrize("signalled", ["under the hold", "after the release", "never"])
+@in_cluster
+async def test_signal_timeout_keeps_what_was_left(cluster, signalled):
+    saga = order()
+    saga.wait_for("approval", DoResponse, timeout=2 * MINUTE)
+    await start(node := await cluster.add(), saga)
+    node = await restore(cluster, node)
+    if signalled == "under the hold":
+        await node.engine.commands.signal("s", ACTOR, step="approval", payload=b"")
+    await release(node)
+    await asyncio.sleep(60)
+    if signalled == "after the release":
+        await node.engine.commands.signal("s", ACTOR, step="approval", payload=b"")
+    await asyncio.sleep(10)
+    failure = cluster.saga().failure
+    assert (failure.reason if failure else cluster.saga().state) == (
+        "SIGNAL_TIMED_OUT" if signalled == "never" else SagaState.COMMITTED
+    )
+
+
+@pytest.mark.parametrize("kind", ["retry", "poll"])
+@pytest.mark.parametrize("call_s", [0, 10])
+@in_cluster
+async def test_budgets_keep_what_was_left(cluster, kind, call_s):
+    """The backup finds the call waiting or in flight, and it needs three more attempts."""
+    delay, unfinished = timedelta(seconds=1), LOST
+    if kind == "retry":
+        saga = order(retry=Retry(initial_delay=delay, maximum_delay=delay, total_timeout=2 * MINUTE))
+    else:
+        saga = Saga("order", input=ScenarioInput)
+        saga.poll("a", Do(name="a"), until=lambda response: is_set(response.name), interval=delay, timeout=2 * MINUTE)
+        unfinished = Answer(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
+
+    async def answer(request):
+        await asyncio.sleep(call_s)
+        return await succeed(request) if node is not first and len(node.participants.calls) > 2 else unfinished
+
+    await start(first := (node := await cluster.add(answer)), saga)
+    await release(node := await restore(cluster, first, answer=answer))
+    await asyncio.sleep(60)
+    assert (cluster.saga().state, len(node.participants.calls)) == (SagaState.COMMITTED, 3)
+
+
+@in_cluster
+async def test_idempotency_window_keeps_running(cluster):
+    await start(node := await cluster.add(takes(LOST_S)), order(idempotency_window=12 * HOUR))
+    await release(node := await restore(cluster, node))
+    assert (await node.end("s")).saga.state is SagaState.COMPENSATED
+    assert node.participants.sides("s") == ["a/compensation#1"]
+
+
+@in_cluster
+async def test_commands_under_the_hold_take_effect_at_the_release(cluster):
+    """The retry is set during the pause, so the lost time must not be added to it."""
+    await start(node := await cluster.add(takes(LOST_S)), order())
+    node = await restore(cluster, node)
+    (letter,) = (await node.engine.commands.terminate("s", ACTOR)).saga.dead_letters
+    await node.engine.commands.resolve(letter.id, ACTOR, resolution=Resolution.HAPPENED, response=b"")
+    (letter,) = (await node.engine.commands.terminate("s", ACTOR)).saga.dead_letters[1:]
+    await node.engine.commands.retry(letter.id, ACTOR, forced=False)
+    await asyncio.sleep(100)
+    assert node.participants.calls == []
+    await release(node)
+    await asyncio.sleep(3)
+    assert (cluster.saga().state, node.participants.sides("s")) == (SagaState.COMPENSATED, ["a/compensation#1"])
+
+
+@pytest.mark.parametrize("role", [StepRole.CALL, StepRole.EFFECT])
+@in_cluster
+async def test_idle_and_effect_timeouts_stop(cluster, role):
+    node, definition = await cluster.add(), order().definition()
+
+    async def store(resolved):
+        content = resolved.SerializeToString(deterministic=True)
+        row = StoredDefinition(name=resolved.name, version=resolved.version, content=content, created_time=1)
+        return await node.ledger.put_definition(row)
+
+    header = await store(resolve_header(empty_definition("cart")))
+    requested = RequestedSteps(StepRole.CALL, definition.steps, definition.descriptors)
+    (step,) = requested.instantiate(Catalog().compiled(await store(requested.template(()))))
+    request = StartRequest(saga_id="s", definition=header, input=b"")
+    await node.engine.clients.open(request, token="t", idle_timeout_us=120_000_000)
+    await node.engine.clients.submit("s", AddStep(1, replace(step, role=role, effect_timeout_us=120_000_000)))
+    node = await restore(cluster, node)
+    with pytest.raises(SagaBusyError, match="paused after a restore"):
+        await node.engine.clients.submit("s", KeepAlive(1))
+    await release(node)
+    await asyncio.sleep(60)
+    if role is StepRole.EFFECT:
+        await node.engine.clients.submit("s", Report("a", Outcome.SUCCEEDED, b""))
+    assert (await node.engine.clients.submit("s", Commit(1))).saga.state is SagaState.COMMITTED
