@@ -10,12 +10,14 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from amends._client.attached_saga import AttachedSaga
     from amends._client.client import SagaClient
     from amends._client.effect import SagaEffect
     from amends._client.handle import SagaHandle
     from amends._client.open_saga import OpenSaga
     from amends._client.step_requests import DeferredStep
-    from amends._client.sync_client import SyncOpenSaga, SyncSagaClient, SyncSagaHandle
+    from amends._client.sync_client import SyncSagaClient, SyncSagaHandle
+    from amends._client.sync_sagas import SyncAttachedSaga, SyncOpenSaga
     from amends._credentials import Credentials
     from amends._definition.conditions import Condition, is_one_of, is_set, not_
     from amends._definition.functions import FunctionStep, Service
@@ -88,6 +90,7 @@ __all__ = [
     "KEY_NAMESPACE",
     "AmendsError",
     "Announcer",
+    "AttachedSaga",
     "Call",
     "CannotListenError",
     "ClientClosedError",
@@ -152,6 +155,7 @@ __all__ = [
     "StepRejected",
     "StepsOpenError",
     "SyncAnnouncer",
+    "SyncAttachedSaga",
     "SyncOpenSaga",
     "SyncRequireCaller",
     "SyncSagaClient",
@@ -187,6 +191,7 @@ HOMES = (
     "_definition.steps",
     "_definition.saga",
     "_client.handle",
+    "_client.step_requests",
     "_client.open_saga",
     "_client.client",
     "participant",

@@ -18,6 +18,7 @@ import grpc
 
 from amends._channel import AnyCredentials, check_target
 from amends._client.arguments import build_request, invalid_argument, saga_id_text, saga_states, trace_headers
+from amends._client.attached_saga import SHARED_REQUEST_ID, AttachedSaga
 from amends._client.handle import (
     OUTCOMES,
     SagaHandle,
@@ -243,17 +244,14 @@ class SagaClient:
             SagaCompensated: On exit, if the saga rolled back for a reason other than an exception or `abort`.
             SagaCompensationFailed: The same, and the rollback needs an operator.
         """
-        check_identifier("saga", name or "saga")
-        check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
-        for option, value in {"idle_timeout": idle_timeout, "timeout": timeout, "wait_timeout": wait_timeout}.items():
-            check_duration(option, value)
         if isinstance(resume, str) and resume != "rerun":  # pyright: ignore[reportUnnecessaryComparison] - user input
             raise invalid_argument("resume", f'must be True, False or "rerun", got {resume!r}')
         if resume and saga_id is None:
             raise invalid_argument("saga_id", f"is required with resume={resume!r}")
-        request = build_request(
-            OpenSagaRequest,
-            saga_id=self._new_saga_id() if saga_id is None else saga_id_text(saga_id),
+        session = self._session(
+            self._new_saga_id() if saga_id is None else saga_id,
+            compensation_failure_policy,
+            wait_timeout,
             request_id=uuid4().hex,
             name=name,
             idle_timeout=idle_timeout,
@@ -261,10 +259,63 @@ class SagaClient:
             labels=labels,
             metadata=metadata,
             resume=resume == "rerun" or resume,
-            compensation_failure_policy=compensation_failure_policy and compensation_failure_policy.value,
         )
-        session, requests = Session(self._connection(), request), self._new_requests(name or "saga")
-        return OpenSaga(session, requests, wait_timeout, rerun=resume == "rerun")
+        return OpenSaga(session, self._new_requests(name or "saga"), wait_timeout, rerun=resume == "rerun")
+
+    def attach(  # noqa: PLR0913 - each option has a default and is given by name
+        self,
+        saga_id: str | UUID,
+        *,
+        create: bool = False,
+        name: str = "",
+        idle_timeout: timedelta | None = None,
+        timeout: timedelta | None = None,
+        wait_timeout: timedelta | None = None,
+        labels: Mapping[str, str] | None = None,
+        metadata: Mapping[str, str] | None = None,
+        compensation_failure_policy: CompensationFailurePolicy | None = None,
+    ) -> AttachedSaga:
+        """Add steps to a saga that outlives this process. Any number of clients may attach, even at once.
+
+            async with client.attach("order-1042", create=True, idle_timeout=week, timeout=month) as saga:
+                await saga.call("reserve", Reserve, ReserveRequest(sku="x"))
+            async with client.attach("order-1042") as saga:  # days later, in another process
+                await saga.commit()
+
+        Leaving the block decides nothing, even after an exception. Only `commit`, `abort` and the timeouts do.
+
+        Args:
+            saga_id: As for `start`.
+            create: Create the saga if it does not exist. An existing saga keeps its timeouts, labels and policy.
+            name: As for `open`.
+            idle_timeout: The saga rolls back once no client has been attached for this long. Required with `create`.
+            timeout: The saga rolls back if it has not begun to commit in this time. Required with `create`. Both
+                timeouts are at most 30 days.
+            wait_timeout: As for `open`.
+            labels: As for `start`.
+            metadata: As for `start`.
+            compensation_failure_policy: As for `open`.
+
+        Raises:
+            SagaNotFoundError: No saga has this id, and `create` is false.
+            SagaIdInUseError: The saga was not created by `attach`, or `open(resume=...)` has taken it over.
+        """
+        _check_type("create", create, bool)
+        for option, value in {"idle_timeout": idle_timeout, "timeout": timeout}.items():
+            if create and value is None:
+                raise invalid_argument(option, "is required with create=True", "Allow for the longest wait.")
+        session = self._session(
+            saga_id,
+            compensation_failure_policy,
+            wait_timeout,
+            request_id=SHARED_REQUEST_ID,
+            name=name,
+            idle_timeout=timedelta(minutes=1) if idle_timeout is None else idle_timeout,  # required, even if unused
+            timeout=timeout,
+            labels=labels,
+            metadata=metadata,
+        )
+        return AttachedSaga(session, self._new_requests(name or "saga"), wait_timeout, create=create)
 
     def handle(
         self, saga: Saga[Any, Out] | str, saga_id: str | UUID, *, output: type[Out] | None = None
@@ -400,6 +451,22 @@ class SagaClient:
         async for page in transport.pages(transport.sagas.ListSagas, request, doing="listing sagas"):
             for saga in page.sagas:
                 yield saga
+
+    def _session(
+        self,
+        saga_id: str | UUID,
+        policy: CompensationFailurePolicy | None,
+        wait_timeout: timedelta | None,
+        **fields: Any,
+    ) -> Session:
+        check_identifier("saga", fields["name"] or "saga")
+        check_type("compensation_failure_policy", policy, CompensationFailurePolicy)
+        check_duration("wait_timeout", wait_timeout)
+        for option in ("idle_timeout", "timeout"):
+            check_duration(option, fields[option])
+        fields |= {"saga_id": saga_id_text(saga_id), "compensation_failure_policy": policy and policy.value}
+        request = build_request(OpenSagaRequest, **fields)
+        return Session(self._connection(), request)
 
     def _connect(self) -> None:
         # A channel is bound to the event loop that creates it, so `__init__` cannot open it.

@@ -28,15 +28,11 @@ CHANNELS: WeakSet[FailoverChannel] = WeakSet()
 """The channels to disconnect before a fork. Use this set only on the loop."""
 
 
-class LoopThread:
-    """An event loop in a daemon thread."""
+class Runner:
+    """Lets other threads run work on an event loop, and blocks them until it is done."""
 
-    def __init__(self) -> None:
-        self._pid, self._loop = os.getpid(), asyncio.SelectorEventLoop()
-        self._loop.set_exception_handler(_report_error)
-        self._thread = threading.Thread(target=self._loop.run_forever, name="amends-client", daemon=True)
-        self._thread.start()
-        self._resumed = threading.Event()
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._pid, self._loop = os.getpid(), loop
 
     @property
     def inherited(self) -> bool:
@@ -77,6 +73,17 @@ class LoopThread:
         """Adapt an async generator that never yields None. The loop closes it once it is unreferenced."""
         while (item := self.run(lambda: anext(items, None))) is not None:
             yield item
+
+
+class LoopThread(Runner):
+    """An event loop in a daemon thread."""
+
+    def __init__(self) -> None:
+        super().__init__(asyncio.SelectorEventLoop())
+        self._loop.set_exception_handler(_report_error)
+        self._thread = threading.Thread(target=self._loop.run_forever, name="amends-client", daemon=True)
+        self._thread.start()
+        self._resumed = threading.Event()
 
     def pause(self) -> None:
         """Release every gRPC object, then block the loop until `resume`."""

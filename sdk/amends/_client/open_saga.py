@@ -3,58 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from functools import partial
-from typing import Any, Self, Unpack, cast, overload
+from typing import Any, Unpack, cast
 
-import grpc
-
-from amends._client.claims import Claims
-from amends._client.effect import CLEANUP_TIMEOUT_S, Effects, SagaEffect, U, describe, shorten
+from amends._client.driven_saga import DrivenSaga
+from amends._client.effect import CLEANUP_TIMEOUT_S, Effects, SagaEffect, U, describe
 from amends._client.handle import (
-    action_intent,
-    deadline_after,
-    failure_of,
     rollback_error,
-    rollback_of,
-    unpack,
-    wait_for_outcome,
 )
 from amends._client.session import Session
 from amends._client.step_requests import (
-    ActionOptions,
-    CallOptions,
-    DeferredStep,
     EffectOptions,
     MethodOrCall,
-    Req,
-    Res,
-    SagaReferences,
     StepRequests,
-    Undo,
-    bound_call,
 )
-from amends._client.transport import PROBE_WAIT_S
-from amends._definition.methods import Call, MethodLike
-from amends._formats import cut
 from amends.errors import (
     AmendsError,
     CoordinatorUnavailableError,
     DefinitionError,
     DriverReplacedError,
-    PastPointOfNoReturnError,
     SagaNotRunningError,
-    StepRejected,
-    StepsOpenError,
 )
-from amends.results import Committed, Compensated, CompensationFailed
-from amends.v1.saga_pb2 import Intent, Saga
-from amends.v1.saga_service_pb2 import AbortSagaRequest, CommitSagaRequest
+from amends.results import Committed, CompensationFailed
 
 
-class OpenSaga(SagaReferences):
+class OpenSaga(DrivenSaga):
     """A saga that this client drives. See `SagaClient.open`. Several tasks may use it at once.
 
     Besides the errors that they list, its methods raise `DriverReplacedError` if another client has resumed the saga,
@@ -68,25 +43,8 @@ class OpenSaga(SagaReferences):
     def __init__(
         self, session: Session, requests: StepRequests, wait_timeout: timedelta | None, *, rerun: bool = False
     ) -> None:
-        super().__init__(requests.scope)
-        self.saga_id = session.saga_id
-        self.outcome: Committed[None] | Compensated | CompensationFailed | None = None
-        self._session, self._requests, self._wait_timeout = session, requests, wait_timeout
-        self._entered = self._exited = False
-        self._decided = False  # the saga is committing, rolling back or detached
-        self._claims, self._effects, self._rerun = Claims(), Effects(session), rerun
-        # If the block catches the failure of its own `commit` or `abort`, the exit repeats that request.
-        self._finish: Callable[[], Awaitable[object]] = self.commit
-
-    def __repr__(self) -> str:
-        return f"<open saga {self.saga_id!r}>"
-
-    async def __aenter__(self) -> Self:
-        if self._entered:
-            raise DefinitionError(f"saga {self.saga_id!r} can be entered only once; call client.open() again")
-        self._entered = True
-        self._claims.inherit(await self._session.open())
-        return self
+        super().__init__(session, requests, wait_timeout)
+        self._effects, self._rerun = Effects(session), rerun
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         try:
@@ -101,57 +59,7 @@ class OpenSaga(SagaReferences):
                 await self._abort_after(failed)
                 raise
         finally:
-            self._exited = True
-            self._session.stop_heartbeat()
-
-    async def call(
-        self,
-        name: str,
-        method: MethodLike[Req, Res],
-        request: Req,
-        *,
-        undo: Undo[Res] | None = None,
-        lookup: MethodOrCall[Any, Res] | None = None,
-        **options: Unpack[CallOptions],
-    ) -> Res:
-        """Run a step at its participant and return the response.
-
-        The same name and request return the recorded result without a second call. Cancelling this coroutine does not
-        cancel the step.
-
-        Args:
-            name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
-            method: A `method()` or a function step.
-            request: The method's request.
-            undo: The compensation: a method, a call such as `Void(reason="sold out")`, or a function from a reference
-                to the response to such a call. Omitted fields are copied by name from the response, then from the
-                request. Default: the compensation that the method declares.
-            lookup: The method or call that looks up an unknown outcome. Default: the one that the method declares.
-            **options: Those of `Saga.step`. `read_only=True` marks a step with nothing to undo. `by_key`,
-                `undo_timeout` and `undo_retry` apply to `undo`, as in `Step.compensated_by`.
-
-        Raises:
-            StepRejected: The step had no effect. The saga can continue.
-            SagaNotRunningError: The saga is rolling back, for example because this step's outcome stayed unknown.
-            StepNameInUseError: The name was used with another request.
-            TooManyStepsError: The saga is at its step limit.
-        """
-        session, execute = self._running(), self._requests.execute(name, method, request, undo, lookup, options)
-        with (
-            session.transport.notices.waiting_for(self.saga_id),
-            self._claims.requesting(name, may_outlive=not options.get("read_only")),
-        ):
-            while True:
-                response, sent_s = await session.send_timed(session.rpcs.ExecuteStep, execute, f"step {name!r} of")
-                if response.HasField("saga_failure"):
-                    raise session.not_running(response.saga_failure)
-                if response.HasField("rejection"):
-                    self._claims.claim([name])
-                    raise StepRejected(failure_of(response.rejection))
-                if response.intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED):
-                    self._claims.claim([name])
-                    return unpack(response.intent.response, method.method.response, f"the response of step {name!r}")
-                await asyncio.sleep(max(0.0, sent_s + PROBE_WAIT_S - session.now()))  # never poll in a tight loop
+            await super().__aexit__(kind, error, traceback)
 
     @asynccontextmanager
     async def effect(
@@ -180,67 +88,6 @@ class OpenSaga(SagaReferences):
         ):
             yield effect
 
-    @overload
-    async def on_compensated(
-        self, name: str, method: MethodLike[Req, Any], request: Req, **options: Unpack[ActionOptions]
-    ) -> None: ...
-    @overload
-    async def on_compensated(self, name: str, method: Call[Any, Any], **options: Unpack[ActionOptions]) -> None: ...
-    async def on_compensated(
-        self, name: str, method: MethodOrCall[Any, Any], request: object = None, **options: Unpack[ActionOptions]
-    ) -> None:
-        """Record a step that runs after a completed rollback, even if this client has died.
-
-        The arguments are those of `defer`. The request may refer to `failure`.
-        """
-        session = self._running()
-        execute = self._requests.on_compensated(name, bound_call(name, method, request), options)
-        await session.send(session.rpcs.ExecuteStep, execute, f"step {name!r} of")
-
-    @overload
-    async def commit(self, *, pivot: DeferredStep[Res], then: Iterable[DeferredStep[Any]] = ()) -> Res: ...
-    @overload
-    async def commit(self, *, pivot: None = None, then: Iterable[DeferredStep[Any]] = ()) -> None: ...
-    async def commit(self, *, pivot: DeferredStep[Any] | None = None, then: Iterable[DeferredStep[Any]] = ()) -> Any:
-        """Pass the point of no return, wait for the saga to end, and return the pivot's response.
-
-        The coordinator runs the given steps even if this client dies.
-
-        Args:
-            pivot: A step that cannot be undone. If it is rejected, the saga rolls back.
-            then: Steps that follow in order. Each is retried until it succeeds.
-
-        Raises:
-            SagaCompensated: The pivot was rejected, the saga was already rolling back, or a run with `resume="rerun"`
-                left a step unclaimed.
-            SagaCompensationFailed: The same, and the rollback needs an operator.
-            StepsOpenError: A step has no outcome yet.
-            WaitTimeoutError: `wait_timeout` expired. The saga continues.
-        """
-        session, request = self._running(), self._requests.commit(pivot, then)
-        self._finish = partial(self._commit, request)
-        await self._commit(request)
-        if pivot is None:
-            return None
-        found = await session.read()
-        subject = f"saga {self.saga_id!r} committed, but the response of step {pivot.name!r}"
-        return unpack(action_intent(found, pivot.name).response, pivot.call.method.response, subject)
-
-    async def abort(self, reason: str = "") -> Compensated | CompensationFailed:
-        """Roll the saga back and wait for the outcome. Leaving the block afterwards raises nothing.
-
-        Raises:
-            PastPointOfNoReturnError: The saga can no longer roll back.
-            WaitTimeoutError: `wait_timeout` expired. The rollback continues.
-        """
-        finish, self._finish = self._finish, partial(self.abort, reason)
-        try:
-            saga = await self._request_abort(reason)
-        except PastPointOfNoReturnError:
-            self._finish = finish
-            raise
-        return cast("Compensated | CompensationFailed", await self._wait(saga))
-
     def keep(self, *names: str) -> None:
         """Claim steps of an earlier run without requesting them again, so that the commit keeps them.
 
@@ -254,7 +101,7 @@ class OpenSaga(SagaReferences):
     def detach(self) -> None:
         """Stop driving the saga, so that leaving the block neither commits nor aborts.
 
-        The saga rolls back unless a client opens it with `resume=True` within its idle timeout.
+        The saga rolls back unless a client opens it with `resume` within its idle timeout.
         """
         self._decided = True
         self._session.stop_heartbeat()
@@ -270,64 +117,8 @@ class OpenSaga(SagaReferences):
                 self._claims.claim([name])
                 yield effect
 
-    async def _commit(self, request: CommitSagaRequest) -> None:
-        session = self._session
-        await asyncio.sleep(0)  # a call in a task that was only just created must count as running
-        if running := self._claims.running:
-            raise StepsOpenError(
-                f"saga {self.saga_id!r} cannot commit until these steps have an outcome: {', '.join(running)}",
-                reason="STEPS_OPEN",
-                status_code=grpc.StatusCode.FAILED_PRECONDITION,
-            )
-        self._claims.claim(step.name for step in request.steps)
-        unclaimed = await self._check_unclaimed()
-        try:
-            saga = (await session.send(session.rpcs.CommitSaga, request, "committing")).saga
-        except SagaNotRunningError:
-            saga = await session.read()
-            if saga.point_of_no_return_passed:
-                raise  # an earlier run committed with other steps
-        if unclaimed and not saga.HasField("failure"):
-            session.transport.notices.warn(
-                f"saga {self.saga_id!r} commits steps that this run never requested or awaited: "
-                f'{cut(", ".join(unclaimed), 1_000)}; claim them with saga.keep(), or roll back with resume="rerun"'
-            )
-        outcome = await self._wait(saga)
-        if not isinstance(outcome, Committed):
-            raise rollback_error(outcome)
-
-    async def _check_unclaimed(self) -> list[str]:
-        """Return the unclaimed steps that a commit would keep. A rerun rolls back instead, if it still can."""
-        if not self._claims.unclaimed():
-            return []
-        saga = await self._session.read()
-        unclaimed, recorded = self._claims.unclaimed(saga), {intent.step for intent in saga.intents}
-        if unclaimed and self._rerun and not saga.point_of_no_return_passed:
-            reason = f"this run never requested or awaited these steps: {', '.join(unclaimed)}"
-            raise rollback_error(await self.abort(reason))
-        return [name for name in unclaimed if name in recorded]
-
-    def _running(self) -> Session:
-        if not self._entered:
-            raise DefinitionError("the saga is not open: use it inside `async with client.open(...) as saga:`")
-        if self._decided or self._exited:
-            raise self._session.not_running()
-        return self._session
-
-    async def _request_abort(self, reason: str) -> Saga:
-        session = self._session
-        return (await session.send(session.rpcs.AbortSaga, AbortSagaRequest(reason=shorten(reason)), "aborting")).saga
-
-    async def _wait(self, saga: Saga) -> Committed[None] | Compensated | CompensationFailed:
-        self._decided = True
-        self._session.stop_heartbeat()
-        transport, timeout = self._session.transport, self._wait_timeout
-        if saga.state not in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
-            with transport.notices.waiting_for(self.saga_id):
-                saga = await wait_for_outcome(transport, self.saga_id, deadline_after(timeout), timeout)
-        committed = saga.state == Saga.STATE_COMMITTED
-        self.outcome = Committed(self.saga_id, None, purged=saga.purged) if committed else rollback_of(saga)
-        return self.outcome
+    async def _enter(self) -> None:
+        self._claims.inherit(await self._session.open())
 
     async def _abort_after(self, error: BaseException) -> None:
         """Roll back after an exception. Problems become notes on the exception, so that they never hide it."""

@@ -50,21 +50,24 @@ class Session:
 
     async def open(self) -> OpenSagaResponse:
         """Become the saga's driver and start the heartbeat."""
-        response = await self.send(self.rpcs.OpenSaga, self._open_request, "opening")
-        if not response.driver and not self._open_request.resume:
-            raise SagaIdInUseError(
-                f"saga {self.saga_id!r} was already opened",
-                reason="SAGA_ID_IN_USE",
-                status_code=grpc.StatusCode.ALREADY_EXISTS,
-                what_to_do="Use a new id, or pass resume=True to take the saga over.",
-            )
-        self._driver = response.driver
-        self.idle_s = idle_s = response.saga.idle_timeout.ToTimedelta().total_seconds()  # a resume does not change it
-        if _needs_client(response.saga):
+        response = await self._open("was already opened", "Use a new id, or pass resume=True to take the saga over.")
+        if is_open(response.saga):
             # Giving up rolls the saga back, so keep trying for as long as the coordinator would wait for us.
-            self._outage_limit_s = max(self._outage_limit_s, idle_s)
-            beat = self._beat(idle_s / HEARTBEATS_PER_TIMEOUT)
-            self._heartbeat = asyncio.create_task(beat, name=f"keep saga {self.saga_id} alive")
+            self._outage_limit_s = max(self._outage_limit_s, self.idle_s)
+            self._start_heartbeat()
+        return response
+
+    async def attach(self, *, create: bool) -> OpenSagaResponse:
+        """Get the driver number that all attached clients share, and start the heartbeat."""
+        if not create:
+            await self.transport.get(self.saga_id)  # `OpenSaga` would create a missing saga
+        advice = "Attach only to sagas from attach(create=True). To take this one over, use open(resume=True)."
+        response = await self._open("has a single driver, which opened or resumed it", advice)
+        if is_open(response.saga):
+            if is_open(await self.keep_alive()):  # the idle timeout may have been about to expire
+                self._start_heartbeat()
+            else:
+                response.saga.CopyFrom(await self.read())
         return response
 
     async def read(self) -> Saga:
@@ -128,6 +131,23 @@ class Session:
             f"saga {self.saga_id!r} {state}", reason="SAGA_NOT_RUNNING", status_code=grpc.StatusCode.FAILED_PRECONDITION
         )
 
+    async def _open(self, problem: str, what_to_do: str) -> OpenSagaResponse:
+        response = await self.send(self.rpcs.OpenSaga, self._open_request, "opening")
+        if not response.driver and not self._open_request.resume:
+            raise SagaIdInUseError(
+                f"saga {self.saga_id!r} {problem}",
+                reason="SAGA_ID_IN_USE",
+                status_code=grpc.StatusCode.ALREADY_EXISTS,
+                what_to_do=what_to_do,
+            )
+        self._driver = response.driver
+        self.idle_s = response.saga.idle_timeout.ToTimedelta().total_seconds()  # an existing saga keeps its own
+        return response
+
+    def _start_heartbeat(self) -> None:
+        beat = self._beat(self.idle_s / HEARTBEATS_PER_TIMEOUT)
+        self._heartbeat = asyncio.create_task(beat, name=f"keep saga {self.saga_id} alive")
+
     async def _beat(self, interval_s: float) -> None:
         transport, request = self.transport, KeepSagaAliveRequest(saga_id=self.saga_id, driver=self._driver)
         # A short deadline leaves time to reach another node if this one is frozen.
@@ -142,10 +162,11 @@ class Session:
             except CoordinatorError:
                 delay_s = min(interval_s / HEARTBEATS_PER_TIMEOUT, MAX_BACKOFF_S)
                 continue
-            if not _needs_client(response.saga):
+            if not is_open(response.saga):
                 return
             delay_s = interval_s
 
 
-def _needs_client(saga: Saga) -> bool:
-    return saga.state == Saga.STATE_RUNNING and not saga.point_of_no_return_passed
+def is_open(saga: Saga) -> bool:
+    """Whether a client-driven saga still needs a client."""
+    return saga.state == Saga.STATE_RUNNING and not (saga.point_of_no_return_passed or saga.abort_requested)

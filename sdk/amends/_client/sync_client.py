@@ -3,33 +3,19 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from functools import wraps
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast
 from uuid import UUID
 
 from amends._channel import AnyCredentials
 from amends._client.client import In, Out, SagaClient
-from amends._client.effect import SagaEffect, U
 from amends._client.handle import SagaHandle
-from amends._client.loop_thread import CHANNELS, LoopThread, process_loop
-from amends._client.open_saga import OpenSaga
-from amends._client.step_requests import (
-    ActionOptions,
-    CallOptions,
-    DeferredStep,
-    EffectOptions,
-    MethodOrCall,
-    Req,
-    Res,
-    SagaReferences,
-    Undo,
-    bound_call,
-)
+from amends._client.loop_thread import CHANNELS, Runner, process_loop
+from amends._client.sync_sagas import Driven, SyncAttachedSaga, SyncOpenSaga
 from amends._client.transport import Transport
-from amends._definition.methods import Call, MethodLike
 from amends._definition.saga import Saga
 from amends.errors import ClientClosedError
 from amends.results import Committed, Compensated, CompensationFailed
@@ -78,17 +64,17 @@ def _iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Calla
     return call
 
 
-def _opening(
-    method: Callable[Concatenate[Any, P], OpenSaga],
-) -> Callable[Concatenate[Any, P], AbstractContextManager[SyncOpenSaga, None]]:
+def _entering(
+    method: Callable[Concatenate[Any, P], Driven], blocking: Callable[[Runner, Driven], T]
+) -> Callable[Concatenate[Any, P], AbstractContextManager[T, None]]:
     @wraps(method)
     @contextmanager
-    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Generator[SyncOpenSaga]:
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T]:
         loop = process_loop()
         with loop.enter(loop.call(lambda: method(self._async, *args, **kwargs))) as saga:
-            yield SyncOpenSaga(loop, saga)
+            yield blocking(loop, saga)
 
-    return cast("Callable[..., AbstractContextManager[SyncOpenSaga, None]]", call)
+    return cast("Callable[..., AbstractContextManager[T, None]]", call)
 
 
 class SyncSagaClient:
@@ -172,7 +158,8 @@ class SyncSagaClient:
         """See `SagaClient.handle`."""
         return SyncSagaHandle(self._async.handle(saga, saga_id, output=output))
 
-    open = _opening(SagaClient.open)
+    open = _entering(SagaClient.open, SyncOpenSaga)
+    attach = _entering(SagaClient.attach, SyncAttachedSaga)
     get = _blocking(SagaClient.get)
     abort = _blocking(SagaClient.abort)
     signal = _blocking(SagaClient.signal)
@@ -206,73 +193,3 @@ class SyncSagaHandle(Generic[Out]):
     abort = _blocking(SagaHandle[Any].abort)
     signal = _blocking(SagaHandle[Any].signal)
     watch = _iterating(SagaHandle[Any].watch)
-
-
-class SyncOpenSaga(SagaReferences):
-    """A blocking `OpenSaga`. Several threads may use it at once. Its heartbeat continues while they block."""
-
-    def __init__(self, loop: LoopThread, saga: OpenSaga) -> None:
-        super().__init__(saga._scope)  # noqa: SLF001 - both classes share the references
-        self.saga_id, self._loop, self._async = saga.saga_id, loop, saga
-
-    def __repr__(self) -> str:
-        return repr(self._async)
-
-    @property
-    def outcome(self) -> Committed[None] | Compensated | CompensationFailed | None:
-        """See `OpenSaga`."""
-        return self._async.outcome
-
-    def call(
-        self,
-        name: str,
-        method: MethodLike[Req, Res],
-        request: Req,
-        *,
-        undo: Undo[Res] | None = None,
-        lookup: MethodOrCall[Any, Res] | None = None,
-        **options: Unpack[CallOptions],
-    ) -> Res:
-        """See `OpenSaga.call`."""
-        return self._loop.run(lambda: self._async.call(name, method, request, undo=undo, lookup=lookup, **options))
-
-    def effect(
-        self, name: str, *, undo: MethodOrCall[U, Any], **options: Unpack[EffectOptions]
-    ) -> AbstractContextManager[SagaEffect[U]]:
-        """See `OpenSaga.effect`. The timeout cannot interrupt blocking code, so pass `effect.remaining` to your I/O."""
-        # `OpenSaga.effect` only adds the cancellation, which needs a task.
-        announced = self._async._announced  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-        return self._loop.enter(announced(name, undo, options))
-
-    @overload
-    def on_compensated(
-        self, name: str, method: MethodLike[Req, Any], request: Req, **options: Unpack[ActionOptions]
-    ) -> None: ...
-    @overload
-    def on_compensated(self, name: str, method: Call[Any, Any], **options: Unpack[ActionOptions]) -> None: ...
-    def on_compensated(
-        self, name: str, method: MethodOrCall[Any, Any], request: object = None, **options: Unpack[ActionOptions]
-    ) -> None:
-        """See `OpenSaga.on_compensated`."""
-        self._loop.run(lambda: self._async.on_compensated(name, bound_call(name, method, request), **options))
-
-    @overload
-    def commit(self, *, pivot: DeferredStep[Res], then: Iterable[DeferredStep[Any]] = ()) -> Res: ...
-    @overload
-    def commit(self, *, pivot: None = None, then: Iterable[DeferredStep[Any]] = ()) -> None: ...
-    def commit(self, *, pivot: DeferredStep[Any] | None = None, then: Iterable[DeferredStep[Any]] = ()) -> Any:
-        """See `OpenSaga.commit`."""
-        steps = tuple(then)  # a generator may block, so it must not run on the loop
-        return self._loop.run(lambda: self._async.commit(pivot=pivot, then=steps))
-
-    def abort(self, reason: str = "") -> Compensated | CompensationFailed:
-        """See `OpenSaga.abort`."""
-        return self._loop.run(lambda: self._async.abort(reason))
-
-    def keep(self, *names: str) -> None:
-        """See `OpenSaga.keep`."""
-        self._loop.call(lambda: self._async.keep(*names))
-
-    def detach(self) -> None:
-        """See `OpenSaga.detach`."""
-        self._loop.call(self._async.detach)

@@ -13,6 +13,7 @@ WEB = DOCS / "guides" / "web-frameworks.md"
 USE_THE_REST = """
 import asyncio
 from amends import SagaClient
+from approval import decide, request
 from test_basket import BASKET
 from wrapping import order_wrapping
 
@@ -24,6 +25,10 @@ async def main():
         await order_wrapping(saga, post)
         await order_wrapping(saga, None)
         await saga.abort()
+        for order, approved in (("yes", True), ("no", False)):
+            await request(client, order, "tea")
+            await decide(client, order, approved=approved)
+            print(type(await client.handle("any", order).wait()).__name__)
 
 asyncio.run(main())
 cases = ("client/killed-after-call", "client/restarted-after-call", "action/late-arrival")
@@ -42,7 +47,8 @@ def terminal(tmp_path_factory):
 
 def test_effect_and_matrix_examples(terminal):
     terminal.write("rest.py", USE_THE_REST)
-    assert terminal.run("python rest.py").endswith("True True False\n")
+    lines = terminal.run("python rest.py").splitlines()
+    assert (*lines[:2], lines[-1]) == ("Committed", "Compensated", "True True False")
     for mail in ("paid 1000", "Sorry, your order failed.", "Please cancel wrapping job 7."):
         terminal.store.wait_for(mail)
 

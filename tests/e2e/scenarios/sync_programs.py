@@ -90,6 +90,11 @@ def threads_and_forks(client, folder):
         list(pool.map(lambda name: saga.call(name, take, Item(name)), "ab"))
         assert forked(child, handle, saga) == 0
     assert waiting.result() == saga.outcome == Committed("parent", None)
+    with client.open("kept") as saga:
+        saga.call("a", take, Item("a"))
+        saga.detach()
+    with client.open("kept", resume="rerun") as saga:
+        saga.keep("a")
     with pytest.raises(StepRejected), client.open("rejected") as saga:  # noqa: PT012 - the error must leave the block
         saga.on_compensated("sorry", take, Item("apology"))
         with saga.effect("e", undo=drop) as effect:
@@ -100,6 +105,20 @@ def threads_and_forks(client, folder):
         other.get("named")
     with pytest.raises(ClientClosedError):
         other.get("named")
+
+
+def attached(client, folder):
+    def add(name):
+        with client.attach("shared", create=True, idle_timeout=timedelta(days=7), timeout=timedelta(days=30)) as saga:
+            saga.call(name, take, Item(name))
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    assert [forked(add, name) for name in "ab"] == [-signal.SIGKILL] * 2
+    with client.attach("shared") as saga:
+        saga.call("c", take, Item("c"))
+        assert saga.commit(pivot=saga.defer("ship", take, Item("ship"))) == Receipt("shared/ship/action")
+    with client.attach("shared") as saga:
+        assert saga.outcome == Committed("shared", None)
 
 
 if __name__ == "__main__":

@@ -66,7 +66,13 @@ async def test_one_client_serves_threads_and_forked_children(store, tmp_path):
     assert store.names("parent") == ["a", "b"]
 
 
-@pytest.mark.parametrize("name", ["SagaClient", "SagaHandle", "OpenSaga"])
+@pytest.mark.slow
+async def test_processes_share_an_attached_saga(store, tmp_path):
+    await run_program("attached", store, tmp_path)
+    assert store.names("shared") == ["a", "b", "c", "ship"]
+
+
+@pytest.mark.parametrize("name", ["SagaClient", "SagaHandle", "OpenSaga", "AttachedSaga"])
 def test_sync_class_has_every_method_and_argument(name):
     def methods(cls):
         return {
