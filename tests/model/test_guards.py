@@ -14,7 +14,7 @@ from types import ModuleType
 import pytest
 from msgspec import structs
 
-from amends_coordinator.core import budget, decide, forward, guards, settle
+from amends_coordinator.core import budget, decide, flow, forward, guards, outages, settle
 from amends_coordinator.core import command_rules as operate
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.events import AttemptEnded
@@ -143,7 +143,11 @@ STOPPED = Scenario(
     shape="P-R-R", lookup=False, operator=True, terminate=True, crashes=False, aborts=False, timeouts=False
 )
 UNBUILT = Scenario(shape="(C|C)", lookup=False, bindings=True, crashes=False, aborts=False, timeouts=False)
+OUTAGE = replace(CALM, lookup=False, outages=True, aborts=False)
 PLANTED = (
+    (flow, "items_meet_an_outage", _never, replace(OUTAGE, shape="O3~/"), "L2"),
+    (outages.RollbackOutages, "covers_fan_out", _never, replace(OUTAGE, shape="C-C2-O"), "L1"),
+    (outages.RollbackOutages, "target_down", _nothing, replace(OUTAGE, shape="C*-C-C-O"), "L1"),
     (settle, "charge", _charge_pauses, replace(ALONE, clock_faults=True), "S12"),
     (decide, "_clamp_future_times", _nothing, replace(ALONE, clock_faults=True), "L1"),
     (forward, "waits_for_calls", _never, replace(CALM, shape="(C|C)", operator=True, terminate=True), "S5"),

@@ -163,7 +163,7 @@ class UnaryParticipants:
             _ServiceRemovedError: the participant stopped serving the service. The call must not block the queue.
             WithdrawnError: the call was withdrawn.
         """
-        bound_us = request.timeout_us
+        bound_us = request.timeout_us if request.patience_us is None else min(request.timeout_us, request.patience_us)
         if request.saga_deadline_time is not None:
             bound_us = min(bound_us, request.saga_deadline_time - self._clock.now())
 

@@ -1,7 +1,8 @@
 """Rolls a saga back by running its compensations in reverse dependency order.
 
 Steps that ran in parallel are compensated in parallel. Under `CONTINUE`, a parked or stalled compensation does not
-block older ones; under `HALT` it does. No compensation starts while an action or lookup is in flight (S5).
+block older ones, and neither do the compensations that will meet the same outage; under `HALT` they do. No compensation
+starts while an action is in flight, or a lookup that is not stalled (S5).
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.budget import stalled
 from amends_coordinator.core.flow import stop_flow
 from amends_coordinator.core.forward import deadline_of, retry_due_calls
 from amends_coordinator.core.model.answer import Answer
@@ -19,6 +19,7 @@ from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.effects import CancelCall, Finish
 from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState, StepKind
+from amends_coordinator.core.outages import RollbackOutages, Target, is_stalled
 from amends_coordinator.core.settle import new_intent, settle_action, settle_lookup, settle_unknown
 from amends_coordinator.core.transitions import IntentMove, SagaMove
 
@@ -38,7 +39,7 @@ class UndoStatus(Enum):
     DONE = "nothing is owed"
     OWED = "the compensation waits for those of dependent steps"
     IN_PROGRESS = "a call is in flight or in backoff"
-    STALLED = "the call could not be sent for a whole budget and is still retried"
+    STALLED = "an outage has lasted for the call's whole budget, and it is still retried"
     PARKED = "an operator must decide"
 
 
@@ -69,10 +70,15 @@ def advance_rollback(draft: Draft) -> None:
         draft.effect(Finish(SagaState.COMPENSATION_FAILED))
 
 
+def _may_compensate(draft: Draft) -> bool:
+    """The retries of several stalled lookups can overlap without end, so the rollback does not wait for them."""
+    return guards.no_forward_call_in_flight(call for call in draft.pending if not is_stalled(draft.saga, call))
+
+
 def _undo_declared_steps(draft: Draft) -> int:
     """Announce the compensations that are ready, and return the number of steps left to undo."""
     statuses = undo_statuses(draft)
-    if guards.no_forward_call_in_flight(draft.pending):
+    if _may_compensate(draft):
         _announce_compensations(draft, statuses)
     return sum(state is not UndoStatus.DONE for state in statuses.values())
 
@@ -80,7 +86,7 @@ def _undo_declared_steps(draft: Draft) -> int:
 def _undo_client_steps(draft: Draft, plan: ClientPlan) -> int:
     """Like `_undo_declared_steps`, but visit only the newest blocking step and those that ran in parallel with it."""
     owed = draft.owed_steps(lambda name: _undo_status(draft, plan.by_name[name]) is not UndoStatus.DONE)
-    if not guards.no_forward_call_in_flight(draft.pending):
+    if not _may_compensate(draft):
         return len(owed)
     halted = guards.parked_blocks_older(plan.failure_policy) and any(
         _undo_status(draft, plan.by_name[letter.step]) is UndoStatus.PARKED
@@ -88,6 +94,7 @@ def _undo_client_steps(draft: Draft, plan: ClientPlan) -> int:
         if letter.step is not None
     )
     blocker: StepName | None = None
+    outages, stuck = RollbackOutages(draft), dict[Target, int]()  # the position of the newest step stuck at a target
     for name in reversed(owed):
         if blocker is not None:
             if plan.added[name].position < plan.oldest_parallel[blocker]:
@@ -96,11 +103,17 @@ def _undo_client_steps(draft: Draft, plan: ClientPlan) -> int:
                 continue
         step = plan.by_name[name]
         state = _undo_status(draft, step)
+        first_dependent = plan.first_dependent.get(name, len(plan.added))
+        if stuck and any(first_dependent <= stuck.get(target, -1) for target in outages.targets(step)):
+            continue
         if state is UndoStatus.OWED and not (halted and not _branch_started(draft, step)):
             undo = Direction.COMPENSATION
             draft.announce(new_intent(draft, step, undo), deadline_of(draft, step, undo))
         if blocker is None and not _unblocks_older(draft, state):
-            blocker = name
+            if (target := outages.target_down(step)) is None:
+                blocker = name
+            else:
+                stuck.setdefault(target, plan.added[name].position)
     return len(owed)
 
 
@@ -131,21 +144,19 @@ def _undo_status(draft: Draft, step: StepPlan) -> UndoStatus:
     lookup = draft.intent(step.name, Direction.LOOKUP)
     for call in (action, lookup):
         if call is not None and call.state is IntentState.PENDING:
-            return _pending_status(draft, step, call)
+            return _pending_status(draft, call)
     if not guards.needs_compensation(action) or step.compensation is None:
         return UndoStatus.DONE
     compensation = draft.intent(step.name, Direction.COMPENSATION)
     if compensation is None:
         return UndoStatus.OWED
     if compensation.state is IntentState.PENDING:
-        return _pending_status(draft, step, compensation)
+        return _pending_status(draft, compensation)
     return UndoStatus.DONE if compensation.state in SETTLED else UndoStatus.PARKED
 
 
-def _pending_status(draft: Draft, step: StepPlan, call: Intent) -> UndoStatus:
-    if call.direction is Direction.ACTION or not guards.stalled_is_skipped(draft.plan.failure_policy):
-        return UndoStatus.IN_PROGRESS
-    return UndoStatus.STALLED if stalled(call, step.call(call.direction).retry) else UndoStatus.IN_PROGRESS
+def _pending_status(draft: Draft, call: Intent) -> UndoStatus:
+    return UndoStatus.STALLED if is_stalled(draft.saga, call) else UndoStatus.IN_PROGRESS
 
 
 def _stop_pending(draft: Draft, intent: Intent) -> None:
@@ -176,21 +187,26 @@ def _cancel_after_grace(draft: Draft) -> None:
 
 
 def _announce_compensations(draft: Draft, statuses: dict[StepName, UndoStatus]) -> None:
-    """Walk the steps in reverse. A step that is not yet compensated blocks the steps it depends on."""
-    blocked: set[StepName] = set()
+    """Walk the steps in reverse. A step that is not yet compensated blocks the steps it depends on.
+
+    A step whose target is down blocks only steps with the same target, which keep their order when it returns.
+    """
+    outages = RollbackOutages(draft)
+    blocks: dict[StepName, set[Target | None]] = {}  # None blocks every target
     running = Counter(declared_name(name) for name, state in statuses.items() if state is UndoStatus.IN_PROGRESS)
     halted = guards.parked_blocks_older(draft.plan.failure_policy) and UndoStatus.PARKED in statuses.values()
     for step in reversed(draft.plan.steps):
         state = statuses[step.name]
-        is_blocked = any(name in blocked for name in draft.plan.dependents[step.name])
+        blocked = blocks[step.name] = {each for name in draft.plan.dependents[step.name] for each in blocks[name]}
+        is_blocked = bool(blocked) and (None in blocked or not blocked.isdisjoint(outages.targets(step)))
         is_ready = state is UndoStatus.OWED and not is_blocked and not (halted and not _branch_started(draft, step))
         if is_ready and (step.item_of is None or guards.has_free_slot(step.item_of, running[declared_name(step.name)])):
             running[declared_name(step.name)] += 1
             draft.announce(
                 new_intent(draft, step, Direction.COMPENSATION), deadline_of(draft, step, Direction.COMPENSATION)
             )
-        if is_blocked or not _unblocks_older(draft, state):
-            blocked.add(step.name)
+        if not _unblocks_older(draft, state) and not outages.covers_fan_out(step):
+            blocked.add(outages.target_down(step))
 
 
 def _unblocks_older(draft: Draft, state: UndoStatus) -> bool:

@@ -2,6 +2,9 @@
 
 A budget limits time, refusals and optionally attempts. Each attempt is charged its duration plus the backoff after it.
 Unsent attempts, attempts interrupted by a coordinator pause, and coordinator downtime cost no time (S12).
+
+Unsent time is counted apart. It never parks a call or rolls a saga back, but it limits how long a call can keep other
+work waiting: see `stalled`.
 """
 
 from __future__ import annotations
@@ -21,6 +24,9 @@ if TYPE_CHECKING:
 
 MAX_EXPONENT = 40
 """Keeps the shift small. Any policy's maximum delay is reached long before."""
+
+NO_ANSWER_CODES = frozenset({"", "DEADLINE_EXCEEDED", "UNAVAILABLE"})
+"""The status codes of an attempt that a dead or hung participant leaves."""
 
 
 class Charge(Struct, frozen=True):
@@ -48,18 +54,31 @@ def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext) -
     if answer.retry_delay_us is not None:
         delay = max(delay, min(answer.retry_delay_us, retry.maximum_delay_us))
     cost_us = 0 if at.interrupted else max(0, at.now - intent.attempt_start_time) + delay
+    unsent_us = intent.unsent_us + (0 if at.interrupted else at.queued_us)
     if answer.outcome is Outcome.NOT_SENT:
-        unsent = intent.unsent_us + cost_us
-        return Charge(intent.refusals, intent.spent_us, unsent, delay, spent=False, attempts=intent.spent_attempts)
+        unsent_us += cost_us
+        return Charge(intent.refusals, intent.spent_us, unsent_us, delay, spent=False, attempts=intent.spent_attempts)
+    if answer.status_code not in NO_ANSWER_CODES:
+        unsent_us = 0  # the outage is over
     refusals = intent.refusals + (answer.outcome in REFUSALS)
     spent_us = intent.spent_us + cost_us
     spent = spent_us >= retry.total_timeout_us or refusals >= retry.maximum_refusals
     attempts = intent.spent_attempts + (retry.maximum_attempts > 0 and not at.interrupted)
     return Charge(
-        refusals, spent_us, 0, delay, spent=spent or 0 < retry.maximum_attempts <= attempts, attempts=attempts
+        refusals, spent_us, unsent_us, delay, spent=spent or 0 < retry.maximum_attempts <= attempts, attempts=attempts
     )
 
 
 def stalled(intent: Intent, retry: RetryPlan) -> bool:
-    """Whether a call could not be sent for as long as its whole budget."""
-    return intent.unsent_us >= retry.total_timeout_us
+    """Whether a call would have spent its budget if the time in which it could not be sent counted too."""
+    return intent.unsent_us > 0 and time_left_us(intent, retry) <= 0
+
+
+def time_left_us(intent: Intent, retry: RetryPlan) -> int:
+    """Return how much longer a call may keep other work waiting."""
+    return retry.total_timeout_us - intent.spent_us - intent.unsent_us
+
+
+def unanswered(intent: Intent) -> bool:
+    """Whether a call's last attempt could not be sent or got no answer."""
+    return intent.attempt > 0 and (intent.unsent_us > 0 or intent.last_code in NO_ANSWER_CODES)

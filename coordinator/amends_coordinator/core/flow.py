@@ -25,6 +25,7 @@ from amends_coordinator.core.model.plan import (
 )
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
 from amends_coordinator.core.model.states import ACTION, PENDING, RUNNING, DeadLetterReason, IntentState
+from amends_coordinator.core.outages import items_meet_an_outage
 from amends_coordinator.core.settle import fail_step, new_intent
 from amends_coordinator.core.transitions import IntentMove
 
@@ -155,8 +156,20 @@ def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Inte
     return None
 
 
+def _fail_queued_items(draft: Draft, for_each: ForEachPlan, names: list[StepName]) -> None:
+    """During an outage, each further batch of best-effort items would delay the saga by another budget."""
+    if items_meet_an_outage(for_each, [item for name in names if (item := draft.intent(name, ACTION)) is not None]):
+        for step in (draft.plan.by_name[name] for name in names):
+            if (queued := _queued(draft, step)) is not None:
+                fail_step(
+                    draft, step, queued, "UNAVAILABLE", "not sent: earlier items got no answer for a whole budget"
+                )
+
+
 def _advance_items(draft: Draft, for_each: ForEachPlan, group: Intent) -> None:
-    names = (item_name(group.step, index) for index in range(group.item_count))
+    names = [item_name(group.step, index) for index in range(group.item_count)]
+    if for_each.item.best_effort:
+        _fail_queued_items(draft, for_each, names)
     left = {name: draft.intent(name, ACTION) for name in names if not _is_done(draft, name)}
     if not left:
         draft.move(group, IntentMove.COMPLETE)

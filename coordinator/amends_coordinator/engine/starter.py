@@ -106,11 +106,11 @@ class Starter:
             self._sweeper.backlogged
             or len(self._supervisor) + self._inserting >= self._context.settings.max_running_sagas
         ):
-            waits_for = reservation.waits_for(names)
+            waits_for = reservation.waits_for(saga, names)
             return await self._enqueue(saga, definition, waits_for, notify=self._sweeper.mark_backlog)
         reservation.move(names)
         if reservation.denied or reservation.blocks_others:
-            waits_for = reservation.waits_for(names)
+            waits_for = reservation.waits_for(saga, names)
             reservation.release()
             return await self._enqueue(saga, definition, waits_for, notify=lambda: self._quotas.mark_backlog(names))
         self._inserting += 1
@@ -143,7 +143,10 @@ class Starter:
                 payload_limit_bytes=limit,
             )
             started = await self._insert(
-                decision.saga, definition, owner=self._context.node, waits_for=reservation.waits_for(reservation.names)
+                decision.saga,
+                definition,
+                owner=self._context.node,
+                waits_for=reservation.waits_for(decision.saga, reservation.names),
             )
             is_driven = started.started and not self._supervisor.stopping  # otherwise the next node adopts it
         finally:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import NamedTuple
 
+from amends_coordinator.core.budget import unanswered
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import Plan, StepPlan
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
@@ -142,6 +143,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
     step = plan.by_name[intent.step]
     call = step.call(intent.direction)
     is_open, pending = intent.state in OPEN_STATES, intent.state is IntentState.PENDING
+    is_silent = step.item_of is not None and intent.state is IntentState.FAILED and unanswered(intent)
     window_us, total_us = call.idempotency_window_us, call.retry.total_timeout_us
     started = 0
     if intent.in_flight or (is_open and step.settle_delay_us is not None):
@@ -167,8 +169,8 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         waits,
         intent.unsettled and bool(matters),
         min(intent.refusals, call.retry.maximum_refusals) if is_open else 0,
-        min(intent.spent_us, total_us) if is_open else 0,
-        min(intent.unsent_us, total_us) if pending else 0,
+        min(intent.spent_us, total_us) if is_open or is_silent else 0,
+        min(intent.unsent_us, total_us) if pending or is_silent else 0,
         intent.response if is_action else None,
         intent.key_forced and bool(window_us),
         intent.resolution,

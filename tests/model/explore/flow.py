@@ -63,9 +63,22 @@ def _items(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
     done = sum(call.direction is ACTION and call.state in STEP_DONE for call in calls)
     if action.state is IntentState.SUCCEEDED and done != step.form.count(move.saga.payloads):
         yield f"S3: {step.name} succeeded before all its items"
+    if step.best_effort:
+        yield from _best_effort_items(move, step, calls)
     # An operator's retries and calls that cannot be sent may exceed the limit. A new call may not.
     is_new = any(
         call.in_flight and move.before.intent(*call.key) is None for call in calls if call.direction != "LOOKUP"
     )
     if is_new and sum(call.in_flight and not call.unsent_us for call in calls) > step.form.concurrency:
         yield f"L2: {step.name} exceeds its concurrency"
+
+
+def _best_effort_items(move: Move, step: StepPlan, calls: list[Intent]) -> Iterator[str]:
+    failed = [call for call in calls if call.state is IntentState.FAILED]
+    budget_us = step.form.item.action.retry.total_timeout_us
+    if any("not sent" in call.last_error for call in failed) and sum(call.attempt > 0 for call in failed) < 2:
+        yield f"S3: items of {step.name} were given up without an outage"
+    unsent = [call for call in failed if call.unsent_us >= budget_us]
+    is_new = any(move.before.intent(*call.key) is None for call in calls if call.in_flight)
+    if is_new and len(unsent) >= max(2, step.form.concurrency) and len(unsent) == sum(not c.in_flight for c in calls):
+        yield f"L2: {step.name} starts another item although its participant is down"

@@ -136,15 +136,51 @@ def undone_in_order(move: Move) -> Iterator[str]:
     for call in move.calls:
         if not isinstance(call, CallCompensation) or call.attempt > 1:
             continue
-        if any(intent.in_flight and intent.direction is not Direction.COMPENSATION for intent in move.saga.intents):
+        if _awaits_forward_call(move.saga):
             yield f"{call} begins while an action or lookup is in flight"
         yield from (
             f"{call} begins before {later} is out of the way"
             for later in _dependents(move.saga, call.step)
-            if not unblocks_predecessors(move.saga, later)
+            if not (unblocks_predecessors(move.saga, later) or _may_meet_outage(move.saga, later, call.step))
         )
         if move.saga.plan.failure_policy is FailurePolicy.HALT and _starts_a_branch_while_halted(move, call.step):
             yield f"{call} begins another branch while the saga waits for an operator"
+
+
+def _awaits_forward_call(saga: Saga) -> bool:
+    forward = (intent for intent in saga.intents if intent.in_flight and intent.direction is not Direction.COMPENSATION)
+    return not all(_is_stalled(saga, intent) for intent in forward)
+
+
+def _is_stalled(saga: Saga, intent: Intent) -> bool:
+    """Whether an outage has used up the time for which a rollback waits for a compensation or lookup."""
+    budget_us = saga.plan.by_name[intent.step].call(intent.direction).retry.total_timeout_us
+    return (
+        saga.plan.failure_policy is FailurePolicy.CONTINUE
+        and intent.direction is not Direction.ACTION
+        and intent.state is IntentState.PENDING
+        and intent.unsent_us > 0
+        and intent.unsent_us + intent.spent_us >= budget_us
+    )
+
+
+def _may_meet_outage(saga: Saga, name: StepName, older: StepName) -> bool:
+    """Whether a stuck compensation lets `older` overtake `name`: one of the same fan-out, or of a third party."""
+    if saga.plan.failure_policy is FailurePolicy.HALT:
+        return False
+    step, other = saga.plan.by_name[name], saga.plan.by_name[older]
+    return any(
+        declared_name(undo.step) == declared_name(name)
+        or (step.compensation is not None and other.compensation.method != undo.method == step.compensation.method)
+        for undo in saga.intents
+        if undo.direction is Direction.COMPENSATION and (undo.state is IntentState.PARKED or _is_stalled(saga, undo))
+    )
+
+
+def _meets_outage(saga: Saga, name: StepName, older: StepName) -> bool:
+    """Whether `older` must overtake `name`: a compensation is stalled, and none was answered or parked."""
+    undos = [intent for intent in saga.intents if intent.direction is Direction.COMPENSATION]
+    return all(undo.state is IntentState.PENDING for undo in undos) and _may_meet_outage(saga, name, older)
 
 
 def _dependents(saga: Saga, name: StepName) -> list[StepName]:
@@ -189,12 +225,7 @@ def unblocks_predecessors(saga: Saga, name: StepName) -> bool:
     if saga.plan.failure_policy is FailurePolicy.HALT:
         return False
     return any(
-        intent.state is IntentState.PARKED
-        or (
-            intent.direction is not Direction.ACTION
-            and intent.state is IntentState.PENDING
-            and intent.unsent_us >= step.call(intent.direction).retry.total_timeout_us
-        )
+        intent.state is IntentState.PARKED or _is_stalled(saga, intent)
         for intent in saga.intents
         if intent.step == name
     )
@@ -207,7 +238,7 @@ def nothing_is_held_back(move: Move) -> Iterator[str]:
         return  # this event only opens a dead letter
     if saga.state is not SagaState.COMPENSATING or saga.plan.failure_policy is FailurePolicy.HALT:
         return
-    if any(intent.in_flight and intent.direction is not Direction.COMPENSATION for intent in saga.intents):
+    if _awaits_forward_call(saga):
         return
     for step in saga.plan.steps:
         action = saga.intent(step.name, Direction.ACTION)
@@ -219,7 +250,8 @@ def nothing_is_held_back(move: Move) -> Iterator[str]:
         siblings = [each for each in saga.pending if declared_name(each.step) == declared_name(step.name)]
         if step.item_of and len(siblings) >= step.item_of.concurrency:
             continue
-        if all(unblocks_predecessors(saga, later) for later in _dependents(saga, step.name)):
+        later_steps = _dependents(saga, step.name)
+        if all(unblocks_predecessors(saga, later) or _meets_outage(saga, later, step.name) for later in later_steps):
             yield f"nothing holds back the compensation of {step.name}, and it does not begin"
 
 

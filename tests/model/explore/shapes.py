@@ -55,7 +55,8 @@ class Scenario:
     Attributes:
         shape: Segments joined by "-". Each is a chain of `KINDS` letters or parallel branches: "C-(CC|C)-P".
             A letter may be followed by "?" (true condition), "!" (false condition), "~" (best effort), a digit
-            (fan-out over that many items, with room for all but one at a time) or "+" (too many items).
+            (fan-out over that many items, with room for all but one at a time) or "+" (too many items). With
+            "*", the step's calls go to a second participant. With "/", a fan-out runs one item at a time.
         refusals, rounds: How many rejections, and how many unknown outcomes, exhaust a retry budget.
         needs_response: The compensation's request is built from the action's response.
         settle, window, already_done, at_most_once, park: Step options, applied to every step.
@@ -142,15 +143,18 @@ def plan_of(scenario: Scenario) -> Plan:
 
 def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
     step = replace(step, best_effort="~" in marks)
+    if "*" in marks:
+        action, undo = replace(step.action, method="bank.Bank/Do"), replace(step.compensation, method="bank.Bank/Undo")
+        step = replace(step, action=action, compensation=undo)
     if letter == "U":
         step = replace(step, action=NO_CALL, lookup=None, lookup_seals=False, form=UNDO_ONLY)
     elif letter == "W":
         step = replace(step, action=NO_CALL, form=SignalPlan(timeout_us=2 * TICK_US, rejects=b"no".__eq__))
     elif letter == "L":
         step = replace(step, form=PollPlan(interval_us=TICK_US, is_done=b"done".__eq__))
-    if size := marks.strip("?!~"):
+    if size := marks.strip("?!~*/"):
         count = MAX_ITEMS + 1 if size == "+" else int(size)
-        step = step.fanned_out(max(1, count - 1), lambda _: count)
+        step = step.fanned_out(1 if "/" in marks else max(1, count - 1), lambda _: count)
     return replace(step, when=lambda _: "?" in marks) if {"?", "!"} & set(marks) else step
 
 

@@ -20,6 +20,7 @@ from amends_coordinator.ports.ledger.waiting import quota_queue
 from amends_coordinator.ports.participants import FULL
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import LOST, NOT_SENT, Rig, rig, stored, succeed
+from tests.support.ledger.sagas import saga
 from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo
 from tests.support.waiting import eventually
 
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 ROOM, SHARE = 20, 10
 MANY = 100
+SAGA = saga("order-1")
 OK = Answer(outcome=Outcome.SUCCEEDED, status_code="OK")
 TRY_LATER = Answer(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE", message="full")
 WAITED = Answer(outcome=Outcome.NOT_SENT, message="full", reason=FULL)
@@ -38,13 +40,13 @@ WAITED = Answer(outcome=Outcome.NOT_SENT, message="full", reason=FULL)
 def through(*participants: str, side_by_side: bool) -> StoredDefinition:
     """Build a saga with one step at each of these participants."""
     how = "beside" if side_by_side else "through"
-    saga: ScenarioSaga = Saga("-".join((how, *participants)), input=ScenarioInput, output=ScenarioOutput)
+    built: ScenarioSaga = Saga("-".join((how, *participants)), input=ScenarioInput, output=ScenarioOutput)
     after = () if side_by_side else None
     for name in participants:
-        step = saga.step(name, Do(name=name), participant=name, retry=QUICK, after=after)
+        step = built.step(name, Do(name=name), participant=name, retry=QUICK, after=after)
         step.compensated_by(Undo(name=name), by_key=True)
-    saga.output(ScenarioOutput)()
-    return stored(saga)
+    built.output(ScenarioOutput)()
+    return stored(built)
 
 
 async def start(stage: Rig, saga_id: str, *participants: str, side_by_side: bool = False) -> None:
@@ -257,8 +259,8 @@ def test_reservation_holds_one_slot_per_participant_until_released() -> None:
     third.move(("bank", "shop"))
     assert (first.denied, second.denied, third.denied) == ((), (), ("bank",))
     assert (third.admits("shop"), third.admits("bank"), first.blocks_others) == (True, False, True)
-    assert (first.waits_for(first.names), second.waits_for(second.names)) == (None, quota_queue("bank"))
-    assert third.waits_for(("shop", "bank")) is None, "there is room in the shop"
+    assert (first.waits_for(SAGA, first.names), second.waits_for(SAGA, second.names)) == (None, quota_queue("bank"))
+    assert third.waits_for(SAGA, ("shop", "bank")) is None, "there is room in the shop"
     second.move(("bank",))
     assert not made
     second.move(("shop",))

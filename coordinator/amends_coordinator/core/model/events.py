@@ -28,6 +28,7 @@ class EventContext(Struct, frozen=True):
         fraction: A random number in [0, 1) for jitter.
         abort_grace_us: How long calls in flight may continue once a rollback starts.
         interrupted: The attempt that this event ends was held, or the coordinator was paused or delayed during it.
+        queued_us: How long the attempt that this event ends was overdue in the ledger, after an unanswered one.
         static_participants: The static ones among the participants whose calls may be retried.
         ledger_uptime: None means that the ledger was always reachable.
         barrier_changed: The method whose attempt ends has gained or lost its barrier since the saga's definition.
@@ -41,6 +42,7 @@ class EventContext(Struct, frozen=True):
     static_participants: frozenset[str] = frozenset()
     ledger_uptime: Uptime | None = None
     barrier_changed: bool = False
+    queued_us: int = 0
 
 
 class Started(Struct, frozen=True):

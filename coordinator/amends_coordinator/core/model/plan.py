@@ -189,6 +189,11 @@ class StepPlan:
         return self.when is not None or self.item_of is not None or not self.has_action
 
     @property
+    def has_timer(self) -> bool:
+        """Whether the step can end by time alone, without an answer."""
+        return self.best_effort or isinstance(self.form, SignalPlan)
+
+    @property
     def has_action(self) -> bool:
         """Whether the step's own intent stands for a call or a client's effect."""
         match self.form:
@@ -311,6 +316,22 @@ class Plan:
     @cached_property
     def has_idempotency_window(self) -> bool:
         return any(call.idempotency_window_us > 0 for call in self.calls())
+
+    @cached_property
+    def has_timers(self) -> bool:
+        return any(step.has_timer for step in self.by_name.values())
+
+    @cached_property
+    def starts_with_timer(self) -> bool:
+        """Whether a step with a timer can start before any call is answered."""
+        free: set[StepName] = set()
+        for step in self.steps:
+            if free.issuperset(step.after):
+                if step.has_timer:
+                    return True
+                if step.when is not None or not step.has_action:
+                    free.add(step.name)
+        return False
 
     @cached_property
     def first_steps(self) -> tuple[StepPlan, ...]:

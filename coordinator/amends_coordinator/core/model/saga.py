@@ -84,7 +84,7 @@ class Intent(Struct, frozen=True, kw_only=True):
         spent_us: The time charged to the budget.
         spent_attempts: The attempts charged to the budget, if it limits them.
         error_metadata: The last error's metadata. Only client-driven sagas keep it, to repeat it to the client.
-        unsent_us: How long no attempt could be sent.
+        unsent_us: How long no attempt could be sent since the participant last answered.
         key_forced: An operator forced a retry after the key's idempotency window.
     """
 

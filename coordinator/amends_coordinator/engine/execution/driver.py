@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.guards import ROLLING_BACK
 from amends_coordinator.core.model.answer import Answer
@@ -30,7 +32,7 @@ from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.engine.execution.holds import ActiveHolds
 from amends_coordinator.engine.execution.pauses import PAUSE_US, PauseDetector
-from amends_coordinator.engine.execution.quotas import pending_quota_names, quota_name
+from amends_coordinator.engine.execution.quotas import pending_quota_names, queued_us, quota_name
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
 from amends_coordinator.engine.execution.uptime import UptimeTracker
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError, StoredSaga, SupersededError, Write
@@ -164,6 +166,7 @@ class Driver:
         self._reservation = reservation
         self._on_write = on_write
         self._events: deque[Event | Submission | None] = deque()  # None requests a reload
+        self._queued_us = queued_us(stored, context.clock.now(), context.uptime)
         self._deciding = False
         self._to_call: deque[Call] = deque()
         self._calls: dict[tuple[StepName, Direction], ActiveCall] = {}
@@ -391,7 +394,7 @@ class Driver:
             intents=records.intents,
             dead_letters=records.dead_letters,
             steps=records.steps,
-            waits_for=hold_queue or self._reservation.waits_for(names),
+            waits_for=hold_queue or self._reservation.waits_for(decision.saga, names),
         )
         while True:
             began_s = self._context.clock.elapsed_s()
@@ -512,9 +515,10 @@ class Driver:
         finally:
             interrupted |= context.pauses.exit(token)
         self._calls.pop(call.key, None)
-        self._events.append(
-            AttemptEnded(context.event_context(interrupted=interrupted), *call.key, effect.attempt, answer)
-        )
+        at = context.event_context(interrupted=interrupted)
+        if call.key in self._queued_us:
+            at = replace(at, queued_us=self._queued_us.pop(call.key))
+        self._events.append(AttemptEnded(at, *call.key, effect.attempt, answer))
 
     async def _send(self, request: CallRequest) -> Answer:
         if self._draining and self._context.ledger.shared:

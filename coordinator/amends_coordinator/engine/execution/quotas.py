@@ -6,6 +6,9 @@ ledger and is claimed in order when slots are free. A saga in backoff unloads at
 
 After several unanswered attempts in a row, a participant's quota shrinks to a few probing sagas, because thousands of
 failing calls would reveal nothing more. Each reply then adds one slot, so a recovering participant is not overrun.
+
+A saga that can move on without an answer, such as one at a best-effort step, joins no queue. It is loaded whenever it
+is due, and an attempt that finds the quota full counts as not sent. See `core.outages`.
 """
 
 from __future__ import annotations
@@ -13,7 +16,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.budget import NO_ANSWER_CODES, unanswered
 from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.outages import waits_only_for_calls
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.ports.ledger import ClaimQuota
@@ -24,9 +29,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from amends_coordinator.core.model.answer import Answer
+    from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.states import Direction
     from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.engine.execution.uptime import UptimeTracker
+    from amends_coordinator.ports.ledger import StoredSaga
     from amends_coordinator.ports.participants import Directory
 
 
@@ -36,8 +45,6 @@ PROBE_LIMIT = 16
 
 EARLY_SWEEP_FRACTION = 0.1
 """The fraction of a limit that must be free before an early sweep, which costs a transaction."""
-
-_NO_ANSWER = frozenset({"", "DEADLINE_EXCEEDED", "UNAVAILABLE"})
 
 
 @dataclass(slots=True)
@@ -171,7 +178,7 @@ class ClaimSlots:
 def _got_reply(answer: Answer) -> bool:
     if answer.outcome is Outcome.NOT_SENT:
         return bool(answer.status_code)
-    return answer.outcome is not Outcome.UNKNOWN or answer.status_code not in _NO_ANSWER
+    return answer.outcome is not Outcome.UNKNOWN or answer.status_code not in NO_ANSWER_CODES
 
 
 class QuotaReservation:
@@ -216,14 +223,14 @@ class QuotaReservation:
         """Whether other sagas wait for a slot that this one holds."""
         return any(self._quotas.is_backlogged(name) for name in self.names)
 
-    def waits_for(self, names: tuple[str, ...]) -> WaitReason | None:
+    def waits_for(self, saga: Saga, names: tuple[str, ...]) -> WaitReason | None:
         """Return the queue to store as `Write.waits_for`.
 
         A saga with several participants continues at those with free slots. If none has any, it queues for the first.
         Otherwise it would be loaded and unloaded in a loop, delaying other sagas.
         """
         is_queued = len(names) == 1 or (names and all(map(self._is_contended, names)))
-        return quota_queue(names[0]) if is_queued else None
+        return quota_queue(names[0]) if is_queued and waits_only_for_calls(saga) else None
 
     def record_answer(self, name: str, answer: Answer) -> None:
         self._quotas.record_answer(name, answer)
@@ -248,6 +255,19 @@ def pending_quota_names(saga: Saga) -> tuple[str, ...]:
     """Return the quota names of a saga's pending calls."""
     names = [each.participant or service_of(each.method) for each in saga.pending if not each.by_client]
     return tuple(dict.fromkeys(names) if len(names) > 1 else names)
+
+
+def queued_us(stored: StoredSaga, now: Instant, uptime: UptimeTracker) -> dict[tuple[StepName, Direction], int]:
+    """Return how long the retry of each unanswered call was overdue while its saga waited to be loaded.
+
+    A hold, a crash and coordinator downtime do not count (S12).
+    """
+    due_time, queue = stored.saga.due_time, stored.waits_for
+    if due_time is None or due_time >= now or stored.crash_count or (queue and queue.kind is not WaitKind.QUOTA):
+        return {}
+    since = max(due_time, uptime.since(now))
+    retries = ((call, call.next_attempt_time) for call in stored.saga.pending if unanswered(call))
+    return {call.key: now - max(since, time) for call, time in retries if time is not None and time < now}
 
 
 def quota_name(participant: str, method: str) -> str:

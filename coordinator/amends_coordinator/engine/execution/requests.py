@@ -18,6 +18,7 @@ from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingF
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Intent, Saga, idempotency_key
 from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, SagaState
+from amends_coordinator.core.outages import patience_us
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.core.tracing import attempt_traceparent
 from amends_coordinator.definitions.errors import BindingError
@@ -184,6 +185,7 @@ def call_request(
         parses=definition.for_saga(saga).parser(step, direction),
         saga_deadline_time=saga_deadline,
         barrier=barrier_terms(plan, intent, action, barrier_added=barrier_added),
+        patience_us=patience_us(saga, intent),
     )
 
 

@@ -27,9 +27,13 @@ class UptimeTracker:
 
     def record(self, now: Instant) -> None:
         """Record a successful sweep."""
-        unbroken = not self._failed and 0 <= now - self.current.until <= self._longest_gap_us
-        self.current = Uptime(self.current.since if unbroken else now, now)
+        self.current = Uptime(self.since(now), now)
         self._failed = False
+
+    def since(self, now: Instant) -> Instant:
+        """Return the start of the interval that includes `now`."""
+        unbroken = not self._failed and 0 <= now - self.current.until <= self._longest_gap_us
+        return self.current.since if unbroken else now
 
     def record_failure(self) -> None:
         self._failed = True
