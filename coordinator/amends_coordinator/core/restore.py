@@ -23,6 +23,10 @@ if TYPE_CHECKING:
 def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decision:
     """Give each timer the time that it had left at `paused_time`. The saga becomes due, unless it needs an operator."""
     draft, lost_us = Draft(saga, at), max(0, at.now - paused_time)
+
+    def moved(time: Instant) -> Instant:
+        return Instant(min(at.now, time + lost_us))
+
     draft.change(deadline_time=Instant(saga.deadline_time + lost_us))
     restart_idle_timeout(draft)
     for intent in saga.intents:
@@ -30,8 +34,8 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
             # An operator's command may have set this time during the pause.
             waited_us = min(lost_us, max(0, at.now - intent.updated_time))
             draft.put(intent, next_attempt_time=Instant(intent.next_attempt_time + waited_us))
-        elif intent.by_client and intent.in_flight:  # an effect's timeout counts from the start of its attempt
+        elif intent.by_client and intent.in_flight:  # an effect's timers count from the times of its attempt
             *earlier, last = intent.attempts
-            start_time = Instant(min(at.now, last.start_time + lost_us))
-            draft.put(intent, attempts=(*earlier, replace(last, start_time=start_time)))
+            end_time = None if last.end_time is None else moved(last.end_time)
+            draft.put(intent, attempts=(*earlier, replace(last, start_time=moved(last.start_time), end_time=end_time)))
     return draft.finished(None if saga.due_time is None else at.now)

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import socket
+import sys
 from contextlib import AsyncExitStack, ExitStack, suppress
 
 import pytest
@@ -116,6 +117,17 @@ async def test_promotion_beside_a_running_primary(servers, route, open_node):
     assert saga_ids(standby) == ["before", "later"]
     for ledger in (writer, reader, await open_node(url, "node-3")):
         assert None not in await load_on_every_connection(ledger, "later")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="stops processes that Linux lists")
+async def test_readers_do_not_wait_for_a_frozen_primary_that_the_writer_has_left(servers, open_node):
+    primary, standby = servers
+    ledger = await open_node(url_of(primary.port, standby.port))
+    await load_on_every_connection(ledger, "later")
+    with primary.frozen():
+        standby.promote()
+        await start(ledger, "later")
+        assert None not in [await ledger.load("later") for _ in range(5)]
 
 
 async def test_readers_follow_the_writer_without_a_synchronous_standby(servers, open_node):
@@ -260,3 +272,11 @@ async def test_silent_host_does_not_delay_the_connection(postgres_ledger, postgr
         async with asyncio.timeout(BOUND_S):
             await ledger.open(NODE, plans=plan_of)
             await ledger.close()
+
+
+async def test_host_list_works_for_a_role_that_may_not_read_the_timeline(postgres_database, postgres):
+    role = postgres_database.rpartition("/")[2]
+    ask(postgres_database, f"CREATE ROLE {role} LOGIN; GRANT ALL ON SCHEMA public TO {role}")
+    ask(postgres_database, "REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC")
+    upgrade(postgres_database.replace("postgres@", f"{role}@127.0.0.1:{postgres.port},"))
+    assert ask(postgres_database, "SELECT count(*) FROM saga") == [(0,)]

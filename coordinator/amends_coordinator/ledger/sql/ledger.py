@@ -158,7 +158,7 @@ class SqlLedger:
             node=node,
             lock=lock,
             writer=writer,
-            pool=ReadPool(self._dialect, connections=self._read_connections, confirm=writer.confirm_read),
+            pool=ReadPool(self._dialect, connections=self._read_connections, writer=writer),
             plans=PlanCache(plans),
         )
 

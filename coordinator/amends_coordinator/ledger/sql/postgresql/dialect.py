@@ -239,8 +239,8 @@ class PostgresqlDialect:
             sources.append(notice.source_function)  # The warning has no SQLSTATE of its own, and its text is localised.
 
         def cancel() -> None:
-            with suppress(psycopg.Error):  # The server is unreachable, so the watchdog ends the wait.
-                driver.cancel_safe(timeout=max(self._lease_s / 2, RESPONSE_SLACK_S))
+            with suppress(psycopg.Error):  # The commit then times out.
+                driver.cancel_safe(timeout=pipeline.CANCEL_TIMEOUT_S)
 
         driver.add_notice_handler(on_notice)
         try:
@@ -345,7 +345,8 @@ class PostgresqlDialect:
         return engine
 
     def _connect(self, *, cparams: dict[str, Any], **_: object) -> object:
-        return primary.connect(cparams, grace_s=min(SLOW_HOST_GRACE_S, self._lease_s / 4))
+        grace_s = min(SLOW_HOST_GRACE_S, self._lease_s / 4)
+        return primary.connect(cparams, timeout_s=self.response_timeout_s, grace_s=grace_s)
 
     def _connect_arguments(self) -> dict[str, Any]:  # Any: libpq takes text and numbers
         """Return libpq options that detect dead connections. The URL can override the timeouts."""

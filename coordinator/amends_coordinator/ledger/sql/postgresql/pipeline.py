@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
     from psycopg.pq.abc import PGconn, PGresult
 
+CANCEL_TIMEOUT_S = 2.0
+"""How long to wait for a cancellation to be sent, and again for it to take effect."""
+
 
 def execute(
     connection: PGconn, statements: Sequence[tuple[str, Sequence[bytes]]], prepared: dict[str, bytes] | None
@@ -60,7 +63,7 @@ def execute(
 
 
 def commit(connection: PGconn, *, timeout_s: float | None, cancel: Callable[[], None]) -> str:
-    """Send COMMIT and return its command tag. If that takes `timeout_s`, call `cancel` and keep waiting.
+    """Send COMMIT and return its command tag. If that takes `timeout_s`, call `cancel` and wait a little longer.
 
     Raises:
         psycopg.Error: The commit or the connection failed, and the connection must be closed.
@@ -69,12 +72,14 @@ def commit(connection: PGconn, *, timeout_s: float | None, cancel: Callable[[], 
     connection.send_query(b"COMMIT")
     while connection.flush():
         _wait(connection, select.POLLIN | select.POLLOUT)
-    tag = b""
+    tag, is_cancelled = b"", False
     while True:
         if connection.is_busy():
             if end_s is not None and time.monotonic() >= end_s:
-                end_s = None
+                if is_cancelled:  # A proxy may have passed the cancellation to the new primary.
+                    raise OperationalError("COMMIT got no response, even after it was cancelled")
                 cancel()
+                end_s, is_cancelled = time.monotonic() + CANCEL_TIMEOUT_S, True
             _wait(connection, select.POLLIN, end_s)
         elif (result := connection.get_result()) is None:
             return tag.decode()

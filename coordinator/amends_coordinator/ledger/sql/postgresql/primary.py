@@ -38,10 +38,10 @@ def is_read_only(connection: psycopg.Connection[Any]) -> bool:
     return connection.execute(_IS_READ_ONLY).fetchone() == (True,)
 
 
-def connect(options: Mapping[str, Any], *, grace_s: float) -> psycopg.Connection[Any]:  # Any: libpq options and rows
+def connect(options: Mapping[str, Any], *, timeout_s: float, grace_s: float) -> psycopg.Connection[Any]:
     """Connect to the host with the highest timeline, or to the first of several such hosts.
 
-    All hosts are asked at once. After the first writable one has answered, the others get `grace_s` more seconds.
+    All hosts are asked at once, and have `timeout_s` to answer. After a writable one has, the others get `grace_s`.
     """
     hosts = _split_hosts(options)
     if len(hosts) == 1:
@@ -51,32 +51,41 @@ def connect(options: Mapping[str, Any], *, grace_s: float) -> psycopg.Connection
         threading.Thread(target=_ask, args=(host, index, answers), name="ledger-find-primary", daemon=True).start()
     timelines: dict[int, str] = {}
     errors: dict[int, Exception] = {}
-    end_s: float | None = None
+    end_s = time.monotonic() + timeout_s
     for _ in hosts:
         try:
-            index, answer = answers.get(timeout=None if end_s is None else max(0.0, end_s - time.monotonic()))
+            index, answer = answers.get(timeout=max(0.0, end_s - time.monotonic()))
         except queue.Empty:
             break
         if isinstance(answer, Exception):
             errors[index] = answer
         else:
             timelines[index] = answer
-            if answer and end_s is None:
-                end_s = time.monotonic() + grace_s
+            if answer:
+                end_s = min(end_s, time.monotonic() + grace_s)
     if not timelines:
-        raise psycopg.OperationalError("; ".join(str(errors[index]) for index in sorted(errors)))
+        raise psycopg.OperationalError("; ".join(str(errors[index]) for index in sorted(errors)) or "no host answered")
     return psycopg.connect(**hosts[max(sorted(timelines), key=timelines.__getitem__)])
 
 
 def _ask(options: Mapping[str, Any], index: int, answers: queue.SimpleQueue[tuple[int, str | Exception]]) -> None:
-    """Answer with the timeline as eight hexadecimal digits, or with "", which sorts first, for a read-only server."""
     try:
         with closing(psycopg.connect(**options, autocommit=True)) as connection:
-            timeline = "" if is_read_only(connection) else connection.execute(_TIMELINE).fetchall()[0][0]
+            timeline = _timeline(connection)
     except Exception as error:  # noqa: BLE001 - the caller waits for an answer, and reports it
         answers.put((index, error))
     else:
         answers.put((index, timeline))
+
+
+def _timeline(connection: psycopg.Connection[Any]) -> str:
+    """Return eight hexadecimal digits. A read-only server gets "", which sorts first."""
+    if is_read_only(connection):
+        return ""
+    try:
+        return str(connection.execute(_TIMELINE).fetchall()[0][0])
+    except (psycopg.ProgrammingError, psycopg.NotSupportedError, psycopg.errors.ObjectNotInPrerequisiteState):
+        return "0"  # The server hides its log, so the order of the hosts decides.
 
 
 def _split_hosts(options: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
@@ -33,20 +33,25 @@ FOREVER_S = 1e6
 """A finite substitute for an infinite timeout."""
 
 
-class ReadPool:
-    """Runs queries. `confirm` is `Writer.confirm_read`."""
+class Committer(Protocol):
+    """The part of `Writer` that confirms reads."""
 
-    def __init__(
-        self, dialect: SqlDialect, *, connections: int, confirm: Callable[[Server], asyncio.Future[bool] | None]
-    ) -> None:
+    @property
+    def server(self) -> Server | None: ...
+
+    def confirm_read(self, server: Server) -> asyncio.Future[bool] | None: ...
+
+
+class ReadPool:
+    def __init__(self, dialect: SqlDialect, *, connections: int, writer: Committer) -> None:
         self._dialect = dialect
-        self._confirm = confirm
+        self._writer = writer
         self._engine = dialect.reader_engine(connections)
         self._engine.update_execution_options(keyring=dialect.keyring)
         self._bound_s = min(dialect.response_timeout_s, FOREVER_S)
         self._threads = ThreadPoolExecutor(max_workers=connections, thread_name_prefix="ledger-read")
         self._generation = 0
-        """Connections from an earlier generation are replaced before their next query."""
+        """A connection is replaced before its next query if this or the writer's server has changed."""
 
     async def run(self, query: Callable[[Connection], T]) -> T:
         """Run a query in one transaction. Raises `LedgerUnavailableError` if the database fails."""
@@ -67,32 +72,34 @@ class ReadPool:
             result = await loop.run_in_executor(self._threads, self._execute, query, running)
         except DBAPIError as error:
             failure = unavailable(self._dialect, error)
-            if error.connection_invalidated and not running.was_interrupted:
-                raise self._reconnect(running, str(failure)) from error
+            if error.connection_invalidated:
+                self._replace_connections(running)
+                if not running.was_interrupted:
+                    raise _WrongServerError(str(failure)) from error
             raise failure from error
         except SQLAlchemyError as error:
             raise LedgerUnavailableError(f"the ledger at {self._dialect.place} can't be read: {error}") from error
         finally:
             timer.cancel()
         if running.confirmed is not None and not await running.confirmed:
-            raise self._reconnect(running, f"the ledger at {self._dialect.place} is changing servers; retry the call")
+            self._replace_connections(running)
+            raise _WrongServerError(f"the ledger at {self._dialect.place} is changing servers; retry the call")
         return result
 
-    def _reconnect(self, failed: _RunningQuery, message: str) -> _WrongServerError:
+    def _replace_connections(self, failed: _RunningQuery) -> None:
         self._generation = max(self._generation, failed.generation + 1)
-        return _WrongServerError(message)
 
     def _execute(self, query: Callable[[Connection], T], running: _RunningQuery) -> T:
         running.generation = self._generation
+        wanted = (running.generation, self._writer.server)
         with self._engine.connect() as connection:
-            if connection.info.setdefault("generation", running.generation) < running.generation:
-                connection.invalidate()  # It reconnects when it is next used.
-                connection.info["generation"] = running.generation
+            while connection.info.setdefault("generation", wanted) != wanted:
+                connection.invalidate()  # Its next use takes another connection from the pool, or a new one.
             running.callback = self._dialect.interrupter(connection)
             try:
                 self._dialect.begin_read(connection)
                 if (server := self._dialect.server(connection)) is not None:
-                    running.confirmed = self._confirm(server)
+                    running.confirmed = self._writer.confirm_read(server)
                 return query(connection)
             finally:
                 running.callback = None

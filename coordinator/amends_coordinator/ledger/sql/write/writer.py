@@ -160,6 +160,11 @@ class Writer:
     def statistics(self) -> Statistics:
         return replace(self._statistics)
 
+    @property
+    def server(self) -> Server | None:
+        """The server of the last commit. Any thread may read this."""
+        return self._connection.server
+
     def decide(self, content: NewSaga | Write) -> asyncio.Future[Verdict]:
         """Queue a decision. The future resolves to its verdict or raises `LedgerError`."""
         future: asyncio.Future[Verdict] = self._loop.create_future()
@@ -187,7 +192,7 @@ class Writer:
             A future that resolves after the next commit, to whether that ran on the same server. None if the server
             has no synchronous standby and also took the last commit.
         """
-        if not server.is_synchronous and server == self._connection.server:
+        if not server.is_synchronous and server == self.server:
             return None
         read = _Read(self._loop.create_future(), time.monotonic(), server)
         self._loop.call_soon_threadsafe(self._put_read, read)
@@ -469,7 +474,7 @@ class Writer:
 
     def _confirm_reads(self) -> None:
         reads, self._reads = self._reads, []
-        server = self._connection.server
+        server = self.server
         results = [(read.future, server is not None and read.server.identity == server.identity) for read in reads]
         if not all(is_same for _, is_same in results):
             self._connection.drop()  # Either side may be on the old primary, so both reconnect.
