@@ -12,6 +12,7 @@ from amends._definition.payloads import to_message
 from amends.testing import Rehearsal, run
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
+from amends_coordinator.engine.execution.quotas import PROBE_LIMIT
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from tests.support.engine.rig import LOST, NOT_SENT, REFUSED, stored
@@ -76,6 +77,8 @@ class World:
         if self.outage and is_down and self.only in (None, request.step):
             await asyncio.sleep(0.01 if self.outage == "unavailable" else 1)
             return NOT_SENT if self.outage == "dead" else LOST
+        if request.step == "fail" and int(request.saga_id[1:]) >= PROBE_LIMIT:
+            await asyncio.sleep(1.5)  # these rollbacks find the participant throttled
         await asyncio.sleep(0.5 if self.only and is_down else 0.001)
         self.done_s[request.key] = self.clock.now() / 1e6
         return REFUSED if request.step == "fail" else OK
@@ -90,11 +93,14 @@ def paid():
     return saga
 
 
-async def start(node, saga, count=1, items=0):
+async def start(node, saga, count=1, items=0, *, staggered=True):
+    node.engine._context.directory.names["down"] = []  # a participant, not a service that someone serves
     definition = await node.ledger.put_definition(stored(saga))
     payload = to_message(Order, Order(["x"] * items), "the input").SerializeToString()
     ids = [f"s{number}" for number in range(count)]
-    for saga_id in ids:
+    for number, saga_id in enumerate(ids):
+        if number == PROBE_LIMIT and staggered:
+            await asyncio.sleep(1.5)  # the others find the participant throttled
         await node.engine.start(StartRequest(saga_id=saga_id, definition=definition, input=payload))
     return ids
 
@@ -184,8 +190,8 @@ def with_stock(form):
 @in_cluster
 async def test_refund_waits_about_one_budget(cluster, form, count, outage):
     world = World(outage, "Undo")
-    ids = await start(await cluster.add(world), with_stock(form), count, items=32)
-    await asyncio.sleep(LATEST_S + 1)
+    ids = await start(await cluster.add(world), with_stock(form), count, items=32, staggered=False)
+    await asyncio.sleep(LATEST_S + 2)
     delays_s = [world.refund_delay_s(each) for each in ids]
     assert BUDGET_S - 1 < min(delays_s) <= max(delays_s) < LATEST_S
 
