@@ -149,7 +149,7 @@ PLANTED = (
     (outages.RollbackOutages, "covers_fan_out", _never, replace(OUTAGE, shape="C-C2-O"), "L1"),
     (outages.RollbackOutages, "target_down", _nothing, replace(OUTAGE, shape="C*-C-C-O"), "L1"),
     (settle, "charge", _charge_pauses, replace(ALONE, clock_faults=True), "S12"),
-    (decide, "_clamp_future_times", _nothing, replace(ALONE, clock_faults=True), "L1"),
+    (decide, "clamp_future_times", _nothing, replace(ALONE, clock_faults=True), "L1"),
     (forward, "waits_for_calls", _never, replace(CALM, shape="(C|C)", operator=True, terminate=True), "S5"),
     (operate, "_require_predecessors", _nothing, STOPPED, "S3"),
     (decide, "_withdraw_attempts", _nothing, UNBUILT, "S6"),

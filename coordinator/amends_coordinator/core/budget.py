@@ -62,7 +62,7 @@ def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext) -
         unsent_us = 0  # the outage is over
     refusals = intent.refusals + (answer.outcome in REFUSALS)
     spent_us = intent.spent_us + cost_us
-    spent = spent_us >= retry.total_timeout_us or refusals >= retry.maximum_refusals
+    spent = (spent_us >= retry.total_timeout_us and not at.interrupted) or refusals >= retry.maximum_refusals
     attempts = intent.spent_attempts + (retry.maximum_attempts > 0 and not at.interrupted)
     return Charge(
         refusals, spent_us, unsent_us, delay, spent=spent or 0 < retry.maximum_attempts <= attempts, attempts=attempts

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
-
 from amends_coordinator.core import client_driven, guards
 from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.backward import advance_rollback, grace_end, roll_back
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.flow import advance_flow, signal_deadlines
 from amends_coordinator.core.forward import advance_forward, advance_on_compensated, waits_for_calls
+from amends_coordinator.core.future_times import clamp_future_times
 from amends_coordinator.core.model.answer import Answer, reclassify
 from amends_coordinator.core.model.effects import IgnoreLateAnswer, WakeAt
 from amends_coordinator.core.model.events import (
@@ -35,7 +34,6 @@ from amends_coordinator.core.model.states import (
     RUNNING,
     DeadLetterReason,
     Direction,
-    IntentState,
     Outcome,
     SagaState,
 )
@@ -90,7 +88,7 @@ def decide(saga: Saga, event: Event) -> Decision:
         case BindingFailed():
             _fail_binding(draft, event)
         case Adopted():
-            _clamp_future_times(draft)
+            clamp_future_times(draft)
             client_driven.adopt_session(draft)
             _apply_abort(draft)
             _apply_timeout(draft)
@@ -218,25 +216,6 @@ def _give_up_expired(draft: Draft) -> None:
             draft.park(expired, DeadLetterReason.BUDGET_SPENT)
         else:
             _roll_back_for(draft, give_up_action(draft, step, expired, Answer(outcome=Outcome.UNKNOWN)))
-
-
-def _clamp_future_times(draft: Draft) -> None:
-    """Correct times stored by a clock that was ahead of ours. They would delay retries and the timeout (L1)."""
-    now = draft.at.now
-    if draft.saga.deadline_time > now + draft.plan.timeout_us:
-        draft.change(deadline_time=Instant(now + draft.plan.timeout_us))
-    for found in draft.intents:
-        if found.updated_time <= now or found.state not in (IntentState.PENDING, IntentState.UNKNOWN):
-            continue
-        intent = draft.put(found, next_attempt_time=now) if found.waiting else found
-        if not intent.attempts or intent.attempt_start_time <= now:
-            continue
-        *earlier, last = intent.attempts
-        last = replace(last, start_time=now, end_time=None if last.end_time is None else now)
-        draft.put(intent, attempts=(*earlier, last))
-        has_window = draft.plan.by_name[intent.step].call(intent.direction).idempotency_window_us > 0
-        if has_window and (intent.unsettled or intent.in_flight):
-            draft.change(unproven=True)  # the key's age is unknown, so it may have expired
 
 
 def _settle_orphans(draft: Draft, found: Saga) -> None:

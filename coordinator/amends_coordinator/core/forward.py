@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.future_times import key_age_is_unknown
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.effects import Finish
 from amends_coordinator.core.model.ids import Instant
@@ -54,7 +55,9 @@ def retry_due_calls(draft: Draft) -> None:
         if not _is_due(intent, draft) or waits_for_calls(draft, intent):
             continue
         step = draft.plan.by_name[intent.step]
-        if guards.may_double(step, intent, draft.at.static_participants):
+        if guards.may_double(step, intent, draft.at.static_participants) or key_age_is_unknown(
+            step, intent, draft.at.now
+        ):
             draft.change(unproven=True)
         draft.announce(intent, deadline_of(draft, step, intent.direction))
 

@@ -102,3 +102,11 @@ async def test_sagas_written_in_the_future_are_rescheduled(ledger: Ledger) -> No
         await ledger.start(new(replace(saga(name), updated_time=after(updated), due_time=after(60)), owner=owner))
     await ledger.reschedule_future(after(5))
     assert [each.saga.id for each in await ledger.claim(now=after(5), limit=5, held=frozenset())] == ["future"]
+
+
+async def test_rescheduled_saga_leaves_its_queue(ledger: Ledger) -> None:
+    """L1: its deadline is in the future too, so it would not bypass the queue when its timeout ends."""
+    future = replace(saga("order-1"), updated_time=after(50), due_time=after(60))
+    await ledger.start(replace(new(future, owner=None), waits_for=BANK))
+    await ledger.reschedule_future(after(5))
+    assert await _claimed(ledger, room=ClaimQuota(each=9, left={BANK: 0}), at=5) == ["order-1"]

@@ -24,7 +24,7 @@ from amends_coordinator.core.model.states import Direction, IntentState, Resolut
 from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.model.answers import OK
 from tests.model.explore import inputs
-from tests.model.explore.canonical import SagaKey, key_of, saga_from
+from tests.model.explore.canonical import OPEN_STATES, SagaKey, key_of, saga_from
 from tests.model.explore.flow import flow_violations
 from tests.model.explore.inputs import LONG_US, NOW, answer_times, describe, moment
 from tests.model.explore.rules import Move, violations
@@ -232,6 +232,14 @@ class Graph:
         self._check(Move(saga, event, decision), label, is_command=False)
         if any(i.waiting and i.next_attempt_time > event.at.now + LONG_US for i in decision.saga.intents):
             self.broken.append(("L1: a retry waits for a time of the old clock", label))
+        # Only the ends of attempts and the timers are ahead, and later writes have hidden that.
+        event, ahead = Adopted(NOW), replace(saga, intents=tuple(map(_ended_ahead, saga.intents)))
+        for intent in decide(ahead, event).saga.intents:
+            times = [intent.next_attempt_time]
+            if intent.state in OPEN_STATES and intent.attempts:
+                times.append(intent.attempts[-1].end_time)
+            if max(time or 0 for time in times) > LONG_US:
+                self.broken.append(("L1: a timer lies further ahead than its delay allows", label))
 
     def _probe_call(self, saga: Saga, step: StepName, direction: Direction) -> None:
         """Answers to closed or future attempts are dropped. Only a first attempt's binding can fail."""
@@ -376,3 +384,11 @@ def _may_be_forgotten(saga: Saga, name: StepName) -> bool:
     if not rows or any(intent.in_flight for intent in rows):
         return False
     return all(intent.created_time + WINDOW_US < 0 for intent in rows if intent.direction is not Direction.LOOKUP)
+
+
+def _ended_ahead(intent: Intent) -> Intent:
+    def ahead(time: Instant | None) -> Instant | None:
+        return None if time is None else Instant(time + 10 * LONG_US)
+
+    attempts = tuple(replace(attempt, end_time=ahead(attempt.end_time)) for attempt in intent.attempts)
+    return replace(intent, attempts=attempts, next_attempt_time=ahead(intent.next_attempt_time))

@@ -132,7 +132,7 @@ def _environment() -> list[Scenario]:
     """Clock faults, and static participants that neither declare nor keep a guarantee."""
     clock = replace(PLAIN, clock_faults=True, rounds=2)
     return [
-        *(replace(clock, shape=shape) for shape in KINDS_ALONE),
+        *(replace(clock, shape=shape) for shape in (*KINDS_ALONE, "L", "W")),
         replace(
             clock, shape="C", guarantee=Guarantee.KEY, rounds=1, settle=True, window=True, aborts=False, timeouts=False
         ),

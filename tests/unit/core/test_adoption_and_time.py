@@ -5,10 +5,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.effects import CallAction, CallCompensation
-from amends_coordinator.core.model.events import AttemptEnded, Started
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, Started, Woken
 from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.states import Direction, SagaState
+from amends_coordinator.core.model.states import Direction, Outcome, SagaState
 from tests.support.core.sagas import SECOND, at, pivot, read, retriable, retry, saga_of, step
 from tests.support.core.stories import answer, play
 
@@ -368,3 +369,31 @@ def test_downtime_during_a_lookup_is_not_charged_to_its_action():
           mail action PENDING
         """,
     )
+
+
+def test_settle_delay_does_not_count_from_an_attempt_that_ended_in_the_future():
+    """L1: the clock was a day ahead when the attempt ended, but not when it began."""
+    saga = saga_of(step("reserve", lookup=True, settle_delay_s=3, at_most_once=True), timeout_s=1_000_000)
+    saga = decide(saga, Started(at(0))).saga
+    saga = decide(saga, AttemptEnded(at(86_400), "reserve", Direction.ACTION, 1, answer("UNAVAILABLE"))).saga
+    saga = decide(saga, Adopted(at(10))).saga
+    saga = decide(saga, AttemptEnded(at(10), "reserve", Direction.LOOKUP, 2, answer("NOT_FOUND"))).saga
+    assert at(13).now < saga.due_time < at(15).now
+
+
+def test_retry_is_never_further_ahead_than_its_longest_delay():
+    """L1: nothing else in the saga shows that the clock was wrong."""
+    saga = decide(saga_of(step("reserve"), timeout_s=1_000_000), Started(at(0))).saga
+    saga = decide(saga, AttemptEnded(at(1), "reserve", Direction.ACTION, 1, answer("UNAVAILABLE"))).saga
+    for delay_s, attempt in ((8, 1), (86_400, 2)):
+        waiting = replace(saga, intents=(replace(saga.intents[0], next_attempt_time=at(2 + delay_s).now),))
+        assert decide(waiting, Adopted(at(2))).saga.intents[0].attempt == attempt
+
+
+def test_window_that_starts_in_the_future_makes_a_later_retry_unproven():
+    """S3: nothing was sent while the clock was ahead, but the window would end a day late."""
+    saga = decide(saga_of(step("reserve", window_s=60), timeout_s=1_000_000), Started(at(86_400))).saga
+    saga = decide(saga, AttemptEnded(at(86_400), "reserve", Direction.ACTION, 1, Answer(outcome=Outcome.NOT_SENT))).saga
+    saga = decide(saga, Adopted(at(10))).saga
+    saga = decide(saga, AttemptEnded(at(11), "reserve", Direction.ACTION, 2, answer("UNAVAILABLE"))).saga
+    assert (saga.unproven, decide(saga, Woken(at(100))).saga.unproven) == (False, True)

@@ -6,14 +6,16 @@ from datetime import timedelta
 
 import pytest
 
-from amends import Retry
+from amends import Retry, Saga
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.factory import open_ledger, upgrade
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.system import SystemClock
+from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.engine.rig import LOST, REFUSED, rig, stored, succeed
-from tests.support.scenarios.sagas import steps
-from tests.support.waiting import eventually
+from tests.support.scenarios.sagas import Do, steps
+from tests.support.waiting import eventually, pause
 
 SECOND = timedelta(seconds=1)
 ONE_SECOND_BUDGET = Retry(initial_delay=SECOND / 100, maximum_delay=SECOND / 100, total_timeout=SECOND)
@@ -103,4 +105,42 @@ async def test_restart_with_an_earlier_clock_resumes_at_once():
     async with rig(ledger, answer=lambda _: asyncio.Event().wait(), clock=ahead) as stage:
         await stage.start("s")
     async with rig(MemoryLedger(ledger.store), node="node-2") as stage:
+        assert (await stage.end("s")).saga.state is SagaState.COMMITTED
+
+
+RETRY_IN_3_S = Retry(initial_delay=3 * SECOND, maximum_delay=3 * SECOND)
+DAY_S = 86_400
+
+
+@pytest.mark.parametrize("corrected", ["before the stop", "during the restart"])
+async def test_retry_that_was_scheduled_a_day_ahead_runs_after_a_restart(tmp_path, corrected):
+    """L1: after the correction, another write makes the saga's own row look current."""
+    clock, url = SteppedClock(), f"sqlite:///{tmp_path}/ledger.db"
+    upgrade(url)
+    saga = Saga("parallel", input=ScenarioInput, timeout=30 * DAY_S * SECOND)
+    for name in "ab":
+        saga.retriable(name, Do(name=name), after=(), retry=RETRY_IN_3_S, timeout=60 * SECOND)
+    release = asyncio.Event()
+
+    async def answer(request):
+        if request.step == "b":
+            await release.wait()
+            return await succeed(request)
+        clock.offset_s = DAY_S
+        return LOST
+
+    async def intents(stage):
+        return (await stage.ledger.load("s")).saga.intents
+
+    async with rig(open_ledger(url), answer=answer, clock=clock) as stage:
+        definition = await stage.ledger.put_definition(stored(saga))
+        await stage.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
+        while not (await intents(stage))[0].waiting:
+            await pause()
+        if corrected == "before the stop":
+            clock.offset_s = 0
+        release.set()
+        while (await intents(stage))[1].in_flight:
+            await pause()
+    async with rig(open_ledger(url), node="node-2") as stage:
         assert (await stage.end("s")).saga.state is SagaState.COMMITTED

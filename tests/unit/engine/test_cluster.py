@@ -16,7 +16,7 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger, MemoryStore
 from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, NodeFencedError
 from amends_coordinator.rehearsal import RehearsedClock
-from tests.support.engine.rig import rig, stored, succeed
+from tests.support.engine.rig import LOST, rig, stored, succeed
 from tests.support.scenarios.sagas import steps
 
 LEASE_S = 10
@@ -265,3 +265,20 @@ def test_no_slot_is_granted_without_a_lease():
     instance = InstanceRow(participant="p", instance_id="1", address="a", capacity=0, lease_end_time=0)
     capacity = SharedCapacity(MemoryLedger(), node="x", clock=None, holds_lease=[False, True].pop)
     assert [capacity.has_room(instance) for _ in range(2)] == [True, False]
+
+
+@in_cluster
+async def test_sagas_that_a_peer_with_a_clock_ahead_releases_are_resumed(cluster):
+    """L1: the peer stops after this node's own recovery, and leaves no orphans to trigger another."""
+
+    async def lost(_):
+        return LOST
+
+    cluster.store.clock = None  # each node keeps its own clock
+    ahead = await cluster.add(lost, offset_s=86_400)
+    await start(ahead)
+    node = await cluster.add()
+    await asyncio.sleep(3)
+    await ahead.engine.stop(1)
+    await ahead.ledger.close()
+    assert (await node.end("s")).saga.state is SagaState.COMMITTED

@@ -32,13 +32,14 @@ if TYPE_CHECKING:
 
 
 class Membership:
-    """One node's heartbeat loop. `on_orphans` is called while fenced nodes may own sagas."""
+    """One node's heartbeat loop. `on_orphans` is called when a node leaves, and while fenced nodes may own sagas."""
 
     def __init__(self, context: DriverContext, *, on_orphans: Callable[[], None]) -> None:
         self._context = context
         self._on_orphans = on_orphans
         self._next_heartbeat_s = float("-inf")
         self._observed_s = 0.0
+        self._members: set[NodeId] = set()
         self._silence_s: dict[tuple[NodeId, Instant | None], float] = {}
         self.is_oldest = True
         """Whether no older node is alive. The oldest reports the metrics that describe the whole ledger."""
@@ -85,7 +86,8 @@ class Membership:
         if view.time is not None and isinstance(clock, LedgerClock):
             clock.synchronize(view.time, began_s)
         self.is_oldest = view.members[0].node_id == node
-        if view.has_orphans:
+        before, self._members = self._members, {member.node_id for member in view.members}
+        if view.has_orphans or before - self._members:  # a node that stopped has released its sagas too
             self._on_orphans()
         return view
 

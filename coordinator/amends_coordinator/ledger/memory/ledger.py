@@ -176,8 +176,9 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         await self._writing()
         for record in self.store.records.values():
             saga = record.stored.saga
-            if record.stored.owner is None and saga.due_time and min(saga.due_time, saga.updated_time) > now:
+            if self._is_unowned(record.stored) and saga.due_time and min(saga.due_time, saga.updated_time) > now:
                 record.stored = replace(record.stored, saga=replace(saga, due_time=now))
+                record.waits_for = record.waits_for if record.is_suspect else None
 
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
         await self._writing()

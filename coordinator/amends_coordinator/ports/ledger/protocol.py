@@ -177,7 +177,10 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
         ...
 
     async def reschedule_future(self, now: Instant) -> None:
-        """Make unowned sagas due now if they were last written after `now`, because the clock was set back."""
+        """Make unowned sagas due now if they were last written after `now`, because the clock was set back.
+
+        They leave the queues of quotas and holds, so that they are loaded and their deadlines are corrected.
+        """
         ...
 
     async def purge(self, *, ended_before: Instant, limit: int) -> int:

@@ -14,6 +14,7 @@ from sqlalchemy import (
     Select,
     and_,
     bindparam,
+    case,
     delete,
     false,
     func,
@@ -135,11 +136,11 @@ def set_due_time(connection: Connection, ids: Sequence[SagaId], due_time: Instan
 
 def reschedule_future(connection: Connection, now: Instant) -> None:
     saga = schema.saga
-    future = select(saga.c.id).where(
-        text(schema.ACTIVE), saga.c.owner.is_(None), saga.c.due_time > now, saga.c.updated_time > now
-    )
+    future = select(saga.c.id).where(text(schema.ACTIVE), IS_UNOWNED, saga.c.due_time > now, saga.c.updated_time > now)
     if ids := connection.execute(future.with_for_update(key_share=True, skip_locked=True)).scalars().all():
-        set_due_time(connection, ids, now)
+        queue = case((IS_SUSPECT, saga.c.waits_for), else_="")
+        change = update(saga).where(saga.c.id == bindparam("row_id")).values(due_time=now, waits_for=queue)
+        connection.execute(change, [{"row_id": saga_id} for saga_id in ids])
 
 
 def put_definition(

@@ -1,0 +1,64 @@
+"""Corrects the times that a clock stored while it was ahead (L1).
+
+A running node's clock never steps back, so such a time can only appear when a node adopts a saga. After the correction,
+no timer lies further ahead than its own delay allows. `flow` does the same for a signal's timeout and `client_driven`
+for the idle timeout. `Ledger.reschedule_future` makes sure that the saga is loaded at all.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.plan import PollPlan
+from amends_coordinator.core.model.states import Direction, IntentState
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.saga import Intent
+
+_OPEN = frozenset({IntentState.PENDING, IntentState.UNKNOWN, IntentState.PARKED})
+
+SKEW_US = 1_000_000
+"""The clocks of two nodes may differ this much without either being wrong."""
+
+
+def clamp_future_times(draft: Draft) -> None:
+    """Limit the saga's deadline, retries and polls, and the attempts from which settle delays and effects count."""
+    now = draft.at.now
+    if draft.saga.deadline_time > now + draft.plan.timeout_us:
+        draft.change(deadline_time=Instant(now + draft.plan.timeout_us))
+    for found in draft.intents:
+        if found.state not in _OPEN:
+            continue
+        step, intent = draft.plan.by_name[found.step], found
+        if found.waiting and _is_too_far_ahead(step, found, now):
+            intent = draft.put(found, next_attempt_time=now)
+        last = intent.attempts[-1] if intent.attempts else None
+        if last is not None and max(last.start_time, last.end_time or last.start_time) > now:
+            end_time = None if last.end_time is None else min(last.end_time, now)
+            last = replace(last, start_time=min(last.start_time, now), end_time=end_time)
+            draft.put(intent, attempts=(*intent.attempts[:-1], last))
+            if step.call(intent.direction).idempotency_window_us > 0 and (intent.unsettled or intent.in_flight):
+                draft.change(unproven=True)  # the key's age is unknown, so it may have expired
+
+
+def key_age_is_unknown(step: StepPlan, intent: Intent, now: Instant) -> bool:
+    """Whether a call that may have run has an idempotency window that starts in the future, and so ends too late."""
+    return (
+        intent.created_time > now + SKEW_US
+        and intent.unsettled
+        and step.call(intent.direction).idempotency_window_us > 0
+    )
+
+
+def _is_too_far_ahead(step: StepPlan, intent: Intent, now: Instant) -> bool:
+    longest_us = step.call(intent.direction).retry.maximum_delay_us
+    if isinstance(step.form, PollPlan):
+        longest_us = max(longest_us, step.form.interval_us)
+    if intent.direction is Direction.LOOKUP and step.settle_delay_us is not None:
+        longest_us = max(longest_us, 2 * step.action.timeout_us + step.settle_delay_us + 1)  # see `settled_time`
+    return intent.updated_time > now or (intent.next_attempt_time or now) > now + longest_us
