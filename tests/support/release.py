@@ -1,8 +1,10 @@
 """Extracts a release from git history, so that tests can run its code."""
 
+import asyncio
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -26,3 +28,9 @@ def extract_release(folder: Path, commit: str = FIRST_RELEASE) -> Path:
 def python_path(tree: Path) -> str:
     """Return a PYTHONPATH that imports the SDK and the coordinator from `tree`."""
     return os.pathsep.join(str(tree / part) for part in ("sdk", "coordinator", "participants"))
+
+
+async def migrate(url, path):
+    """Run `amends migrate` from a PYTHONPATH, or from this checkout if it is empty."""
+    environment = {"AMENDS_LEDGER_URL": url, "PYTHONPATH": path}
+    await asyncio.to_thread(subprocess.check_call, [sys.executable, "-m", "amends.cli", "migrate"], env=environment)

@@ -25,7 +25,7 @@ from amends_coordinator.grpc_api.errors import (
     status_of,
     to_status,
 )
-from amends_coordinator.grpc_api.response_size import serialize_response
+from amends_coordinator.grpc_api.response_size import DEFAULT_LIMIT_BYTES, serialize_response
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 from amends_coordinator.ports.engine import StoppingError
 
@@ -65,10 +65,11 @@ def service_handler(service: ServiceDescriptor, servicer: object, boundary: Requ
 
 @dataclass(frozen=True, slots=True)
 class RequestBoundary:
-    """Admission and error reporting, shared by all RPCs."""
+    """Admission, error reporting and the size of responses, shared by all RPCs."""
 
     tracker: RequestTracker
     telemetry: Telemetry
+    unstated_limit_bytes: Callable[[], int] = lambda: DEFAULT_LIMIT_BYTES
 
     def refusal(self, error: Exception, *, method: str) -> status_pb2.Status:
         """Count an error and return its status. The text of an unexpected error goes only to the log."""
@@ -109,7 +110,8 @@ def _unary(name: str, implementation: Method, method: MethodDescriptor, boundary
         try:
             boundary.tracker.enter()
             try:
-                return serialize_response(await implementation(parse_request(request_class, data), context), context)
+                response = await implementation(parse_request(request_class, data), context)
+                return serialize_response(response, context, boundary.unstated_limit_bytes)
             finally:
                 boundary.tracker.leave()
         except grpc.aio.AbortError:
@@ -129,7 +131,7 @@ def _stream(name: str, implementation: Streaming, method: MethodDescriptor, boun
             async with aclosing(implementation(parse_request(request_class, data), context)) as messages:
                 async for message in messages:
                     # This blocks while the client is not reading. The servicer decides what to buffer.
-                    await context.write(serialize_response(message, context))
+                    await context.write(serialize_response(message, context, boundary.unstated_limit_bytes))
         except grpc.aio.AbortError:
             raise
         except Exception as error:  # noqa: BLE001 - as in `_unary`

@@ -1,7 +1,8 @@
-"""Keeps responses within the 4 MiB that a default gRPC client accepts.
+"""Keeps responses within what their client accepts, which is 4 MiB for a default gRPC client.
 
 A response that is too large has payloads replaced by `OmittedPayload`, and `GetSagaPayload` returns them one at a time.
-A client with a higher receive limit states it in `amends-max-response-bytes` metadata.
+A client with a higher receive limit states it in `amends-max-response-bytes` metadata. The first release's SDK
+accepts more without saying so, so a ledger that was upgraded from that release defaults to whole responses.
 """
 
 from __future__ import annotations
@@ -14,14 +15,17 @@ from amends_coordinator.definitions.errors import quote
 from amends_coordinator.grpc_api.validation import Checks
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     import grpc
     from google.protobuf.any_pb2 import Any as AnyMessage
     from google.protobuf.message import Message
 
+    from amends_coordinator.ports.ledger import Ledger
+
 LIMIT_KEY = "amends-max-response-bytes"
 DEFAULT_LIMIT_BYTES = 4 << 20
+WHOLE_BYTES = 2**31 - 1  # the largest protobuf message
 CHUNK_BYTES = 3 << 20
 DEFINITION_LIMIT_BYTES = 3_000_000  # without descriptors; still fits as the last item of a 1 MiB page
 SMALL_PAYLOAD_BYTES = 512  # a placeholder would save next to nothing
@@ -29,13 +33,23 @@ SMALL_PAYLOAD_BYTES = 512  # a placeholder would save next to nothing
 M = TypeVar("M", bound="Message")
 
 
-def serialize_response(response: Message, context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
+def unstated_limit_bytes(configured_bytes: int | None, ledger: Ledger) -> int:
+    """Return the limit for a client that states none. The ledger must be open."""
+    return configured_bytes or (WHOLE_BYTES if ledger.keeps_whole_responses else DEFAULT_LIMIT_BYTES)
+
+
+def serialize_response(
+    response: Message,
+    context: grpc.aio.ServicerContext[Any, Any],
+    unstated_limit: Callable[[], int] = lambda: DEFAULT_LIMIT_BYTES,
+) -> bytes:
     """Serialize a response, shrinking it in place if the client could not read it."""
     data = response.SerializeToString()
     if len(data) <= DEFAULT_LIMIT_BYTES:
         return data
     stated = (str(value) for key, value in context.invocation_metadata() or () if key == LIMIT_KEY)
-    limit_bytes = max([DEFAULT_LIMIT_BYTES, *(int(text) for text in stated if re.fullmatch(r"[0-9]{1,19}", text))])
+    limits = [int(text) for text in stated if re.fullmatch(r"[0-9]{1,19}", text)]
+    limit_bytes = max(DEFAULT_LIMIT_BYTES, *limits) if limits else unstated_limit()
     if len(data) <= limit_bytes:
         return data
     excess = len(data) - limit_bytes

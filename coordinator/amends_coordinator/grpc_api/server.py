@@ -20,6 +20,7 @@ from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Heal
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 from amends_coordinator.grpc_api.reflection.servicer import Reflection, own_files
+from amends_coordinator.grpc_api.response_size import unstated_limit_bytes
 from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
 from amends_coordinator.grpc_api.servicers.operator_service import OperatorService
 from amends_coordinator.grpc_api.servicers.registry_service import RegistryService
@@ -77,6 +78,7 @@ class ApiSettings:
     port: int
     ledger_name: str
     payload_limit_bytes: int
+    default_response_limit_bytes: int | None = None
     propagators: frozenset[str] = PROPAGATORS
     health_port: int = 0
     shares_ports: bool = False
@@ -114,6 +116,7 @@ class Api:
             telemetry=telemetry,
             ledger_name=settings.ledger_name,
             payload_limit_bytes=settings.payload_limit_bytes,
+            default_response_limit_bytes=settings.default_response_limit_bytes,
             propagators=settings.propagators,
         )
         names = [service.full_name for service in PUBLIC_SERVICES]
@@ -260,6 +263,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     telemetry: Telemetry,
     ledger_name: str,
     payload_limit_bytes: int,
+    default_response_limit_bytes: int | None = None,
     propagators: frozenset[str] = PROPAGATORS,
 ) -> Sequence[grpc.GenericRpcHandler]:
     """Build the handlers of the public services and the internal start stream. Rehearsals call them directly."""
@@ -296,7 +300,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     )
     participants = RegistryService(registry=registry, statics=statics, payload_limit_bytes=payload_limit_bytes)
     servicers = (sagas, participants, operators)
-    boundary = RequestBoundary(tracker, telemetry)
+    boundary = RequestBoundary(tracker, telemetry, lambda: unstated_limit_bytes(default_response_limit_bytes, ledger))
     public = [
         service_handler(service, servicer, boundary)
         for service, servicer in zip(PUBLIC_SERVICES, servicers, strict=True)

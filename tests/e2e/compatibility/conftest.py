@@ -18,3 +18,10 @@ def second_release(tmp_path_factory):
 @pytest.fixture(params=["release", "second_release"])
 def each_release(request):
     return request.getfixturevalue(request.param)
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def ledger_url(request, tmp_path):
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path / 'ledger.db'}"
+    return request.getfixturevalue("postgres_database")

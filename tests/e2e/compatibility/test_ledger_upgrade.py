@@ -1,8 +1,5 @@
 """The current coordinator finishes the sagas that the first release stored, calling a first-release participant."""
 
-import asyncio
-import subprocess
-import sys
 from collections import Counter
 from datetime import timedelta
 
@@ -18,7 +15,7 @@ from amends_coordinator.ports.ledger import LedgerLockedError, LedgerSchemaError
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.servers import ask, open_server
-from tests.support.release import python_path
+from tests.support.release import migrate, python_path
 from tests.support.scenarios.processes import coordinator, participant
 from tests.support.scenarios.sagas import Scene, steps
 from tests.support.waiting import eventually
@@ -34,18 +31,6 @@ SAGAS = {
     "running": steps("first", "slow", attempt_timeout=MINUTE),
     "compensating": steps("lingering", "refused", attempt_timeout=MINUTE),
 }
-
-
-@pytest.fixture(params=["sqlite", "postgresql"])
-def ledger_url(request, tmp_path):
-    if request.param == "sqlite":
-        return f"sqlite:///{tmp_path / 'ledger.db'}"
-    return request.getfixturevalue("postgres_database")
-
-
-async def migrate(url, path):
-    environment = {"AMENDS_LEDGER_URL": url, "PYTHONPATH": path}
-    await asyncio.to_thread(subprocess.check_call, [sys.executable, "-m", "amends.cli", "migrate"], env=environment)
 
 
 def assert_contains(new, old):

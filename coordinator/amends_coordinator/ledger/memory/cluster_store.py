@@ -23,6 +23,10 @@ class MemoryClusterStore(MemoryAccess):
     def shared(self) -> bool:
         return self.store.shared
 
+    @property
+    def keeps_whole_responses(self) -> bool:
+        return False
+
     async def heartbeat(self, now: Instant) -> None:
         self.store.nodes[await self._writing()].heartbeat = now
 

@@ -132,6 +132,7 @@ class SqlLedger:
         self._retry_timeout_s = retry_timeout_s
         self._access: _Access | None = None
         self._statistics = Statistics()
+        self.keeps_whole_responses = False
 
     @property
     def statistics(self) -> Statistics:
@@ -163,6 +164,7 @@ class SqlLedger:
         )
 
         def register(connection: Connection) -> None:
+            self.keeps_whole_responses = migrate.keeps_whole_responses(connection)
             register_key(connection, self._dialect, node)
             membership.register(connection, self._dialect, node, lease_s)
 

@@ -49,7 +49,7 @@ _UNRELEASED = select(node).where(~node.c.released).order_by(node.c.started_time,
 def register(connection: Connection, dialect: SqlDialect, node_id: NodeId, lease_s: float) -> None:
     """Insert this node's row. On an unshared ledger the caller holds the lock, so all other nodes are dead."""
     # The row lock keeps a contracting migration from overlooking this node.
-    oldest = connection.execute(select(compatibility).with_for_update(read=True)).scalar()
+    oldest = connection.execute(select(compatibility.c.oldest_revision).with_for_update(read=True)).scalar()
     if oldest is not None and oldest > REVISION:
         raise LedgerSchemaError(f"the ledger at {dialect.place} needs revision {oldest} or later: upgrade amends")
     started_time = _DATABASE_TIME if dialect.shared else Instant(time.time_ns() // 1_000)
@@ -100,7 +100,7 @@ def fence(connection: Connection, node_id: NodeId, suspect: Member) -> bool:
 
 def fence_incompatible(connection: Connection, dialect: SqlDialect) -> None:
     """Fence the dead nodes that are too old for a migrated schema. A running one fails the migration."""
-    too_old = (~node.c.fenced, node.c.revision < select(compatibility).scalar_subquery())
+    too_old = (~node.c.fenced, node.c.revision < select(compatibility.c.oldest_revision).scalar_subquery())
     if dialect.shared:
         now = connection.execute(select(_DATABASE_TIME)).scalar_one()
         for row in connection.execute(select(node).where(*too_old, node.c.lease_us > 0)).all():

@@ -17,7 +17,7 @@ from alembic import command
 from alembic.config import Config
 from alembic.runtime.migration import MigrationContext
 from alembic.script import ScriptDirectory
-from sqlalchemy import inspect, select
+from sqlalchemy import inspect, select, update
 from sqlalchemy.exc import DBAPIError
 
 from amends_coordinator.ledger.sql.connection import DataRefusedError, LockWaitError, WriteConnection, startup_error
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ledger.sql.dialect import SqlDialect
 
 _SHARED_VERSION_TABLE = "alembic_version"
+_FIRST_RELEASE_REVISION = "0004"
 
 
 def upgrade_database(dialect: SqlDialect) -> None:
@@ -81,6 +82,11 @@ def require_schema(dialect: SqlDialect) -> None:
         _upgrade(dialect)
 
 
+def keeps_whole_responses(connection: Connection) -> bool:
+    """Return whether this ledger was upgraded from the first release."""
+    return bool(connection.scalar(select(compatibility.c.whole_responses)))
+
+
 def _upgrade(dialect: SqlDialect) -> None:
     try:
         with closing(WriteConnection(dialect)) as writer:
@@ -101,6 +107,7 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
     if found is None:
         tables = set(inspect(connection).get_table_names())
         if legacy := _legacy_revision(connection):
+            found = legacy
             command.stamp(config, legacy)
             # If there are other tables, an application with the same revision number may rely on the row.
             is_dedicated = tables - set(metadata.tables) == {_SHARED_VERSION_TABLE}
@@ -112,6 +119,8 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
                 "use another database, or set AMENDS_LEDGER_SCHEMA on PostgreSQL"
             )
     command.upgrade(config, "head")
+    if found is not None and found <= _FIRST_RELEASE_REVISION:
+        connection.execute(update(compatibility).values(whole_responses=True))
     fence_incompatible(connection, dialect)
 
 
@@ -134,7 +143,7 @@ def _is_expansion(connection: Connection, revision: str) -> bool:
     """Whether a later release migrated the ledger and still supports this one."""
     if not (revision.isdecimal() and revision > REVISION and inspect(connection).has_table(compatibility.name)):
         return False
-    oldest: str | None = connection.execute(select(compatibility)).scalar()
+    oldest: str | None = connection.execute(select(compatibility.c.oldest_revision)).scalar()
     return oldest is not None and oldest <= REVISION
 
 

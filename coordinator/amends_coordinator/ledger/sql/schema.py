@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0011"
+REVISION = "0012"
 """The newest revision in `migrations`."""
 
 FORMAT = 1
@@ -124,6 +124,13 @@ compatibility = Table(
     "amends_compatibility",
     metadata,
     Column("oldest_revision", String(32), primary_key=True, comment="Older releases must not use the ledger."),
+    Column(
+        "whole_responses",
+        Boolean,
+        nullable=False,
+        server_default=false(),
+        comment="Upgraded from 0.1.0, whose clients expect responses of any size.",
+    ),
     comment="One row. A migration that removes or redefines anything raises it.",
 )
 

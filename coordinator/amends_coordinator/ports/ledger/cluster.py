@@ -59,6 +59,11 @@ class ClusterStore(Protocol):
         """Whether other nodes may use the ledger at the same time, so that cached rows can go stale."""
         ...
 
+    @property
+    def keeps_whole_responses(self) -> bool:
+        """Whether the open ledger was upgraded from the first release, whose SDK expects responses of any size."""
+        ...
+
     async def heartbeat(self, now: Instant) -> None:
         """Write this node's heartbeat in its own transaction."""
         ...
