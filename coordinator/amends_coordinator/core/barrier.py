@@ -19,8 +19,11 @@ from amends_coordinator.core.model.plan import REJECTED_CODES, PollPlan
 from amends_coordinator.core.model.states import ACTION, Direction, IntentState, StepKind
 
 if TYPE_CHECKING:
+    from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import Intent
+
+NOT_RECORDED = "ACTION_NOT_RECORDED"
 
 _NEVER_SEALED = frozenset({StepKind.RETRIABLE, StepKind.READ_ONLY})
 
@@ -39,6 +42,13 @@ def barrier_terms(step: StepPlan, intent: Intent, action: Intent, *, barrier_add
         if_unrecorded=IfUnrecorded.UNDO if guards.may_undo_unrecorded(step, intent) else IfUnrecorded.REFUSE,
         row_in_doubt=guards.row_is_in_doubt(step, action, barrier_added),
     )
+
+
+def is_beyond_barrier(step: StepPlan, action: Intent, answer: Answer) -> bool:
+    """Whether a barrier refused a compensation for a reason that only an operator can remove."""
+    if guards.is_known_to_have_happened(action):
+        return answer.reason == NOT_RECORDED
+    return answer.status_code == "UNIMPLEMENTED" and guards.may_have_declined(step)
 
 
 def _action_terms(step: StepPlan) -> BarrierTerms:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.barrier import is_beyond_barrier
 from amends_coordinator.core.budget import Charge, backoff_us, charge, stalled
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import PollPlan
@@ -184,13 +185,14 @@ def settle_compensation(draft: Draft, step: StepPlan, intent: Intent, answer: An
     if answer.outcome is Outcome.SUCCEEDED:
         draft.move(intent, IntentMove.ANSWERED_OK, response=answer.response)
         return
-    if guards.found_nothing_to_undo(step, action_of(draft, step), answer):
+    action = action_of(draft, step)
+    if guards.found_nothing_to_undo(step, action, answer):
         draft.move(intent, IntentMove.FOUND_NOTHING)
         return
     call = step.call(Direction.COMPENSATION)
     charged = charge(intent, call.retry, answer, draft.at)
     intent = _apply_charge(draft, intent, answer, charged)
-    if charged.spent or guards.key_expired(call, intent, draft.at.now):
+    if charged.spent or guards.key_expired(call, intent, draft.at.now) or is_beyond_barrier(step, action, answer):
         draft.park(intent, reason_to_park(answer))
     else:
         schedule_retry(draft, intent, charged.delay_us)

@@ -49,7 +49,6 @@ def definition(*, barrier=True, lookup=False, attempts=1, **options):
     )
     found = saga.definition()
     found.steps[0].compensation.method = f"{SERVICE}/GiveBack"
-    found.steps[0].compensation.retry.maximum_refusal_count = 1
     for each in next(file for file in found.descriptors.file if file.package == "points.v1").service[0].method:
         annotation = each.options.Extensions[annotations_pb2.step]
         annotation.lookup = annotation.lookup if lookup else ""
@@ -183,7 +182,9 @@ async def test_conditional_compensation_is_tested_or_refused(scene, is_released,
 
 async def test_barrier_added_later_runs_the_compensation(scene, is_released):
     """This compensation needs the stored response, so it rejects the call."""
-    end, _ = await scene.play(definition(barrier=False), 5, "run without the barrier")
+    saga = definition(barrier=False)
+    saga.steps[0].compensation.retry.maximum_refusal_count = 1
+    end, _ = await scene.play(saga, 5, "run without the barrier")
     assert isinstance(end, CompensationFailed)
     assert "not made here" in end.dead_letters[0].last_error
 

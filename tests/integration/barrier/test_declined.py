@@ -1,16 +1,18 @@
 """The barrier and the coordinator agree on what a rejection is (S4)."""
 
 import asyncio
+from contextlib import asynccontextmanager
 
 import grpc
 import pytest
 
 from amends import Codes, Committed, Compensated, Rejected, Retry, Saga, errors, not_
-from amends.testing import StandsStillError
+from amends.testing import FaultMatrix, StandsStillError, Trait
 from amends.v1 import saga_pb2
 from tests.integration.barrier.bank import (
     ONCE,
     SECOND,
+    SERVICES,
     Debit,
     Debits,
     Network,
@@ -167,3 +169,21 @@ def test_already_done_code_is_settled_by_the_lookup(bank):
     bank.errors = [Rejected("taken", code=code)]
     end = play(payment(debit_with_lookup, codes=Codes(already_done=[code])), Debit(5))
     assert (type(end), end.unproven, entries()) == (Compensated, False, [])
+
+
+class World:
+    def participants(self):
+        return {"bank": SERVICES}
+
+    async def check(self, end):
+        assert sum(entries()) == (5 if isinstance(end, Committed) else 0)
+
+
+@asynccontextmanager
+async def world():
+    yield World()
+
+
+@pytest.mark.fault_matrix(FaultMatrix(payment(), input=Debit(5), world=world, forbid=[Trait.UNPROVEN]))
+def test_fault_matrix_accepts_replays(fault_case):
+    fault_case.run()

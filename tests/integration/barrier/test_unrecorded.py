@@ -76,7 +76,7 @@ def test_declared_barrier_without_the_row_needs_an_operator(bank, guard):
     async def body(rehearsal):
         end = await rehearsal.run(order(debit), Debit(5))
         assert_not_recorded(end)
-        assert entries() == [5]
+        assert (entries(), (await rehearsal.client.get(end.saga_id)).intents[-1].attempt_count) == ([5], 1)
         execute(insert(ROWS).values(saved))
         await rehearsal.retry(end.dead_letters[0].dead_letter_id)
         return await rehearsal.settled(end.saga_id)

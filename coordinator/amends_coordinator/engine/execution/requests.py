@@ -42,7 +42,7 @@ def decide_and_bind(
     if may_be_retried:
         static = frozenset(intent.participant for intent in may_be_retried if _is_static(intent, directory))
         event = replace(event, at=replace(event.at, static_participants=static))
-    if isinstance(event, AttemptEnded) and _follows_unknown_attempt_at_changed_barrier(saga, event, directory):
+    if isinstance(event, AttemptEnded) and _ends_at_changed_barrier(saga, event, directory):
         event = replace(event, at=replace(event.at, barrier_changed=True))
     decision = _bind(decide(saga, event), event.at, definition, directory, payload_limit_bytes)
     if decision.changed and decision.saga.state is SagaState.COMMITTED:
@@ -55,8 +55,8 @@ def _is_static(intent: Intent, directory: Directory) -> bool:
     return bool(intent.participant) and any(instance.connection is not None for instance in instances)
 
 
-def _follows_unknown_attempt_at_changed_barrier(saga: Saga, event: AttemptEnded, directory: Directory) -> bool:
-    if event.direction is ACTION and event.attempt == 1:
+def _ends_at_changed_barrier(saga: Saga, event: AttemptEnded, directory: Directory) -> bool:
+    if event.direction is ACTION and event.attempt == 1:  # no earlier attempt can have missed it
         return False
     intent = saga.intent(event.step, event.direction)
     return intent is not None and _barrier_changed(saga, intent, directory)
