@@ -106,7 +106,7 @@ def _undo_client_steps(draft: Draft, plan: ClientPlan) -> int:
         first_dependent = plan.first_dependent.get(name, len(plan.added))
         if stuck and any(first_dependent <= stuck.get(target, -1) for target in outages.targets(step)):
             continue
-        if state is UndoStatus.OWED and not (halted and not _branch_started(draft, step)):
+        if state is UndoStatus.OWED and not (halted and not _passes_halt(draft, step)):
             undo = Direction.COMPENSATION
             draft.announce(new_intent(draft, step, undo), deadline_of(draft, step, undo))
         if blocker is None and not _unblocks_older(draft, state):
@@ -199,7 +199,7 @@ def _announce_compensations(draft: Draft, statuses: dict[StepName, UndoStatus]) 
         state = statuses[step.name]
         blocked = blocks[step.name] = {each for name in draft.plan.dependents[step.name] for each in blocks[name]}
         is_blocked = bool(blocked) and (None in blocked or not blocked.isdisjoint(outages.targets(step)))
-        is_ready = state is UndoStatus.OWED and not is_blocked and not (halted and not _branch_started(draft, step))
+        is_ready = state is UndoStatus.OWED and not is_blocked and not (halted and not _passes_halt(draft, step))
         if is_ready and (step.item_of is None or guards.has_free_slot(step.item_of, running[declared_name(step.name)])):
             running[declared_name(step.name)] += 1
             draft.announce(
@@ -215,8 +215,19 @@ def _unblocks_older(draft: Draft, state: UndoStatus) -> bool:
     return state in (UndoStatus.DONE, UndoStatus.STALLED)
 
 
-def _branch_started(draft: Draft, step: StepPlan) -> bool:
-    return any(draft.intent(name, Direction.COMPENSATION) is not None for name in draft.plan.descendants_of(step.name))
+def _passes_halt(draft: Draft, step: StepPlan) -> bool:
+    """Whether a step's branch has begun its rollback, or a parked compensation cannot be retried before this one.
+
+    Terminating a saga parks older compensations before newer ones have run. Each would otherwise wait for the other.
+    """
+    plan = draft.plan
+    if any(draft.intent(name, Direction.COMPENSATION) is not None for name in plan.descendants_of(step.name)):
+        return True
+    return any(
+        letter.step is not None and step.name in plan.descendants_of(letter.step)
+        for letter in draft.dead_letters
+        if letter.direction is Direction.COMPENSATION and guards.letter_is_open(letter)
+    )
 
 
 def _rests_on_assumption(draft: Draft) -> bool:

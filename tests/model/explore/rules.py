@@ -198,6 +198,9 @@ def _starts_a_branch_while_halted(move: Move, name: StepName) -> bool:
     parked = parked and any(intent.state is IntentState.PARKED for intent in move.saga.intents)
     if before.intent(name, Direction.COMPENSATION) is not None:
         return False  # an operator retried it
+    undos = (each for each in before.intents if each.direction is Direction.COMPENSATION)
+    if any(each.state is IntentState.PARKED and name in _dependents(before, each.step) for each in undos):
+        return False  # the saga was terminated, and that compensation can be retried only after this one
     begun = any(before.intent(later, Direction.COMPENSATION) is not None for later in _dependents(before, name))
     return parked and before.state in ROLLING_BACK and not begun
 

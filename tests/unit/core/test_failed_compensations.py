@@ -193,3 +193,42 @@ def test_custom_nothing_to_undo_codes(codes: str, said: str, *, settles: bool) -
     after = decide(saga, AttemptEnded(at(3), undo.step, undo.direction, undo.attempt, answer(said))).saga
     assert (after.intents[1].state is IntentState.NOTHING_TO_UNDO) is settles
     assert (after.state is SagaState.COMPENSATED) is after.unproven is settles
+
+
+def test_halt_does_not_block_the_compensation_that_a_terminated_one_waits_for() -> None:
+    """L1, S5: `order` can be retried only after `reserve` is undone, so its dead letter must not hold `reserve` up."""
+    play(
+        saga_of(step("order"), step("reserve"), policy=FailurePolicy.HALT),
+        """
+        start
+          call order action #1
+        order OK
+          order action SUCCEEDED
+          call reserve action #1
+        terminate
+          reserve action PARKED
+          saga COMPENSATION_FAILED, TERMINATED of the saga
+          dead letter: order compensation TERMINATED
+          dead letter: reserve action TERMINATED
+        retry order compensation
+          refused: OUT_OF_ORDER
+        resolve reserve action HAPPENED response=r
+          reserve action RESOLVED
+          saga COMPENSATING
+          dead letter closed: reserve action TERMINATED
+        wake
+          call reserve compensation #1
+        reserve compensation OK
+          reserve compensation SUCCEEDED
+          saga COMPENSATION_FAILED
+        retry order compensation
+          order compensation PENDING
+          saga COMPENSATING
+          dead letter closed: order compensation TERMINATED
+        wake
+          call order compensation #1
+        order compensation OK
+          order compensation SUCCEEDED
+          saga COMPENSATED
+        """,
+    )
