@@ -72,7 +72,7 @@ class WatchHub:
     def __init__(self, context: DriverContext, supervisor: Supervisor) -> None:
         self._context = context
         self._supervisor = supervisor
-        self._subscriptions: dict[SagaId, set[Subscription]] = {}
+        self._subscriptions: dict[SagaId, dict[Subscription, None]] = {}  # ordered, so rehearsals repeat
         self._watcher_count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._poll_task: asyncio.Task[None] | None = None
@@ -130,13 +130,13 @@ class WatchHub:
     def subscribe(self, saga_id: SagaId, wakes: Callable[[Saga], bool]) -> Generator[Subscription]:
         """Receive the versions of a saga that are written from now on."""
         subscription = Subscription(wakes)
-        subscriptions = self._subscriptions.setdefault(saga_id, set())
-        subscriptions.add(subscription)
+        subscriptions = self._subscriptions.setdefault(saga_id, {})
+        subscriptions[subscription] = None
         self._schedule_poll()
         try:
             yield subscription
         finally:
-            subscriptions.remove(subscription)
+            del subscriptions[subscription]
             if not subscriptions:
                 del self._subscriptions[saga_id]
 

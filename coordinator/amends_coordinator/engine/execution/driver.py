@@ -170,7 +170,7 @@ class Driver:
         self._deciding = False
         self._to_call: deque[Call] = deque()
         self._calls: dict[tuple[StepName, Direction], ActiveCall] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so rehearsals repeat
         self._running: asyncio.Task[None] | None = None  # the task of `run`, while work remains
         self._idle: asyncio.Future[None] | None = None  # `run` waits on this while other tasks work
         self._failure: BaseException | None = None
@@ -541,12 +541,12 @@ class Driver:
     def _spawn(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
         """Start a child task. `run` raises its exception, if any."""
         task = asyncio.create_task(work, name=name)
-        self._tasks.add(task)
+        self._tasks[task] = None
         task.add_done_callback(self._task_done)
         return task
 
     def _task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
+        self._tasks.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if error is None:
             return
