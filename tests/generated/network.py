@@ -1,11 +1,14 @@
 """Injects a scenario's faults between the clients, the coordinator, its ledger and the participants."""
 
 import asyncio
+from collections import Counter
+from unittest.mock import patch
 from zlib import crc32
 
 import grpc
 
 from amends.testing import Answer, NoFault, Outcome
+from amends_coordinator.ledger.memory.store import MemoryAccess
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.support.generated.scenario import LONGEST_DELAY_S
 
@@ -28,16 +31,17 @@ class Network(NoFault):
 
     Incidents:
         down, hung: A participant refuses connections, or never answers.
-        ledger_outage, lose_write_reply: Writes fail for a while, or one reports a failure after its commit.
+        ledger_outage, lose_write_reply: The ledger is unreachable, or a write reports a failure after its commit.
         crash_before_write, crash_after_write, crash_before_commit: A coordinator or a participant dies at that point.
+        upgrade_before_call: The "upgraded" service gains its barrier between two calls.
         lose_api_replies: Clients lose every other reply.
         crash, crash_leaving_calls, hold, redeploy: See `simulation.py`.
     """
 
-    def __init__(self, scenario):
-        self._scenario = scenario
+    def __init__(self, scenario, databases):
+        self._scenario, self._databases = scenario, databases
         self._sagas = {saga.name: saga for saga in scenario.sagas}
-        self._write_count = self._commit_count = self._request_count = 0
+        self._counts = Counter()
         self.rehearsal = None
 
     async def call(self, site, send):
@@ -46,6 +50,8 @@ class Network(NoFault):
             kind = "refuse"
         elif self._is_active("hung", site.participant):
             kind = "lose_request"
+        if ".Upgraded/" in site.method and "upgrade_before_call" in self._count("upgraded call"):
+            self._databases[site.participant].upgraded = True
         await asyncio.sleep(self._latency_s(name))
         if kind in UNDELIVERED:
             return UNDELIVERED[kind]
@@ -58,10 +64,7 @@ class Network(NoFault):
         return RESET if kind == "reset" else answer
 
     async def write(self, site, commit):
-        self._write_count += 1
-        kinds = {each.kind for each in self._scenario.incidents if each.at_write == self._write_count}
-        if self._is_active("ledger_outage"):
-            raise LedgerUnavailableError("the database is unreachable")
+        kinds = self._count("write")
         if "crash_before_write" in kinds:
             self.rehearsal.kill()
         result = await commit()
@@ -71,19 +74,26 @@ class Network(NoFault):
             raise LedgerUnavailableError("the reply was lost")
         return result
 
+    def ledger_outages(self):
+        """Return a context manager. An outage also hits reads, sweeps and heartbeats, which have no hook."""
+        opened = MemoryAccess._opened
+
+        def open_unless_down(ledger):
+            if self._is_active("ledger_outage"):
+                raise LedgerUnavailableError("the database is unreachable")
+            return opened(ledger)
+
+        return patch.object(MemoryAccess, "_opened", open_unless_down)
+
     def commit(self, site):
-        self._commit_count += 1
-        if any(
-            (each.kind, each.at_write) == ("crash_before_commit", self._commit_count)
-            for each in self._scenario.incidents
-        ):
+        if "crash_before_commit" in self._count("commit"):
             raise SystemExit
 
     async def request(self, method, request, send):
         """Carry a client's request. As with gRPC, it may still arrive after the client has cancelled it."""
-        self._request_count += 1
+        self._counts["request"] += 1
         name = f"{method} {getattr(request, 'saga_id', '')} {getattr(request, 'step', '')}"
-        is_lost = self._is_active("lose_api_replies") and self._request_count % 2
+        is_lost = self._is_active("lose_api_replies") and self._counts["request"] % 2
 
         async def exchange():
             await asyncio.sleep(self._latency_s(name))
@@ -106,6 +116,11 @@ class Network(NoFault):
             raise error
         return response
 
+    def _count(self, event):
+        """Count an event, and return the kinds of the incidents that have its number."""
+        self._counts[event] += 1
+        return {each.kind for each in self._scenario.incidents if each.at_count == self._counts[event]}
+
     def _fault_of(self, site):
         step = self._sagas[site.saga_id.partition("-")[0]].step(site.step)
         faults = (each for each in step.faults if each.direction == site.direction and site.attempt <= each.count)
@@ -115,7 +130,7 @@ class Network(NoFault):
     def _is_active(self, kind, participant=""):
         now_s = asyncio.get_running_loop().time()
         incidents = (each for each in self._scenario.incidents if (each.kind, each.participant) == (kind, participant))
-        return any(each.at_s <= now_s < each.at_s + each.duration_s for each in incidents)
+        return any(each.at_s < now_s < each.at_s + each.duration_s for each in incidents)
 
     def _fraction(self, name):
         return crc32(f"{name} {self._scenario.seed} {name}".encode()) / 2**32

@@ -51,8 +51,8 @@ def _participants():
 
 class Simulation:
     def __init__(self, scenario):
-        self._scenario, self._network = scenario, Network(scenario)
         self._databases, services = _participants()
+        self._scenario, self._network = scenario, Network(scenario, self._databases)
         self._now = asyncio.get_running_loop().time
         for database in self._databases.values():
             database.clear()
@@ -63,7 +63,7 @@ class Simulation:
     async def run(self, *, trace):
         rehearsal, scenario = self._rehearsal, self._scenario
         evidences = [Evidence(f"{saga.name}-{n}", saga) for saga in scenario.sagas for n in range(saga.copies)]
-        with suppress(CoordinatorFailedError):  # reported below, with the other violations
+        with self._network.ledger_outages(), suppress(CoordinatorFailedError):  # reported below
             async with rehearsal, self._new_client() as client:
                 await self._play_all(self._host(client), evidences)
         rows = [row for database in self._databases.values() for row in database.rows()]

@@ -3,6 +3,7 @@
 import dataclasses
 import inspect
 import sys
+from collections import Counter
 from contextlib import suppress
 from enum import Enum
 from functools import wraps
@@ -24,6 +25,7 @@ OWNERS = (
     amends.SagaClient,
     amends.SagaHandle,
     amends.OpenSaga,
+    amends.AttachedSaga,
     amends.SagaEffect,
     amends.Service,
     amends.FunctionStep,
@@ -49,7 +51,14 @@ EXEMPT = {
     "it is `collect` with the identity function": ("ForEach.responses",),
     "they configure the connection, which a rehearsal does not have": ("SagaClient.__init__",),
     "the SDK creates these objects": (
-        *("Step.__init__", "SagaHandle.__init__", "OpenSaga.__init__", "SagaEffect.__init__", "FunctionStep.__init__"),
+        *(
+            "Step.__init__",
+            "SagaHandle.__init__",
+            "OpenSaga.__init__",
+            "AttachedSaga.__init__",
+            "SagaEffect.__init__",
+            "FunctionStep.__init__",
+        ),
     ),
     "only the outbox relay calls it": ("SagaClient.start_stored",),
     "it acts on the participant's database alone, after an hour or more": ("barrier.purge",),
@@ -59,8 +68,10 @@ EXEMPT = {
 
 def members():
     """Yield (owner, attribute, label) for every public method and property."""
+    bases = set()
     for owner in OWNERS:
-        for base in (each for each in owner.__mro__ if each is owner or each not in OWNERS):
+        for base in (each for each in owner.__mro__ if each not in bases):
+            bases.add(base)
             for name, value in vars(base).items() if base.__module__.startswith("amends") else ():
                 is_public = not name.startswith("_") or (name == "__init__" and base is owner)
                 if is_public and (inspect.isfunction(value) or isinstance(value, property)):
@@ -150,6 +161,17 @@ def used(monkeypatch):
     return found
 
 
+def features_of(saga, incidents):
+    """Yield the choices that only a run passes to the SDK."""
+    yield from ((each.kind, each.participant) for each in incidents if each.kind == "hold")
+    yield from (command.kind for command in saga.commands)
+    yield saga.waits_by, bool(saga.runs), bool(saga.wait_timeout_s), bool(saga.tenant)
+    yield from ((run.attach, bool(saga.tenant), bool(saga.policy), bool(saga.wait_timeout_s)) for run in saga.runs)
+    for part in (*saga.runs, *saga.steps) if saga.runs else ():
+        changed = [each.name for each in dataclasses.fields(part) if getattr(part, each.name) != each.default]
+        yield from ((getattr(part, "form", "run"), name) for name in changed)
+
+
 def required_options():
     exempt = {label for labels in EXEMPT.values() for label in labels}
     found = public_options()
@@ -160,17 +182,22 @@ def required_options():
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_generator_uses_every_public_option(used):
-    required, scenarios = required_options(), [draw_scenario(seed) for seed in range(1_000)]
+    required, seen = required_options(), Counter()
     for guard in participants.METHODS:
         participants.service_of(None, guard)
-    for saga in (saga for scenario in scenarios for saga in scenario.sagas if not saga.runs):
-        declared.Builder(saga)  # far quicker than a run
-    for scenario in scenarios[:300]:
+    for scenario in map(draw_scenario, range(3_000)):
         if required <= used:
             break
-        if scenario.sagas[0].copies == 1:
-            simulate(scenario)
-    assert sorted(required - used) == [], "add these to tests/support/generated, or to EXEMPT with a reason"
+        for saga in scenario.sagas:
+            if not saga.runs:
+                declared.Builder(saga)  # far quicker than a run
+            # Run only what is new. A few times, because a run may end before it reaches a step.
+            features = set(features_of(saga, scenario.incidents))
+            if saga.copies == 1 and any(seen[feature] < 3 + scenario.seed // 200 for feature in features):
+                seen.update(features)
+                simulate(dataclasses.replace(scenario, sagas=(saga,)))
+    missing = "\n".join(sorted(required - used))
+    assert not missing, f"add these to tests/support/generated, or to EXEMPT with a reason:\n{missing}"
 
 
 def test_new_option_becomes_required(monkeypatch):

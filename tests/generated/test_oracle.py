@@ -111,4 +111,5 @@ def test_effect_that_never_began_needs_no_operator(interrupt, history, expected)
 @pytest.mark.parametrize(("resume", "expected"), [("rerun", ["effect-left"]), (True, [])])
 def test_rerun_commits_only_its_own_steps(resume, expected):
     saga = {"runs": (Run(interrupt="kill"), Run(resume, skips=("a",)))}
-    assert rules((A, B), COMMITTED, "+a +b", saga=saga, requested={0: {"a"}, 1: {"b"}}, committers={1}) == expected
+    told = {"attempted": {"a", "b"}, "requested": {0: {"a"}, 1: {"b"}}, "committers": {1}}
+    assert rules((A, B), COMMITTED, "+a +b", saga=saga, **told) == expected

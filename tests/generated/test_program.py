@@ -9,7 +9,7 @@ from amends_coordinator.core.model.states import IntentState
 from tests.generated.program import main
 from tests.generated.simulation import simulate
 from tests.support.generated.draw import draw_scenario
-from tests.support.generated.scenario import Saga, Scenario, Step
+from tests.support.generated.scenario import CallFault, Run, Saga, Scenario, Step
 from tests.support.generated.shrink import decode, encode, shrink
 
 
@@ -19,9 +19,13 @@ def test_first_seeds_pass(capsys):
 
 
 def test_seed_gives_the_same_run():
-    first, second = (simulate(draw_scenario(3), trace=True).trace for _ in range(2))
-    assert "arrives" in first or "write" in first
-    assert first == second
+    """Several clients wait for one saga here, so the order in which they wake must repeat too."""
+    runs = tuple(Run(attach="create", overlaps=True) for _ in range(6))
+    slow = Step("a", "pivot", faults=(CallFault("lose_reply"),))
+    for scenario in (draw_scenario(3), Scenario(0, (Saga("s", (slow,), runs),))):
+        first, second = (simulate(scenario, trace=True).trace for _ in range(2))
+        assert "write" in first
+        assert first == second
 
 
 def test_scenarios_survive_encoding():
@@ -52,7 +56,7 @@ def test_planted_bug_is_found_shrunk_and_replayed(monkeypatch, capsys):
     real = guards.needs_compensation
     with monkeypatch.context() as planted:
         planted.setattr(guards, "needs_compensation", lambda each: real(each) and each.state is not IntentState.UNKNOWN)
-        seed = next(seed for seed in range(200) if simulate(draw_scenario(seed)).violations)
+        seed = next(seed for seed in range(60) if simulate(draw_scenario(seed)).violations)
         assert main(["--first", str(seed), "--seeds", "1"]) == 1
         (word,) = re.findall(r'replay: make generated ARGS="--replay (\S+)"', capsys.readouterr().out)
         (saga,) = decode(word).sagas

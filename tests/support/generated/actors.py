@@ -16,6 +16,7 @@ from tests.support.generated.options import script_of
 from tests.support.generated.participants import Receipt, Undo
 
 ENDED = (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED)
+AUDIT = {"reason": "generated", "claimed_actor": "operator"}
 NOTICES = ("ABORT_TOO_LATE", "TIMED_OUT")
 REFUSALS = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
 OUTAGES = (
@@ -63,9 +64,9 @@ class Host:
             await asyncio.sleep(1)
 
     async def hold(self, scope, target, duration_s):
-        await self.command("PlaceHold", pb.PlaceHoldRequest(scope=scope, target=target, reason="generated"))
+        await self.command("PlaceHold", pb.PlaceHoldRequest(scope=scope, target=target, **AUDIT))
         await asyncio.sleep(duration_s)
-        await self.command("ReleaseHold", pb.ReleaseHoldRequest(scope=scope, target=target, reason="generated"))
+        await self.command("ReleaseHold", pb.ReleaseHoldRequest(scope=scope, target=target, **AUDIT))
 
 
 async def play(host, evidence):
@@ -99,9 +100,9 @@ async def _send(host, evidence, command):
                     raise
         case "terminate":
             evidence.accepted.add("terminate")  # first, because the refused repetition of a lost reply proves nothing
-            await host.command("TerminateSaga", pb.TerminateSagaRequest(saga_id=saga_id, reason="generated"))
+            await host.command("TerminateSaga", pb.TerminateSagaRequest(saga_id=saga_id, **AUDIT))
         case "run_now":
-            await host.command("RunSagaNow", pb.RunSagaNowRequest(saga_id=saga_id, reason="generated"))
+            await host.command("RunSagaNow", pb.RunSagaNowRequest(saga_id=saga_id, **AUDIT))
         case "hold":
             definition = f"client:{saga.name}" if saga.runs else saga.name
             await host.hold(pb.Hold.SCOPE_DEFINITION, definition, command.duration_s)
@@ -156,7 +157,7 @@ class Operator:
         forced = self._saga.operator == "force"
         if forced:
             self._evidence.accepted.add("force")
-        request = pb.RetryDeadLetterRequest(dead_letter_id=letter.dead_letter_id, reason="generated", forced=forced)
+        request = pb.RetryDeadLetterRequest(dead_letter_id=letter.dead_letter_id, **AUDIT, forced=forced)
         refusal = await self._host.command("RetryDeadLetter", request)
         if refusal is None or " first" not in refusal.details():  # otherwise another dead letter comes first
             self._retried.add(call)
@@ -186,9 +187,7 @@ class Operator:
         return saga_pb2.RESOLUTION_HAPPENED, response
 
     async def _resolve(self, letter, resolution, response=None):
-        request = pb.ResolveDeadLetterRequest(
-            dead_letter_id=letter.dead_letter_id, resolution=resolution, reason="generated"
-        )
+        request = pb.ResolveDeadLetterRequest(dead_letter_id=letter.dead_letter_id, resolution=resolution, **AUDIT)
         if response is not None:
             request.response.Pack(to_message(type(response), response, "the response"))
         if _letter(letter).reason not in NOTICES:
@@ -208,4 +207,6 @@ def _letter(letter):
 
 def _summary(saga):
     state, letters = saga_pb2.Saga.State.Name(saga.state).removeprefix("STATE_"), tuple(map(_letter, saga.dead_letters))
-    return Summary(state, saga.unproven, saga.failure.step, saga.failure.reason, tuple(saga.failed_steps), letters)
+    failure = saga.failure
+    failure_s = max(0, failure.failure_time.ToMilliseconds() - saga.create_time.ToMilliseconds()) / 1_000
+    return Summary(state, saga.unproven, failure.step, failure.reason, tuple(saga.failed_steps), letters, failure_s)

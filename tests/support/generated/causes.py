@@ -1,9 +1,12 @@
 """Decides from a scenario alone which setbacks the documentation permits. Any other setback is a violation."""
 
+import math
+
 from tests.support.generated.scenario import NEVER
 
 INTERRUPTIONS = ("crash", "ledger_outage", "lose_write_reply", "processes")
 """Prefixes of the incidents that can leave a call in flight without an outcome. "processes" is the chaos test."""
+LOCAL_KINDS = ("down", "hung", "redeploy", "upgrade_before_call")
 SLACK_S = 12
 """Two sweeps of a rehearsal's coordinator, and some network latency."""
 TAKEOVER_S = 25
@@ -25,8 +28,7 @@ class Causes:
         if step.form == "wait_for":
             return step.behavior == "decline" or step.signal_s is None or step.signal_s + self._stall_s() >= step.wait_s
         if step.form == "effect":
-            expires = self._stall_s() >= (step.timeout_s or self._saga.idle_timeout_s)
-            return bool(step.behavior or step.caller) or self.stops_client or expires
+            return bool(step.behavior or step.caller) or self.stops_client or self.can_expire(step)
         if step.behavior in ("reject", "decline") or step.polls == NEVER or self._hits(step, "hung"):
             return True
         faults = [fault for fault in step.faults if fault.direction == "action" and fault.kind != "duplicate"]
@@ -45,6 +47,10 @@ class Causes:
             or bool(lost and (has_one_chance or has_small_budget))
             or bool(self.is_interrupted and has_one_chance)
         )
+
+    def can_expire(self, step):
+        """Whether an effect's timeout can end while its client waits for the coordinator."""
+        return step.form == "effect" and self._stall_s() >= (step.timeout_s or self._saga.idle_timeout_s)
 
     def can_be_unknown(self, step):
         """Whether any call of the step can lack a definite outcome."""
@@ -72,6 +78,16 @@ class Causes:
             self._hits(step, "down") or self._hits(step, "hung") or self._scenario.capacity or self._is_real
         )
         return self._saga.policy != "HALT" and bool(is_refused or is_unreachable)
+
+    def longest_undo_wait_s(self, step):
+        """L2: another participant's outage delays a compensation by about one budget. Other cases have no bound."""
+        saga, incidents = self._saga, self._scenario.incidents
+        if self._kinds != {"down"} or self._hits(step, "down") or saga.runs or saga.commands or saga.policy == "HALT":
+            return math.inf
+        is_plain = not any(each.faults or each.behavior or each.undo_behavior or each.lookup for each in saga.steps)
+        budgets = {each.undo_retry if each.undo != "declared" else "" for each in saga.steps if each.form == "step"}
+        is_alone = len(incidents) == len(self._scenario.sagas) == 1 and not self._scenario.capacity
+        return SHORT_BUDGET_S + 2 * SLACK_S if is_plain and is_alone and budgets == {"short"} else math.inf
 
     def can_park(self, step):
         """Whether any call of the step can need an operator."""
@@ -118,7 +134,7 @@ class Causes:
         """Return the longest time for which incidents and holds can stop all of the saga's work."""
         if self._is_real:
             return REAL_STALL_S
-        incidents = [each for each in self._scenario.incidents if each.kind not in ("down", "hung", "redeploy")]
+        incidents = [each for each in self._scenario.incidents if each.kind not in LOCAL_KINDS]
         holds = [command for command in self._saga.commands if command.kind == "hold"]
         return sum(2 * each.duration_s + TAKEOVER_S for each in (*incidents, *holds)) + 0.6
 

@@ -10,6 +10,7 @@ from grpc import StatusCode
 import amends
 from amends import is_one_of, is_set, not_
 from amends.errors import (
+    CoordinatorUnavailableError,
     SagaCompensated,
     SagaCompensationFailed,
     SagaNotFoundError,
@@ -99,7 +100,9 @@ class Builder:
             )
 
     def _undo_only(self, step):
-        call = METHODS[step.guard].release.method.with_request(Undo(self._script(step)))
+        call = METHODS[step.guard].release.method.with_request(
+            Undo(self._script(step), action_key=self.built.action_key)
+        )
         chosen = self._undo_options(step) | self._flow(step) | self._route(step)
         return self.built.undo_only(step.name, call, **chosen, **given(guarantee=options.guarantee_of(step)))
 
@@ -195,8 +198,13 @@ async def run_declared(host, evidence):
         for step in saga.steps:
             if step.form == "wait_for" and step.signal_s is not None:
                 group.create_task(_signal(host.client, evidence, step))
-        with suppress(SagaCompensationFailed, WaitTimeoutError if saga.wait_timeout_s else ()):
-            host.record(evidence, await _outcome(host.client, evidence))
+        try:
+            with suppress(SagaCompensationFailed):
+                host.record(evidence, await _outcome(host.client, evidence))
+        except (WaitTimeoutError, CoordinatorUnavailableError):
+            if saga.wait_timeout_s is None:
+                raise
+            await start(host.client, evidence)  # the timeout may have preceded the start
 
 
 async def _outcome(client, evidence):

@@ -17,7 +17,8 @@ from tests.support.generated.scenario import (
 )
 
 CALL_FAULTS = ("reset", "reset", "lose_reply", "lose_request", "late", "late", "duplicate", "refuse", "unimplemented")
-INCIDENTS = ("crash", "crash_before_write", "crash_after_write", "crash_leaving_calls", "lose_write_reply")
+NODE_CRASHES = ("crash", "crash_before_write", "crash_after_write", "crash_leaving_calls")
+INCIDENTS = (*NODE_CRASHES, "lose_write_reply")
 INCIDENTS += (
     "ledger_outage",
     "down",
@@ -38,8 +39,13 @@ def draw_scenario(seed):
     dice = Dice(seed)
     if seed % CROWD_EVERY == CROWD_EVERY - 1:
         return dice.crowd(seed)
+    dice.favorite = dice.maybe(0.5, ("barrier", "provider", "key", "none", "upgraded", "upgraded"))
     sagas = tuple(dice.saga(f"s{number}") for number in range(dice.choice((1, 2, 2, 3))))
     incidents = tuple(dice.incident() for _ in range(dice.choice((0, 0, 1, 1, 2, 3))))
+    if any(each.kind == "ledger_outage" for each in incidents):  # a rehearsal cannot start a node without its ledger
+        incidents = tuple(each for each in incidents if each.kind not in NODE_CRASHES)
+    if dice.favorite == "upgraded":
+        incidents += (Incident("upgrade_before_call", at_count=dice.randint(2, 4)),)
     return Scenario(seed, sagas, incidents, capacity=dice.maybe(0.08, (2, 4), None))
 
 
@@ -49,7 +55,7 @@ def draw_real_time_saga(seed, name):
     commands = tuple(replace(each, at_s=min(each.at_s, 2), duration_s=1) for each in saga.commands)
     runs = tuple(replace(run, delay_s=min(run.delay_s, 1)) for run in saga.runs)
     steps = tuple(map(_for_real_time, saga.steps))
-    idle_timeout_s = 8 if any(run.interrupt or run.ending == "detach" for run in runs) else 60
+    idle_timeout_s = 8 if any(run.interrupt or run.attach or run.ending == "detach" for run in runs) else 60
     return replace(saga, steps=steps, runs=runs, commands=commands, idle_timeout_s=idle_timeout_s)
 
 
@@ -69,9 +75,14 @@ def _for_real_time(step):
 
 
 class Dice(random.Random):
-    """Each saga has its own `trouble`, the factor on its chances of misbehavior, so that many sagas are healthy."""
+    """Draws the parts of a scenario.
 
-    trouble = 1.0
+    Attributes:
+        trouble: The factor on the current saga's chances of misbehavior. It is often 0, so many sagas are healthy.
+        favorite: The guard that most steps have, if any.
+    """
+
+    trouble, favorite = 1.0, ""
 
     def chance(self, probability):
         return self.random() < probability
@@ -87,7 +98,7 @@ class Dice(random.Random):
         kind = self.choice(INCIDENTS)
         participant = self.choice(("", "left", "right") if kind == "hold" else ("left", "right"))
         if kind.endswith(("write", "write_reply", "commit")):
-            return Incident(kind, at_write=self.randint(1, 4 if kind.endswith("commit") else 14))
+            return Incident(kind, at_count=self.randint(1, 4 if kind.endswith("commit") else 14))
         if kind not in ("down", "hung", "hold", "redeploy"):
             return Incident(kind, self.moment(), duration_s=self.choice((1, 4, 20)))
         return Incident(kind, self.moment(), duration_s=self.choice((1, 4, 20, 45)), participant=participant)
@@ -105,8 +116,10 @@ class Dice(random.Random):
                 saga = Saga("crowd", tuple(steps), copies=copies, timeout_s=45, start_s=self.choice((0, 1)))
                 return Scenario(seed, (saga, replace(saga, name="later", copies=8, start_s=5)), (outage,))
             case "rollback":
-                steps = (plain, replace(victim, items=self.choice((None, 3))), Step("c", "wait_for", signal_s=None))
-                return Scenario(seed, (Saga("crowd", steps, copies=copies),), (replace(outage, at_s=3),))
+                items = self.choice((None, None, 16))
+                steps = (plain, replace(victim, items=items, concurrency=1), Step("c", "wait_for", signal_s=None))
+                saga = Saga("crowd", steps, copies=2 if items else copies)
+                return Scenario(seed, (saga,), (replace(outage, at_s=3, duration_s=70),), self.choice((None, 8)))
         saga = replace(self.saga("crowd", size=2), copies=copies // 2)
         incidents = (replace(outage, at_s=self.moment(), duration_s=20), self.incident())
         return Scenario(seed, (saga,), incidents, capacity=self.choice((4, 8)))
@@ -171,8 +184,10 @@ class Dice(random.Random):
         return replace(step, items=self.choice((0, 1, 2, 3)), items_from=source, concurrency=self.choice((1, 2, 8)))
 
     def _after(self, step, earlier):
-        if step.form in ("undo_only", "pivot") or not self.chance(0.35):
+        if step.form == "undo_only" or not self.chance(0.35):
             return None
+        if step.form == "pivot":
+            return tuple(each.name for each in earlier)
         if step.form == "on_compensated":
             return tuple(each.name for each in earlier if each.form == step.form and self.chance(0.5))
         point = next((n for n, each in enumerate(earlier) if each.form in ("pivot", "retriable")), None)
@@ -207,8 +222,15 @@ class Dice(random.Random):
                 run = replace(run, delay_s=self.choice((0, 0.1, 1, 10)), overlaps=self.chance(0.25), skips=skips)
             if self.trouble and self.chance(0.25 if number else 0.6):
                 run = self._interrupted(run, len(steps), has_effect)
-            runs.append(run)
-        return tuple(runs)
+            runs.append(replace(run, impatient=self.chance(0.08 * self.trouble)))
+        return tuple(runs) if has_effect or self.chance(0.6) else self._attached(runs)
+
+    def _attached(self, runs):
+        """The runs share the saga. The last one may still take it over."""
+        shared = [replace(run, resume=False, attach=self.choice(("create", "join"))) for run in runs]
+        if len(runs) > 1 and self.chance(0.25):
+            shared[-1] = runs[-1]
+        return (replace(shared[0], attach="create"), *shared[1:])
 
     def _interrupted(self, run, step_count, has_effect):
         how = self.choice(
@@ -219,8 +241,9 @@ class Dice(random.Random):
         return replace(run, interrupt=how, at_await=self.randint(1, 6 + 5 * step_count))
 
     def _step(self, name, form):
-        participant = self.choice(tuple(PARTICIPANTS))
-        guard = self.choice((*PARTICIPANTS[participant], "barrier", "key"))
+        guard = self.choice(("barrier", "barrier", "key", "key", "none", "provider", "upgraded"))
+        guard = self.favorite if self.favorite and self.chance(0.7) else guard
+        participant = self.choice([name for name, guards in PARTICIPANTS.items() if guard in guards])
         step = Step(
             name, form, guard, participant, self.maybe(0.5 * (guard in ("provider", "upgraded")), ("service",), "name")
         )
@@ -238,7 +261,16 @@ class Dice(random.Random):
             )
         elif form != "undo_only":
             step = self._with_behavior(self._with_options(step))
-        return replace(step, faults=self._faults(step))
+        return self._with_doubt(replace(step, faults=self._faults(step)))
+
+    def _with_doubt(self, step):
+        """Sometimes make sure that an outcome stays unknown. Retries settle most faults, which then test little."""
+        probability = (0.4 if step.behavior in ("decline", "reject", "abort") else 0.2) * self.trouble
+        if step.form not in ("step", "pivot", "retriable", "on_compensated") or not self.chance(probability):
+            return step
+        fault = CallFault(self.choice(("reset", "reset", "late", "lose_reply")), count=self.choice((1, 1, 2)))
+        retry = self.choice(("one_attempt", "one_attempt", "two_attempts", ""))
+        return replace(step, faults=(fault, *step.faults), retry=retry)
 
     def _with_undo(self, step):
         step = replace(
@@ -264,8 +296,7 @@ class Dice(random.Random):
             polls = self.maybe(0.15 * self.trouble, (NEVER,), self.randint(1, 3))
             return replace(step, polls=polls, codes=self.maybe(0.15, ("added",)))
         lookup = self.maybe(0.45, ("declared", "explicit")) if form in ("step", "pivot", "retriable") else ""
-        is_weak = step.guard in ("key", "none") and form != "read_only"
-        codes = ["added"] + ["removed"] * is_weak + ["already_done"] * 2 * bool(lookup)
+        codes = ["added"] + ["removed"] * (form != "read_only") + ["already_done"] * 2 * bool(lookup)
         codes = self.maybe(0.2, codes + ["undo"] * (form == "step" and step.undo != "declared"))
         window_s = self.maybe(0.12, (2, 20), None)
         delays_s = {None: (1, 15), 20: (1,), 2: ()}[window_s]

@@ -1,4 +1,4 @@
-"""Runs a generated saga with `client.open`, in runs that may overlap, die, or be cancelled at any await."""
+"""Runs a generated saga from ordinary code, in runs that may overlap, die, or be cancelled at any await."""
 
 import asyncio
 import types
@@ -65,15 +65,16 @@ class Program:
         if self._run.interrupt in ("kill", "cancel") and self._await_count == self._run.at_await:
             self._interrupted.set()
 
+    def _open(self, client):
+        saga, saga_id = self._saga, self._evidence.saga_id
+        chosen = options.saga_options(saga) | options.start_options(saga) | given(name=saga.name)
+        chosen |= given(idle_timeout=seconds(saga.idle_timeout_s), wait_timeout=seconds(saga.wait_timeout_s))
+        if self._run.attach:
+            return client.attach(saga_id, create=self._run.attach == "create", **{"timeout": seconds(3_600)} | chosen)
+        return client.open(saga_id, **given(resume=self._run.resume), **chosen)
+
     async def _program(self, client):
-        saga = client.open(
-            self._evidence.saga_id,
-            name=self._saga.name,
-            idle_timeout=seconds(self._saga.idle_timeout_s),
-            **given(resume=self._run.resume, wait_timeout=seconds(self._saga.wait_timeout_s)),
-            **options.saga_options(self._saga),
-            **options.start_options(self._saga),
-        )
+        saga = self._open(client)
         try:
             async with saga:
                 await self._steps(saga)
@@ -90,11 +91,16 @@ class Program:
         steps = [step for step in self._saga.steps if step.name not in self._run.skips]
         deferred = [step for step in steps if step.form in ("pivot", "retriable")]
         steps = [step for step in steps if step not in deferred]
-        if self._run.keeps:
+        if self._run.keeps and not self._run.attach:
             saga.keep(*self._run.keeps)
             self._requested.update(self._run.keeps)
         for stage in _stages(steps[: self._run.step_count] if self._run.ending else steps):
             await self._together([step for step in stage for _ in range(2 if step.caller == "twice" else 1)], saga)
+        with suppress(TimeoutError if self._run.impatient else ()):
+            async with asyncio.timeout(PATIENCE_S if self._run.impatient else None):
+                await self._end(saga, deferred)
+
+    async def _end(self, saga, deferred):
         match self._run.ending:
             case "raise":
                 raise ProgramError
@@ -102,10 +108,11 @@ class Program:
                 await saga.abort("the program gave up")
                 self._evidence.accepted.add("abort")
             case "detach":
-                saga.detach()
+                if not self._run.attach:
+                    saga.detach()
             case _:
                 self._evidence.committers.add(self._number)
-                if deferred:
+                if deferred or self._run.attach:
                     await self._commit(saga, deferred)
 
     async def _together(self, steps, saga):
@@ -120,7 +127,9 @@ class Program:
         return None
 
     async def _step(self, saga, step):
-        self._requested.add(step.name)
+        self._evidence.attempted.add(step.name)
+        if step.caller != "abandons" or step.form == "effect":
+            self._requested.add(step.name)
         perform = {"effect": self._effect, "on_compensated": self._on_compensated}.get(step.form, self._call)
         try:
             if step.caller in ("repeats", "abandons"):
@@ -148,6 +157,7 @@ class Program:
         if step.lookup == "explicit":
             chosen["lookup"] = options.lookup_call(step, script, saga)
         receipt = await saga.call(step.name, options.action_of(step), Work(script), **chosen)
+        self._requested.add(step.name)
         self._evidence.responses.append((step.name, receipt.ticket))
 
     async def _effect(self, saga, step):
@@ -166,7 +176,7 @@ class Program:
         """Call an HTTP API. It deduplicates by key only if the step says so, and rate limits come before that."""
         database, saga_id = self._host.databases[step.participant], self._evidence.saga_id
         with database.account(saga_id, step.name) as account:
-            account.add("seen", detail="action")
+            account.add("seen", detail="block")
         await asyncio.sleep(0.02)
         if behavior == "reject":
             effect.reject("429 Too Many Requests")
@@ -199,7 +209,8 @@ class Program:
             else:
                 deferred[step.name] = saga.defer(step.name, action, Work(script), **chosen)
         self._requested.update(deferred)
-        pivot = deferred.pop(steps[0].name) if steps[0].form == "pivot" else None
+        self._evidence.attempted.update(deferred)
+        pivot = deferred.pop(steps[0].name) if steps and steps[0].form == "pivot" else None
         receipt = await saga.commit(pivot=pivot, then=deferred.values())
         if pivot is not None:
             self._evidence.responses.append((pivot.name, receipt.ticket))

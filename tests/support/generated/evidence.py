@@ -54,7 +54,7 @@ class Letter(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """The last reply of `GetSaga`, without its intents."""
+    """The last reply of `GetSaga`, without its intents. `failure_s` counts from the saga's start."""
 
     state: str
     unproven: bool
@@ -62,6 +62,7 @@ class Summary(NamedTuple):
     failure_reason: str
     failed_steps: tuple[str, ...]
     letters: tuple[Letter, ...]
+    failure_s: float = 0
 
 
 @dataclass
@@ -73,7 +74,8 @@ class Evidence:
         summary: None if the saga was never found.
         responses: (step, ticket) for each response that a client got.
         rejections: The steps for which a client got `StepRejected`.
-        requested: The steps that each run asked for or kept, by run number.
+        attempted: The steps that any run began to request.
+        requested: The steps that each run waited for or kept, by run number.
         committers: The runs that went on to commit.
         registered: The `on_compensated` steps that the coordinator acknowledged.
         errors: (class name, message) for each exception that reached a client, other than a saga's outcome.
@@ -88,6 +90,7 @@ class Evidence:
     outcomes: list[Outcome] = field(default_factory=list)
     responses: list[tuple[str, str]] = field(default_factory=list)
     rejections: set[str] = field(default_factory=set)
+    attempted: set[str] = field(default_factory=set)
     requested: dict[int, set[str]] = field(default_factory=dict)
     committers: set[int] = field(default_factory=set)
     registered: set[str] = field(default_factory=set)

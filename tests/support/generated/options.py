@@ -6,6 +6,7 @@ from grpc import StatusCode
 
 from amends import Codes, CompensationFailurePolicy, Guarantee, OnUnknown, Retry
 from tests.support.generated.participants import METHODS, TENANT_HEADER, Query, Script, Undo
+from tests.support.generated.scenario import LONGEST_DELAY_S
 
 RETRIES = {
     "": None,
@@ -24,6 +25,8 @@ CODES = {
 """With "undo" instead, the compensation has its own `nothing_to_undo_codes`."""
 GUARANTEES = {"barrier": Guarantee.BARRIER, "provider": Guarantee.BARRIER, "none": Guarantee.NONE}
 RESETS_HEADER = "x-resets"
+TRANSIT_S = 3
+"""A participant remembers a key for its idempotency window, plus the time that a request may spend on its way."""
 
 
 def seconds(value):
@@ -36,8 +39,10 @@ def given(**options):
 
 
 def script_of(saga, step):
-    shared = {name: getattr(step, name) for name in Script.__annotations__ if name not in ("window_s", "tenant")}
-    return Script(**shared, window_s=step.window_s or 0, tenant=saga.tenant)
+    shared = {name: getattr(step, name) for name in Script.__annotations__ if name not in ("memory_s", "tenant")}
+    is_delayed = any(fault.kind in ("late", "duplicate") for fault in step.faults)
+    memory_s = step.window_s + (LONGEST_DELAY_S if is_delayed else TRANSIT_S) if step.window_s else 0
+    return Script(**shared, memory_s=memory_s, tenant=saga.tenant)
 
 
 def saga_options(saga):

@@ -58,7 +58,8 @@ class Oracle:
         for step in self._saga.steps:
             for name in step.names:
                 found += self._check_effects(step, name)
-                found += self._check_timing(step, name)
+                found += [*self._check_timing(step, name), *self._check_order(step, name)]
+                found += self._check_attempts(step, name)
             found += self._check_flow(step)
         return [*found, *self._check_step_replies(), *self._check_unproven(), *self._check_rerun()]
 
@@ -99,8 +100,7 @@ class Oracle:
             return False
         if any(name == step.name for name, _ in evidence.responses):
             return True
-        runs = [requested for requested in evidence.requested.values() if step.name in requested]
-        return bool(runs) and (step.form in ("pivot", "retriable") or None)
+        return step.name in evidence.attempted and (step.form in ("pivot", "retriable") or None)
 
     def _condition_holds(self, step):
         if not step.when.startswith("ran:"):
@@ -134,21 +134,46 @@ class Oracle:
             yield "effect-left", f"the saga is {state}, but {counts}"
 
     def _check_timing(self, step, name):
-        """S5 and S11: effects follow their dependencies, are undone in reverse, and precede the news of the outcome."""
-        has_stragglers = self._is_excused(step) or name in self._summary.failed_steps
-        if has_stragglers or self._summary.letters or step.form == "on_compensated":
+        """S11 and L2: effects precede the news of the outcome, and wait only for what they must."""
+        if self._is_unordered(step, name) or self._summary.letters or step.form == "on_compensated":
             return
         changes = self._of(name, "do") + self._of(name, "undo")
         if any(row.time_s > told.time_s for row in changes for told in self._evidence.outcomes):
             yield "told-too-early", f"step {name} changed after a client was told {self._summary.state}"
+        latest_s = self._saga.start_s + self._summary.failure_s + self._causes.longest_undo_wait_s(step)
+        if late := [row for row in self._of(name, "undo") if row.time_s > latest_s]:
+            yield "undo-held-up", f"step {name} was undone at {late[0].time_s:.0f} s instead of {latest_s:.0f} s"
+        for other in step.names[: step.names.index(name)] if step.concurrency == 1 else ():
+            if _precedes(self._of(name, "do"), self._of(other, "do")) and not self._is_unordered(step, other):
+                yield "out-of-order", f"item {name} ran before {other}"
+
+    def _check_order(self, step, name):
+        """S5: effects follow their dependencies and are undone in reverse. Under HALT, dead letters keep that order."""
+        reasons = {letter.reason for letter in self._summary.letters}
+        if self._is_unordered(step, name) or reasons & {"TERMINATED", "LATE_REPORT"}:
+            return
+        keeps_order = self._saga.policy == "HALT" or not (reasons or self._causes.can_stall_undo(step))
         for earlier in self._dependencies(step):
-            for other in earlier.names:
-                if self._is_excused(earlier) or other in self._summary.failed_steps:
-                    continue
+            for other in (each for each in earlier.names if not self._is_unordered(earlier, each)):
                 if _precedes(self._of(name, "do"), self._of(other, "do")):
                     yield "out-of-order", f"step {name} ran before {other}"
-                if _precedes(self._of(other, "undo"), self._of(name, "undo")) and not self._causes.can_stall_undo(step):
+                if keeps_order and _precedes(self._of(other, "undo"), self._of(name, "undo")):
                     yield "out-of-order", f"step {other} was undone before {name}"
+
+    def _is_unordered(self, step, name):
+        """Whether a call of the step may have arrived after the saga moved on."""
+        return self._is_excused(step) or name in self._summary.failed_steps
+
+    def _check_attempts(self, step, name):
+        """S2: an `at_most_once` action is not sent again after the attempt that took effect."""
+        attempts, effective = [], None
+        for row in self._rows[name] if step.at_most_once else ():
+            if row.kind == "seen" and row.detail.startswith("action "):
+                attempts.append(int(row.detail.removeprefix("action ")))
+            elif row.kind == "do" and effective is None and attempts:
+                effective = attempts[-1]
+        if effective is not None and max(attempts) > effective:
+            yield "repeated", f"step {name} took effect in attempt {effective}, but got attempt {max(attempts)}"
 
     def _dependencies(self, step):
         steps = self._saga.steps
@@ -246,6 +271,8 @@ class Oracle:
             "DriverReplacedError": rivals,
             "SagaIdInUseError": rivals and not all(run.resume for run in saga.runs),
             "PastPointOfNoReturnError": rivals,
+            "SagaNotFoundError": any(run.attach == "join" for run in saga.runs),
+            "StepNameInUseError": any(each.caller == "twice" and self._causes.can_expire(each) for each in saga.steps),
         }
         for name, message in self._evidence.errors:
             if not permitted.get(name):
@@ -260,11 +287,12 @@ class Oracle:
         effect_fails = any(step.form == "effect" and (step.behavior or step.caller) for step in saga.steps)
         abandons = any(step.caller == "abandons" for step in saga.steps)
         drops_steps = any(run.resume == "rerun" and (abandons or run.skips != run.keeps) for run in saga.runs)
+        impatient = any(run.impatient for run in saga.runs)
         has_cause = {
             "ABORTED": "abort" in evidence.accepted or gave_up or effect_fails or drops_steps,
             "TERMINATED": "terminate" in evidence.accepted,
             "TIMED_OUT": causes.can_time_out() or any(letter.step for letter in summary.letters),
-            "IDLE_TIMEOUT": causes.can_go_idle(),
+            "IDLE_TIMEOUT": causes.can_go_idle() or (any(run.attach for run in saga.runs) and (gave_up or impatient)),
         }.get(summary.failure_reason)
         if summary.failure_step:
             has_cause = self._can_roll_back(saga.step(summary.failure_step))

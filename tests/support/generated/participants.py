@@ -7,6 +7,7 @@ that the barrier lets in, refunds without checking that there was a debit. A wro
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from inspect import Parameter, Signature
 from types import SimpleNamespace
 
@@ -16,14 +17,14 @@ from sqlalchemy.orm import sessionmaker
 
 from amends import Guarantee, Rejected, Service, TryLater, barrier, current_step
 from tests.support.generated.evidence import Row, live_tickets
-from tests.support.generated.scenario import LONGEST_DELAY_S, PARTICIPANTS
+from tests.support.generated.scenario import EXACT_GUARDS, PARTICIPANTS
 
 TENANT_HEADER = "x-tenant"
 
 
 @dataclass
 class Script:
-    """The fields of a `scenario.Step` that its participant needs."""
+    """The fields of a `scenario.Step` that its participant needs, and how long it remembers a key."""
 
     behavior: str = ""
     attempts: str = "all"
@@ -31,7 +32,7 @@ class Script:
     undo_attempts: int = 1
     codes: str = ""
     conflicts: bool = False
-    window_s: float = 0
+    memory_s: float = 0
     polls: int = 1
     tenant: str = ""
 
@@ -179,7 +180,8 @@ class Handlers:
             admitted = connection is not None and call.action_target == "same"
             trusted = has_response or admitted or (effect is not None and effect.action is barrier.EffectState.DONE)
             with self._account(connection) as account:
-                found = self._reverse(account, undo, trusted=trusted)
+                reverse = partial(self._reverse, account, undo, trusted=trusted)
+                found = reverse() if connection is None else barrier.before_commit(lambda _: reverse())
             if behavior == "fail":
                 raise RuntimeError("the compensation failed after its work")
             if not found and self._guard in ("key", "none"):
@@ -202,11 +204,16 @@ class Handlers:
     def read(self, work):
         call, script = self._arrive(work.script), work.script
         behavior = script.behavior_at(call.attempt)
-        _refuse(behavior)
-        if behavior == "fail":
-            raise RuntimeError("the query failed")
-        ticket, done = f"{call.saga_id}/{call.step}#1", call.attempt >= script.polls
-        return Receipt(ticket, declined=behavior == "decline", done=done, lines=work.values)
+        with self._guarded() if self._guard == "barrier" else nullcontext():
+            _refuse(behavior)
+            if behavior == "fail":
+                raise RuntimeError("the query failed")
+            ticket, done = f"{call.saga_id}/{call.step}#1", call.attempt >= script.polls
+            return Receipt(ticket, declined=behavior == "decline", done=done, lines=work.values)
+
+    def complain(self, problem):
+        with self._account() as account:
+            account.add("wrong", detail=problem)
 
     @property
     def _uses_barrier(self):
@@ -230,18 +237,18 @@ class Handlers:
         call = current_step()
         own = (call.action_key, call.action_key_uuid) if call.action_key else (call.saga_id, call.key, call.key_uuid)
         with self._account() as account:
-            account.add("seen", detail=call.direction.value)
-            if reference not in ("", *own) or item not in ("", call.step):
-                account.add("wrong", detail=f"{call.key} got {reference!r} and {item!r}")
-            if (call.header(TENANT_HEADER) or "") != script.tenant:
-                account.add("wrong", detail=f"{call.key} got the tenant {call.header(TENANT_HEADER)!r}")
+            account.add("seen", detail=f"{call.direction} {call.attempt}")
+        if reference not in ("", *own) or item not in ("", call.step):
+            self.complain(f"the request has {reference!r} and {item!r}")
+        if (call.header(TENANT_HEADER) or "") != script.tenant:
+            self.complain(f"the tenant is {call.header(TENANT_HEADER)!r}")
         return call
 
     def _apply(self, account, work, behavior):
         script = work.script
         done = [] if self._guard in ("barrier", "none") else account.rows("do")
-        if script.window_s and self._guard == "key":
-            done = [row for row in done if self._database.now() < row.time_s + script.window_s + LONGEST_DELAY_S]
+        if script.memory_s and self._guard == "key":
+            done = [row for row in done if self._database.now() < row.time_s + script.memory_s]
         if done and script.conflicts:
             raise Rejected("this key was used", code=grpc.StatusCode.ALREADY_EXISTS)
         if done:
@@ -298,13 +305,15 @@ def service_of(database, guard):
         def run_sync(*arguments):
             return body(*arguments)
 
-        run = run_async if guard in ("key", "none") or name == "read" else run_sync
+        run = run_async if guard in ("key", "none") else run_sync
         return _annotated(run, name, parameters, returns)
 
     def compensate(work, receipt):
         handlers.undo(Undo(work.script, receipt.ticket if receipt else ""), has_response=receipt is not None)
 
     def release(undo):
+        if not (undo.ticket or undo.action_key or guard in EXACT_GUARDS):  # a barrier has the stored response
+            handlers.complain("the request identifies no work")
         handlers.undo(undo, has_response=bool(undo.ticket))
 
     def refund(request):

@@ -116,22 +116,26 @@ class Run:
 
     Attributes:
         resume: The argument of `client.open`.
+        attach: The run uses `client.attach` instead, to "create" the saga or to "join" it.
         delay_s: The time since the previous run ended or, with `overlaps`, began.
         interrupt: The run is ended by a "kill" of its process or a "cancel" of its task, at await number `at_await`.
             Or a kill comes "in_effect", just after the work of its first effect.
         ending: After `step_count` steps, the code does "raise", "abort" or "detach" instead of committing.
+        impatient: The code cancels its `commit` or `abort` after a moment, and leaves the block.
         gathers: Parallel steps use `asyncio.gather`, so they run on after one fails. A `TaskGroup` cancels them.
         skips: The steps that this run does not request.
         keeps: The skipped steps that it passes to `saga.keep`.
     """
 
     resume: bool | str = False
+    attach: str = ""
     delay_s: float = 0
     overlaps: bool = False
     interrupt: str = ""
     at_await: int = 1
     ending: str = ""
     step_count: int = NEVER
+    impatient: bool = False
     gathers: bool = False
     skips: tuple[str, ...] = ()
     keeps: tuple[str, ...] = ()
@@ -183,13 +187,13 @@ class Incident:
     """A fault that hits every saga. `network.py` defines the kinds.
 
     Attributes:
-        at_write: For the kinds that hit a ledger write or a barrier's commit, its number. The others begin `at_s`.
+        at_count: For the kinds that hit a ledger write, a barrier's commit or a call, its number. Others use `at_s`.
         participant: The target. A hold without one covers everything.
     """
 
     kind: str
     at_s: float = 0
-    at_write: int = 1
+    at_count: int = 1
     duration_s: float = 1
     participant: str = ""
 
