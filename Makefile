@@ -42,6 +42,10 @@ demo: $(VENV)/.demo-ready ## Run four orders through the example shop and audit 
 agent-demo: $(VENV)/.ready ## Run four orders through an ADK agent pipeline and audit the results
 	@$(RUN)/python -m storefront.demo
 
+.PHONY: langgraph-demo
+langgraph-demo: $(VENV)/.ready ## Run four orders through a LangGraph graph that waits for approval, and audit them
+	@$(RUN)/python -m storefront.demo_graph
+
 .PHONY: examples
 examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each to success and to failure
 	@$(RUN)/python -m examples

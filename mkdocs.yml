@@ -59,6 +59,7 @@ nav:
       - guides/client-driven.md
       - guides/web-frameworks.md
       - guides/agents.md
+      - guides/langgraph.md
       - guides/testing.md
   - Write services:
       - guides/function-steps.md

@@ -56,6 +56,7 @@ ON_VIRTUAL_TIME = (
     "tests/unit/testing/",
     "tests/integration/client_driven/test_rules.py",
     "tests/support/api/client_driven.py",
+    "tests/support/client/rehearsed.py",
     "tests/integration/flow/",
 )
 """These tests run on virtual time, where sleeping is instant."""

@@ -30,8 +30,7 @@ class Claims:
 
     def inherit(self, opened: OpenSagaResponse) -> None:
         """Record the steps of earlier runs that may have an effect."""
-        harmless = {*opened.read_only_steps, *_rejected(opened.saga)}
-        self._unseen |= {each.step: None for each in opened.saga.intents if each.step not in harmless}
+        self._unseen |= dict.fromkeys(steps_with_effects(opened))
 
     def claim(self, names: Iterable[str]) -> None:
         self._claimed.update(names)
@@ -53,6 +52,12 @@ class Claims:
         """Return the unclaimed steps, without those that `saga` shows as rejected."""
         known = self._claimed if saga is None else self._claimed | _rejected(saga)
         return [name for name in self._unseen if name not in known]
+
+
+def steps_with_effects(opened: OpenSagaResponse) -> list[str]:
+    """Return the steps that are neither read-only nor rejected."""
+    harmless = {*opened.read_only_steps, *_rejected(opened.saga)}
+    return [each.step for each in opened.saga.intents if each.step not in harmless]
 
 
 def _rejected(saga: Saga) -> set[str]:

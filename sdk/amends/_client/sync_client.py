@@ -71,7 +71,8 @@ def _entering(
     @contextmanager
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T]:
         loop = process_loop()
-        with loop.enter(loop.call(lambda: method(self._async, *args, **kwargs))) as saga:
+        saga = loop.call(lambda: method(self._async, *args, **kwargs))
+        with loop.enter(saga):
             yield blocking(loop, saga)
 
     return cast("Callable[..., AbstractContextManager[T, None]]", call)

@@ -1,0 +1,16 @@
+"""LangGraph graphs that roll back. Needs the `langgraph` extra."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+
+if find_spec("langgraph") is None:
+    raise ModuleNotFoundError(
+        'amends.langgraph needs langgraph. In a checkout, run: pip install ".[langgraph]"', name="langgraph"
+    )
+
+from amends.langgraph._run import GraphRun, run_graph
+from amends.langgraph._saga import current_saga, current_sync_saga
+from amends.langgraph._thread import GraphRunError
+
+__all__ = ["GraphRun", "GraphRunError", "current_saga", "current_sync_saga", "run_graph"]

@@ -1,0 +1,165 @@
+"""Checks one call of `run_graph` against its thread, so that the graph's state and the saga's steps stay in step."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+from langchain_core.runnables.config import merge_configs
+from langgraph.types import Command
+
+from amends._client.session import is_open
+from amends.errors import SagaNotFoundError
+from amends.langgraph._thread import SAGA_KEY, GraphRunError, Thread, checkpoint_of, recorded
+
+if TYPE_CHECKING:
+    from langchain_core.callbacks import BaseCallbackHandler
+    from langchain_core.runnables import RunnableConfig
+    from langgraph.checkpoint.base import CheckpointTuple
+    from langgraph.pregel import Pregel
+    from langgraph.types import StateSnapshot
+
+    from amends._client.client import SagaClient
+    from amends.v1.saga_pb2 import Saga
+
+THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
+INTERRUPT_ID = re.compile("[0-9a-f]{32}")
+"""LangGraph takes a dict as answers by id if all its keys have this form."""
+TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
+
+
+class Invocation:
+    """One call of a graph.
+
+    Attributes:
+        labels: What a repeated start must match.
+    """
+
+    def __init__(
+        self,
+        graph: Pregel[Any, Any, Any, Any],
+        given: object,
+        config: RunnableConfig,
+        saga_id: str,
+        options: dict[str, Any],
+    ) -> None:
+        self._graph, self._config, self._saga_id, self._options = graph, config, saga_id, options
+        self._starts, self._stays_paused = not (given is None or isinstance(given, Command)), False
+        self._input: Any = given
+        self._own: CheckpointTuple | None = None
+        self.thread = Thread(getattr(graph, "checkpointer", None), merge_configs(graph.config, config))
+        self.labels = {THREAD_LABEL: self.thread.id[:256]}
+        if self._starts:
+            self.labels[INPUT_LABEL] = self.thread.digest(self._input)
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the thread has no checkpoint of this saga."""
+        return self._own is None
+
+    def recorded(self, key: str) -> str:
+        """Return a metadata value of the saga's last run."""
+        return recorded(self._own, key)
+
+    async def inspect(self, client: SagaClient) -> None:
+        """Refuse a call that does not fit the thread. This comes before the saga is created."""
+        thread, address = self.thread, self._config.get("configurable", {})
+        if address.get("checkpoint_ns") or (
+            checkpoint_of(self._config) not in (None, checkpoint_of((await self.state(latest=True)).config))
+        ):
+            raise GraphRunError(TIME_TRAVEL)
+        self._own = await thread.latest_of(self._saga_id)
+        if self._own is not None:
+            return
+        owner = recorded(await thread.origin(), SAGA_KEY)
+        if not self._starts:
+            holder = f"belongs to saga {owner!r}" if owner else "was not started by run_graph"
+            raise GraphRunError(f"saga {self._saga_id!r} cannot resume thread {thread.id!r}, which {holder}")
+        with suppress(SagaNotFoundError):
+            if owner not in ("", self._saga_id) and is_open(await client.get(owner)):
+                raise GraphRunError(f"thread {thread.id!r} still has the open saga {owner!r}; resume or abort it first")
+
+    def check_saga(self, saga: Saga) -> None:
+        """Refuse a saga that another thread or input began. One from `client.attach` has no labels to compare."""
+        if THREAD_LABEL in saga.labels:
+            fits = all(saga.labels.get(label) == value for label, value in self.labels.items())
+        else:
+            fits = is_open(saga) if self.is_new else not self._starts
+        if not fits:
+            raise GraphRunError(
+                f"saga {self._saga_id!r} was begun with another thread or input; "
+                "resume it on its thread with a Command or None, or use a new saga_id"
+            )
+
+    async def prepare(self) -> None:
+        """Turn the input for a thread that already runs this saga into one that is safe to repeat."""
+        if self._own is None:
+            return
+        if not await self.owns_thread():
+            raise GraphRunError(f"thread {self.thread.id!r} was forked or restarted outside run_graph; {TIME_TRAVEL}")
+        state = await self.state(latest=True)
+        if self._starts:
+            self._repeat(state)
+        elif self._input is not None and self._input.resume is not None:
+            await self._claim_answers(state, self._input)
+
+    async def owns_thread(self) -> bool:
+        """Whether the thread's latest checkpoint continues the saga's last one."""
+        # In this order, the checkpoints that a duplicate run writes meanwhile do no harm.
+        own, origin = await self.thread.latest_of(self._saga_id), await self.thread.origin()
+        if own is None or origin is None or recorded(origin, SAGA_KEY) != self._saga_id:
+            return False
+        return origin.checkpoint["id"] >= own.checkpoint["id"]
+
+    async def invoke(self, handler: BaseCallbackHandler, metadata: dict[str, str]) -> None:
+        """Run the graph until it pauses or ends."""
+        if not self._stays_paused:
+            ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": [handler]}
+            config = merge_configs(self._config, ours)
+            config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
+            given = self._options.get("durability")  # a step waits for its checkpoint, which "exit" would not store
+            options = {**self._options, "durability": "async" if given in (None, "exit") else given}
+            await cast("Any", self._graph).ainvoke(self._input, config, **options)
+
+    async def state(self, *, latest: bool = False) -> StateSnapshot:
+        """Return the graph's state. Unless `latest`, it is the saga's last one if a later saga has the thread."""
+        if not latest and not await self.owns_thread() and (own := await self.thread.latest_of(self._saga_id)):
+            return await self._graph.aget_state(own.config)
+        return await self._graph.aget_state(self.thread.at())
+
+    def cached_nodes(self) -> set[str]:
+        graphs = self._graphs()
+        if all(getattr(graph, "cache", None) is None for graph in graphs):
+            return set()
+        nodes = ((graph, *each) for graph in graphs for each in getattr(graph, "nodes", {}).items())
+        return {name for graph, name, node in nodes if node.cache_policy or graph.cache_policy}
+
+    def _graphs(self) -> list[Any]:
+        return [self._graph, *dict[str, Any](cast("Any", self._graph).get_subgraphs(recurse=True)).values()]
+
+    def _repeat(self, state: StateSnapshot) -> None:
+        """A repeated start or answer continues a crashed run, but is no approval: None would pass a breakpoint."""
+        has_breakpoints = any(
+            self._options.get(option) or any(getattr(graph, f"{option}_nodes", None) for graph in self._graphs())
+            for option in ("interrupt_before", "interrupt_after")
+        )
+        self._input, self._stays_paused = None, bool(state.interrupts or (state.tasks and has_breakpoints))
+
+    async def _claim_answers(self, state: StateSnapshot, command: Command[Any]) -> None:
+        """Claim the interrupts that a command answers. LangGraph would keep a spare answer for the next question."""
+        pending, resume = [each.id for each in state.interrupts], cast("object", command.resume)
+        keys = cast("dict[object, object]", resume) if issubclass(type(resume), dict) else {}
+        if keys and all(INTERRUPT_ID.fullmatch(str(key)) for key in keys):
+            answers = {key: keys[key] for key in pending if key in keys}
+            if not answers:
+                self._repeat(state)
+                return
+        elif len(pending) > 1:
+            raise GraphRunError("several interrupts are pending; answer them by id, with Command(resume={id: answer})")
+        else:
+            answers = dict.fromkeys(pending, resume)
+        await self.thread.claim_answers(checkpoint_of(state.config) or "", answers)
+        if not pending:
+            self._input = replace(command, resume={})

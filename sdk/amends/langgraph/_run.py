@@ -1,0 +1,219 @@
+"""`run_graph`: attaches to a saga, invokes a graph, and then commits, rolls back or leaves the saga open."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Literal, cast
+from uuid import UUID
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.errors import GraphDrained
+from langgraph.pregel import Pregel
+from langgraph.types import Interrupt
+
+from amends._client.arguments import saga_id_text
+from amends._client.client import SagaClient
+from amends._client.effect import describe
+from amends._client.session import is_open
+from amends._definition.methods import Call
+from amends.errors import (
+    AmendsError,
+    CoordinatorUnavailableError,
+    PastPointOfNoReturnError,
+    SagaCompensated,
+    SagaCompensationFailed,
+    SagaNotRunningError,
+    WaitTimeoutError,
+)
+from amends.langgraph._invocation import THREAD_LABEL, Invocation
+from amends.langgraph._saga import CURRENT, ENDED, GraphSaga, dropped_error
+from amends.langgraph._thread import GraphRunError
+from amends.results import Committed, Compensated, CompensationFailed
+from amends.v1.saga_pb2 import Intent
+
+log = logging.getLogger("amends.langgraph")
+
+REQUIRED_KEY, COMMIT_KEY = "amends_required_steps", "amends_commit"
+
+
+@dataclass(frozen=True, slots=True)
+class GraphRun:
+    """The result of `run_graph`.
+
+    Attributes:
+        saga_id: The id of the saga.
+        outcome: How the saga ended, or None while the graph is paused.
+        values: The graph's latest state. A rollback does not change it.
+        interrupts: The questions of a paused graph. A static breakpoint has none.
+        error: The exception that caused the rollback, if this run saw one.
+    """
+
+    saga_id: str
+    outcome: Committed[None] | Compensated | CompensationFailed | None
+    values: Any
+    interrupts: tuple[Interrupt, ...] = ()
+    error: Exception | None = None
+
+    @property
+    def status(self) -> Literal["paused", "committed", "compensated", "compensation_failed"]:
+        """The outcome as a word."""
+        if self.outcome is None:
+            return "paused"
+        if isinstance(self.outcome, Committed):
+            return "committed"
+        return "compensated" if isinstance(self.outcome, Compensated) else "compensation_failed"
+
+
+async def run_graph(  # noqa: PLR0913 - each option has a default and is given by name
+    client: SagaClient,
+    graph: Pregel[Any, Any, Any, Any],
+    input: Any,  # noqa: A002 - as in LangGraph
+    config: RunnableConfig,
+    *,
+    saga_id: str | UUID,
+    idle_timeout: timedelta | None = None,
+    timeout: timedelta | None = None,
+    required_steps: Iterable[str] = (),
+    pivot: Callable[[Any], Call[Any, Any]] | None = None,
+    then: Callable[[Any], Sequence[Call[Any, Any]]] | None = None,
+    name: str = "",
+    labels: Mapping[str, str] | None = None,
+    metadata: Mapping[str, str] | None = None,
+    wait_timeout: timedelta | None = None,
+    **options: Any,
+) -> GraphRun:
+    """Start or resume a graph whose nodes and tools add steps to one saga, with `current_saga()`.
+
+    A pause keeps the saga open, an exception rolls it back, and the end of the graph commits it. A cancelled or killed
+    run decides nothing: call again to continue. If the saga has already ended, no node runs.
+
+    Args:
+        client: An open client.
+        graph: A compiled graph with an async checkpointer.
+        input: The graph's input for a new saga, and a `Command` or None to resume it. An equal input is safe to repeat.
+        config: The graph's config, with a `thread_id`.
+        saga_id: As for `SagaClient.start`. Each order on a thread needs its own.
+        idle_timeout: The longest pause, and the time to resume after a crash. Required for a new saga.
+        timeout: The saga rolls back if the graph has not ended in this time. Required for a new saga.
+        required_steps: The saga rolls back unless each of these steps has succeeded. Later runs remember them.
+        pivot: Builds, from the final state, a step that cannot be undone. If it is rejected, the saga rolls back.
+        then: Builds the last steps, such as notifications. Each is retried until it succeeds.
+        name: As for `SagaClient.open`.
+        labels: As for `SagaClient.start`, up to 14.
+        metadata: As for `SagaClient.start`.
+        wait_timeout: As for `SagaClient.open`.
+        **options: Passed to `graph.ainvoke`, for example `context`. `durability="exit"` counts as "async".
+
+    Raises:
+        GraphRunError: The call does not fit the thread or the saga. Neither has changed.
+        CoordinatorUnavailableError: The saga's state is unknown. Call again.
+    """
+    if CURRENT.get() is not None:
+        raise GraphRunError("a nested saga could commit before the outer one fails; invoke this graph as a subgraph")
+    if not isinstance(cast("object", client), SagaClient) or isinstance(required_steps, str):
+        raise GraphRunError("run_graph takes an async SagaClient, and a list of names as required_steps")
+    invocation = Invocation(graph, input, config, saga_id_text(saga_id), options)
+    await invocation.inspect(client)
+    attached = client.attach(
+        saga_id,
+        create=invocation.is_new,
+        name=name,
+        idle_timeout=idle_timeout,
+        timeout=timeout,
+        wait_timeout=wait_timeout,
+        labels={**(labels or {}), **invocation.labels},
+        metadata=metadata,
+    )
+    ending = _Ending(sorted({*required_steps, *invocation.recorded(REQUIRED_KEY).split()}), pivot, then)
+    async with GraphSaga(attached, invocation.thread) as saga:
+        return await _run(saga, invocation, ending)
+
+
+@dataclass(frozen=True, slots=True)
+class _Ending:
+    required_steps: Sequence[str]
+    pivot: Callable[[Any], Call[Any, Any]] | None
+    then: Callable[[Any], Sequence[Call[Any, Any]]] | None
+
+    @property
+    def options(self) -> list[str]:
+        return [option for option, value in (("pivot", self.pivot), ("then", self.then)) if value is not None]
+
+
+async def _run(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> GraphRun:
+    invocation.check_saga(saga.found)
+    error = None
+    if not is_open(saga.found):
+        await saga.settle()
+    elif missing := set(invocation.recorded(COMMIT_KEY).split()) - set(ending.options):
+        raise GraphRunError(f"pass {' and '.join(sorted(missing))} again: saga {saga.saga_id!r} began with it")
+    elif (error := await _drive(saga, invocation, ending)) is not None:
+        await _roll_back(saga, error)
+    if isinstance(saga.outcome, Committed) or isinstance(error, SagaNotRunningError):
+        error = None  # it is not what ended the saga
+    state = await invocation.state()
+    return GraphRun(saga.saga_id, saga.outcome, state.values, () if saga.outcome else state.interrupts, error)
+
+
+async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
+    """Run the graph, and commit if it ends. Return the reason to roll back, if there is one."""
+    remembered = {REQUIRED_KEY: " ".join(ending.required_steps), COMMIT_KEY: " ".join(ending.options)}
+    await saga.recall(lost_checkpoints=invocation.is_new and THREAD_LABEL in saga.found.labels)
+    if saga.outcome is not None:
+        return None
+    await invocation.prepare()
+    saga.tasks.cached, token = invocation.cached_nodes(), CURRENT.set(saga)
+    try:
+        with suppress(GraphDrained):
+            await invocation.invoke(saga.tasks, remembered)
+    except Exception as error:
+        if not saga.tasks.started:
+            raise  # LangGraph refused the call, for example an ambiguous answer. That must not cost the saga.
+        return next(iter(saga.failures.values()), error) if isinstance(error, GraphRunError) else error
+    finally:
+        CURRENT.reset(token)
+    if (hidden := next(iter(saga.failures.values()), None)) is not None:
+        await invocation.thread.note_failure(saga.saga_id, describe(hidden))
+    if hidden is not None or saga.outcome is not None:
+        return hidden
+    return await _pause_or_commit(saga, invocation, ending)
+
+
+async def _roll_back(saga: GraphSaga, error: Exception) -> None:
+    if not isinstance(error, AmendsError):
+        log.warning("saga %s rolls back after an exception", saga.saga_id, exc_info=error)
+    try:
+        await saga.abort(describe(error))
+    except PastPointOfNoReturnError:  # a duplicate run has committed
+        await saga.settle()
+
+
+async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
+    """Return the reason to roll back, if there is one."""
+    if not await invocation.owns_thread():
+        return GraphRunError("another run has taken over the thread")
+    state = await invocation.state()
+    # An interrupted node may not have reached all its steps again. It is checked when it ends.
+    if dropped := saga.tasks.dropped[ENDED] if state.tasks else set[str]().union(*saga.tasks.dropped.values()):
+        return dropped_error(dropped)
+    found = await saga.read()
+    if not is_open(found):
+        await saga.settle()
+    if state.tasks or saga.outcome is not None:
+        return None
+    done = {each.step for each in found.intents if each.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)}
+    if missing := [step for step in ending.required_steps if step not in done]:
+        return GraphRunError(f"required steps did not succeed: {', '.join(missing)}")
+    try:
+        pivot = ending.pivot and saga.defer("commit_pivot", ending.pivot(state.values))
+        calls = ending.then(state.values) if ending.then else ()
+        await saga.finish(pivot, [saga.defer(f"commit_{number}", call) for number, call in enumerate(calls, 1)])
+    except (CoordinatorUnavailableError, WaitTimeoutError):
+        raise  # the commit may have been accepted
+    except Exception as error:  # noqa: BLE001 - the builders are the caller's code
+        return None if isinstance(error, SagaCompensated | SagaCompensationFailed) else error
+    return None

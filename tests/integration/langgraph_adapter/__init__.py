@@ -1,0 +1,1 @@
+"""`amends.langgraph` with real LangGraph and a SQLite checkpointer."""

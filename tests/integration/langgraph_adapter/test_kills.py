@@ -1,0 +1,27 @@
+"""A graph's process gets SIGKILL, and another repeats the start."""
+
+import sys
+
+import pytest
+
+from tests.integration.langgraph_adapter import killed
+from tests.support.processes import CHECKOUT, spawn_async
+
+COMMIT = ("before-graph.sync.tea", "before-step.exit.pot", "after-step.async.tea", "before-commit.exit.tea")
+ROLL_BACK = ("after-step.sync.pot", "after-step.async.pot", "after-step.exit.pot")
+"""The kill point, the durability, and the drink that the second run chooses. The first run chooses tea."""
+
+
+@pytest.mark.slow
+@pytest.mark.crash
+async def test_each_effect_happens_once_or_is_undone(shop, tmp_path):
+    """S3, S4."""
+    command = (sys.executable, "-m", killed.__name__, shop.client.target, tmp_path / "graph.db", *COMMIT, *ROLL_BACK)
+    async with spawn_async(*command, cwd=CHECKOUT) as process:
+        assert await process.wait() == 0
+    for saga_id in (*COMMIT, *ROLL_BACK):
+        drink = saga_id.rpartition(".")[2]
+        run = await killed.run(shop.client, killed.order(shop.saver, drink=drink), saga_id)
+        expected = ("committed", ["box", "cup", "lid", drink]) if saga_id in COMMIT else ("compensated", [])
+        assert (run.status, shop.names(saga_id)) == expected, saga_id
+    assert shop.log.count("cup") == len(COMMIT) + len(ROLL_BACK)
