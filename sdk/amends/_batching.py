@@ -4,6 +4,9 @@ A gRPC operation costs about the same whatever it carries, so one frame holds ma
 batching timer: the next frame fills while the previous one is written. The server's first frame states how many
 requests may be pending. Every request has an id, its own deadline and its own cancellation. Results return in any
 order. Subclasses supply the messages.
+
+A proxy treats a stream as one request whose body never ends. The client therefore sends empty frames while it waits, so
+that no body timeout expires, and stays below the usual limit on a body's size.
 """
 
 from __future__ import annotations
@@ -23,6 +26,13 @@ FRAME_COUNT = 256
 FRAME_BYTES = 1 << 20
 HANDSHAKE_TIMEOUT_S = 10.0
 IDLE_TIMEOUT_S = 10.0
+PING_INTERVAL_S = 0.25
+"""A stream with pending requests is silent for at most twice this long."""
+PING_BYTES = 24
+SILENCE_S = 0.5
+"""A server that has sent nothing for this long may be frozen, so new requests avoid its stream."""
+MAX_STREAM_BYTES = 1_000_000
+"""nginx applies `client_max_body_size`, 1 MiB by default, to the sum of a stream's frames."""
 CALL_STREAM_HEADER = "amends-call-stream"
 STATUS_CODES: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}
 
@@ -108,6 +118,7 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
         supported: False if the server lacks the RPC or the frame version.
         finished: Whether this end closed the stream after it had received every result.
         error: The status that ended the stream, if it was not OK.
+        received_s: When the last frame arrived, on the loop's clock.
     """
 
     def __init__(self, call: grpc.aio.StreamStreamCall[Any, FrameT], *, name: str) -> None:
@@ -122,6 +133,10 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
         self._deadlines = Deadlines(self._expire)
         self._wakeup = asyncio.Event()
         self._idle: asyncio.TimerHandle | None = None
+        self._ping: asyncio.TimerHandle | None = None
+        self._has_written = self._ping_due = False
+        self._sent_bytes = 0
+        self.received_s = self._loop.time()
         self._task = asyncio.create_task(self._run(), name=name)
 
     @abc.abstractmethod
@@ -140,9 +155,15 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
     def _ended(self) -> None:
         """Called once, when the stream has ended."""
 
-    def has_room(self) -> bool:
+    def has_room(self, size_bytes: int = 0) -> bool:
         """Return whether `submit` may be called. Cancelled requests count until they leave the send queue."""
-        return self.is_open and len(self._waiting) < self._capacity > len(self._outgoing.items)
+        fits = self._sent_bytes + size_bytes <= MAX_STREAM_BYTES
+        return fits and self.is_open and len(self._waiting) < self._capacity > len(self._outgoing.items)
+
+    @property
+    def is_half_full(self) -> bool:
+        """Whether the stream has used half of its bytes, so that its successor should open."""
+        return self._sent_bytes > MAX_STREAM_BYTES // 2
 
     async def submit(self, item: ItemT, size_bytes: int, timeout_s: float) -> ResultT:
         """Send one request and return its result. Raises `TimeoutError` or `StreamEndedError`."""
@@ -151,7 +172,10 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
         deadline_s = self._loop.time() + timeout_s
         self._deadlines.add(request_id, deadline_s)
         self._outgoing.put((request_id, deadline_s, item), size_bytes)
+        self._sent_bytes += size_bytes
         self._wakeup.set()
+        if self._ping is None:
+            self._ping = self._loop.call_later(PING_INTERVAL_S, self._ping_if_silent)
         try:
             result: ResultT = await future
             return result
@@ -208,6 +232,7 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
 
     async def _read(self) -> FrameT | None:
         frame: Any = await self._call.read()  # gRPC returns None for a frame that does not parse
+        self.received_s = self._loop.time()
         return None if frame is grpc.aio.EOF else frame
 
     async def _exchange(self) -> None:
@@ -218,15 +243,16 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
                 self._receive(frame)
         finally:
             self.is_open = False
-            if self._idle is not None:
-                self._idle.cancel()
+            for timer in (self._idle, self._ping):
+                if timer is not None:
+                    timer.cancel()
             writing.cancel()
             await asyncio.gather(writing, return_exceptions=True)
 
     async def _write(self) -> None:
         try:
             while not self._call.done():
-                if self._outgoing.items or self._cancelled:
+                if self._outgoing.items or self._cancelled or self._ping_due:
                     await self._call.write(self._frame())
                 elif self.is_open or self._waiting:
                     self._wakeup.clear()
@@ -243,16 +269,29 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
 
     def _frame(self) -> object:
         cancelled, self._cancelled = self._cancelled, []
+        self._has_written, self._ping_due = True, False
         requests = [request for request in self._outgoing.take(FRAME_BYTES) if request[0] in self._waiting]
         if requests:
             self._written_id = requests[-1][0]
         return self._encode(requests, cancelled, self._loop.time())
 
+    def _ping_if_silent(self) -> None:
+        self._ping = self._loop.call_later(PING_INTERVAL_S, self._ping_if_silent) if self._waiting else None
+        if self._waiting and not (self._has_written or self._ping_due):
+            self._ping_due = True
+            self._sent_bytes += PING_BYTES
+            self._wakeup.set()
+        self._has_written = False
+
     def _drain_if_idle(self, seen_id: int) -> None:
+        self._idle = self._loop.call_later(IDLE_TIMEOUT_S, self._drain_if_idle, self._last_id)
         if self._waiting or self._last_id != seen_id:
-            self._idle = self._loop.call_later(IDLE_TIMEOUT_S, self._drain_if_idle, self._last_id)
-        else:
+            return
+        if self.is_open:
             self.drain()
+        else:
+            self.finished = True
+            self._task.cancel()  # a frozen server never ends its side
 
 
 class ServerStream(abc.ABC, Generic[ResultT]):

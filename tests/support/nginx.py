@@ -23,10 +23,12 @@ CONFIGURATION = """
 daemon off;
 {user}
 pid nginx.pid;
+{main}
 events {{ worker_connections 1024; }}
 http {{
     access_log off;
     client_body_temp_path temp; proxy_temp_path temp; fastcgi_temp_path temp; uwsgi_temp_path temp; scgi_temp_path temp;
+    {http}
     server {{
         listen {address} http2;
         root missing;
@@ -54,11 +56,13 @@ class Nginx:
 
 
 @contextmanager
-def nginx(upstream: str, *, server: str = "", location: str = "") -> Iterator[Nginx]:
+def nginx(upstream: str, *, main: str = "", http: str = "", server: str = "", location: str = "") -> Iterator[Nginx]:
     """Proxy plaintext gRPC with nginx's default settings. Skips the test if nginx is not installed.
 
     Args:
         upstream: HOST:PORT of the gRPC server.
+        main: extra top-level directives.
+        http: extra directives for the `http` block, such as an `upstream` group.
         server: extra directives for the `server` block, such as "keepalive_requests 5;".
         location: extra directives for the proxied location, such as "grpc_read_timeout 500ms;".
     """
@@ -71,7 +75,9 @@ def nginx(upstream: str, *, server: str = "", location: str = "") -> Iterator[Ng
     with tempfile.TemporaryDirectory(prefix="amends-nginx-") as directory:
         log = Path(directory, "error.log")
         Path(directory, "nginx.conf").write_text(
-            CONFIGURATION.format(user=user, address=address, upstream=upstream, server=server, location=location)
+            CONFIGURATION.format(
+                user=user, address=address, upstream=upstream, main=main, http=http, server=server, location=location
+            )
         )
         with spawn([program, "-p", directory, "-c", "nginx.conf", "-e", log], stop=signal.SIGTERM) as process:
             pid_file = Path(directory, "nginx.pid")  # written once the port is listening

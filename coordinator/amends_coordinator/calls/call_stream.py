@@ -4,20 +4,35 @@ Negotiation costs no extra call. A unary call offers streaming by naming the ins
 Other servers therefore never see the stream RPC, and a method is streamed only after a unary call of it has passed any
 proxy's routes and policies. Streams open in the background, and a call is unary whenever no stream has room for it.
 
-A broken stream makes every call written to it unknown, so streams are short-lived to stay within the limits of proxies.
-The successor opens before a stream drains. If a stream breaks although its instance lives on, or reaches another
-instance through a load balancer, calls are unary for `FALLBACK_S`.
+A broken stream makes every call written to it unknown, so a call is streamed only if that adds no risk:
+
+* Size limits. A probe first sends as many bytes as a stream may carry. If it fails, calls stay unary.
+* Frozen replicas, proxy reloads and limits on duration. A stream takes calls for at most `MAX_AGE_S`, so it hardly
+  outlives its calls. The successor opens before it drains.
+* Read timeouts. A stream takes calls only while frames arrive, so a call inherits at most `SILENCE_S` of silence.
+* Body timeouts. `ClientStream` sends empty frames. A call with a very long timeout is unary, and so needs none.
+
+If a stream breaks although its instance lives on, or reaches another instance through a load balancer, calls are unary
+for `FALLBACK_S`.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, TypeAlias
 
 import grpc
 
-from amends._batching import CALL_STREAM_HEADER, STATUS_CODES, ClientStream
+from amends._batching import (
+    CALL_STREAM_HEADER,
+    HANDSHAKE_TIMEOUT_S,
+    MAX_STREAM_BYTES,
+    SILENCE_S,
+    STATUS_CODES,
+    ClientStream,
+)
 from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
 from amends.internal.v1alpha1.call_stream_service_pb2_grpc import CallStreamServiceStub
 from amends.internal.v1alpha1.start_service_pb2 import FRAME_VERSION_1
@@ -27,10 +42,10 @@ if TYPE_CHECKING:
 
 MAX_CALL_BYTES = 32 << 10
 """A larger call gains little from batching and would delay the calls behind it."""
-MAX_STREAM_BYTES = 1_000_000
-"""nginx applies `client_max_body_size`, 1 MiB by default, to the sum of a stream's requests."""
+MAX_TIMEOUT_S = 60.0
 CALL_OVERHEAD_BYTES = 80  # an upper bound for a call's framing and its cancellation
-RENEW_AFTER_S = 30.0
+PROBE_BYTES = MAX_STREAM_BYTES + 10_000  # a full stream still sends empty frames until its last call ends
+MAX_AGE_S = 2.0
 FALLBACK_S = 600.0
 
 Trailers: TypeAlias = "Iterable[tuple[str, str | bytes]]"
@@ -58,6 +73,8 @@ class CallStreams:
         self._current: CallStream | None = None
         self._next: CallStream | None = None
         self._streams: set[CallStream] = set()
+        self._probe: asyncio.Task[None] | None = None
+        self._probed_id: str | None = None  # the instance whose path is known to carry a full stream
         self._unary_until_s = 0.0
         self._load_balanced = self._closed = False
 
@@ -65,7 +82,8 @@ class CallStreams:
         self, instance_id: str, path: str, request: bytes, metadata: Sequence[tuple[str, str]], timeout_s: float
     ) -> Reply:
         """Make one call, streamed if possible. Raises `AioRpcError`, `TimeoutError` or `StreamEndedError`."""
-        if path in self._paths and len(request) < MAX_CALL_BYTES and (stream := self._stream()) is not None:
+        fits = len(request) < MAX_CALL_BYTES and timeout_s <= MAX_TIMEOUT_S
+        if fits and path in self._paths and (stream := self._stream()) is not None:
             reply = await stream.call(path, request, metadata, timeout_s)
             if reply is not None:
                 return reply
@@ -83,6 +101,9 @@ class CallStreams:
     async def close(self) -> None:
         """End all streams and their calls."""
         self._closed = True
+        if self._probe is not None:
+            self._probe.cancel()
+            await asyncio.gather(self._probe, return_exceptions=True)
         await asyncio.gather(*(stream.close() for stream in self._streams))
 
     def _negotiate(self, path: str, offer: tuple[str, str], trailers: Trailers | None) -> None:
@@ -105,10 +126,35 @@ class CallStreams:
         current, now_s = self._current, self._loop.time()
         if now_s < self._unary_until_s or self._closed:
             return None
+        if self._probed_id != self._instance_id:
+            if self._probe is None or self._probe.done():
+                self._probe = asyncio.create_task(self._run_probe(self._instance_id), name="probe call stream")
+            return None
         if self._next is None and (current is None or current.needs_successor(now_s)):
             self._next = CallStream(self._channel, self._instance_id, self._limit_bytes, ended=self._ended)
             self._streams.add(self._next)
-        return current
+        return current if current is not None and current.is_fresh(now_s) else None
+
+    async def _run_probe(self, instance_id: str) -> None:
+        call = _open_calls(self._channel, instance_id, timeout_s=HANDSHAKE_TIMEOUT_S)
+        try:
+            with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the status tells the rest
+                await call.read()
+                await call.write(pb.OpenCallsRequest(padding=bytes(PROBE_BYTES)))
+                await call.done_writing()
+                while await call.read() not in (grpc.aio.EOF, None):
+                    pass
+            code = await call.code()
+        finally:
+            call.cancel()
+        if code is grpc.StatusCode.OK:
+            self._probed_id = instance_id
+            self._stream()
+        elif instance_id == self._instance_id:
+            self._fall_back(misrouted=code is grpc.StatusCode.FAILED_PRECONDITION)
+
+    def _fall_back(self, *, misrouted: bool) -> None:
+        self._unary_until_s, self._load_balanced, self._probed_id = self._loop.time() + FALLBACK_S, misrouted, None
 
     def _ended(self, stream: CallStream) -> None:
         self._streams.discard(stream)
@@ -120,7 +166,7 @@ class CallStreams:
             self._next = None
         misrouted = stream.error is not None and stream.error.code() is grpc.StatusCode.FAILED_PRECONDITION
         if misrouted or (not stream.finished and stream.instance_id == self._instance_id):
-            self._unary_until_s, self._load_balanced = self._loop.time() + FALLBACK_S, misrouted
+            self._fall_back(misrouted=misrouted)
 
 
 class CallStream(ClientStream[_Call, pb.CallResult, pb.OpenCallsResponse]):
@@ -130,25 +176,26 @@ class CallStream(ClientStream[_Call, pb.CallResult, pb.OpenCallsResponse]):
         self, channel: grpc.aio.Channel, instance_id: str, limit_bytes: int, *, ended: Callable[[CallStream], None]
     ) -> None:
         self._opened_s = asyncio.get_running_loop().time()
-        call = CallStreamServiceStub(channel).OpenCalls(metadata=((CALL_STREAM_HEADER, instance_id),))
-        super().__init__(call, name="call stream")
+        super().__init__(_open_calls(channel, instance_id), name="call stream")
         self.instance_id, self._limit_bytes, self._on_end = instance_id, limit_bytes, ended
-        self._sent_bytes = 0
 
     def needs_successor(self, now_s: float) -> bool:
-        return self._sent_bytes > MAX_STREAM_BYTES // 2 or now_s > self._opened_s + RENEW_AFTER_S
+        return self.is_half_full or now_s > self._opened_s + MAX_AGE_S / 2 or not self.is_fresh(now_s)
+
+    def is_fresh(self, now_s: float) -> bool:
+        """Whether the stream is young enough, and has received a frame recently enough, to take a call."""
+        return now_s < self._opened_s + MAX_AGE_S and now_s < self.received_s + SILENCE_S
 
     async def call(
         self, path: str, request: bytes, metadata: Sequence[tuple[str, str]], timeout_s: float
     ) -> Reply | None:
         """Make one call. Return None, without waiting, if it must be a unary call."""
         headers = _encode_headers(metadata)
-        if headers is None or not self.has_room():
+        if headers is None:
             return None
         size_bytes = len(path) + len(request) + len(headers) + CALL_OVERHEAD_BYTES
-        if self._sent_bytes + size_bytes > MAX_STREAM_BYTES:
+        if not self.has_room(size_bytes):
             return None
-        self._sent_bytes += size_bytes
         result = await self.submit((path, request, headers), size_bytes, timeout_s)
         trailers = [_trailer(*pair) for pair in result.trailers.items()] if result.trailers else []
         if result.code:
@@ -176,6 +223,12 @@ class CallStream(ClientStream[_Call, pb.CallResult, pb.OpenCallsResponse]):
 
     def _ended(self) -> None:
         self._on_end(self)
+
+
+def _open_calls(
+    channel: grpc.aio.Channel, instance_id: str, *, timeout_s: float | None = None
+) -> grpc.aio.StreamStreamCall[pb.OpenCallsRequest, pb.OpenCallsResponse]:
+    return CallStreamServiceStub(channel).OpenCalls(metadata=((CALL_STREAM_HEADER, instance_id),), timeout=timeout_s)
 
 
 def _encode_headers(metadata: Sequence[tuple[str, str]]) -> str | None:

@@ -95,7 +95,7 @@ class UnaryParticipants:
             timeout_us = min(request.timeout_us, latest_time - self._clock.now())
             if timeout_us < MIN_TIMEOUT_US:
                 return _not_sent("the deadline passed before the call could be sent")
-            may_stream = self._call_streams and slot.instance.connection is None
+            may_stream = self._call_streams and _may_stream(request, slot.instance, instances)
             return await send(
                 slot.connection.channel,
                 request,
@@ -184,6 +184,13 @@ class UnaryParticipants:
 
 class _ServiceRemovedError(Exception):
     """A participant stopped serving a service while a call waited for a slot at it."""
+
+
+def _may_stream(request: CallRequest, instance: InstanceRow, instances: Sequence[InstanceRow]) -> bool:
+    """A stream stays with one replica. A retry, or a call to a shared address, must let a load balancer choose."""
+    if instance.connection is not None or request.attempt > 1:
+        return False
+    return len(instances) == 1 or sum(each.address == instance.address for each in instances) < 2
 
 
 def _unreachable(service: str, instances: Sequence[InstanceRow]) -> str:

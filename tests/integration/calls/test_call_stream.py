@@ -271,10 +271,16 @@ async def test_streams_stay_below_the_default_body_limit_of_nginx(frames):
 
 
 @pytest.mark.infrastructure
-async def test_proxy_that_cuts_streams_gets_unary_calls(frames):
+@pytest.mark.parametrize("limit", ["8k", "500k"])
+async def test_lower_body_limit_loses_no_call(frames, limit):
     async with participant(Handler()) as server:
-        with nginx(server.address, location="client_max_body_size 8k;") as proxy:
+        with nginx(server.address, location=f"client_max_body_size {limit};") as proxy:
             async with calling(proxy.address, server.instance_id) as call:
-                outcomes = [(await call()).outcome for _ in range(100)]
-    assert (outcomes.count(Outcome.UNKNOWN), outcomes.count(Outcome.SUCCEEDED)) == (1, 99)
-    assert sum(frames) < 30
+                outcomes = {(await call(**sku("x" * 6_000))).outcome for _ in range(150)}
+    assert (outcomes, frames) == ({Outcome.SUCCEEDED}, [])
+
+
+async def test_retries_and_very_long_calls_are_unary(frames):
+    async with streaming(frames) as (call, _, _):
+        answers = [await call(attempt=2), await call(timeout_us=61_000_000, deadline_time=2**62)]
+        assert ({answer.outcome for answer in answers}, frames) == ({Outcome.SUCCEEDED}, [])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, cast
@@ -19,6 +20,7 @@ from amends.v1.saga_service_pb2 import StartSagaRequest
 from tests.support.client.batching import BatchingClient, FakeStartService
 from tests.support.client.coordinator import Context, FakeCoordinator, Refusal, error_info, serving
 from tests.support.client.travel import whole_saga
+from tests.support.nginx import nginx
 from tests.support.waiting import eventually, pause
 from typed.v1.typed_pb2 import PlanTrip
 
@@ -42,6 +44,12 @@ class HoldingCoordinator(FakeCoordinator):
             self.held.add(request.saga_id)
             await self.gate.wait()
         return await super().StartSaga(request, context)
+
+
+@pytest.fixture(autouse=True)
+def _patient_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy machine must not make a stream look frozen."""
+    monkeypatch.setattr(starts, "SILENCE_S", 600)
 
 
 @pytest.fixture
@@ -79,7 +87,7 @@ async def test_frames_respect_count_and_size_limits(coordinator: HoldingCoordina
         assert [len(frame) for frame in ids_of(start_service.frames)] == [1, 256, 256, 88]
         start_service.frames.clear()
         await start_all(client, "large-1", "large-2", "large-3", wanted=PlanTrip(destination="x" * 400_000))
-        assert ids_of(start_service.frames) == [["large-1", "large-2"], ["large-3"]]
+        assert ids_of(start_service.frames) == [["large-1", "large-2"]], "the third exceeds the stream's size"
         start_service.frames.clear()
         await start_all(client, "larger", wanted=PlanTrip(destination="x" * 1_100_000))
     assert start_service.frames == []
@@ -246,6 +254,34 @@ async def test_stalled_stream_has_a_bounded_queue(coordinator: HoldingCoordinato
             starting.cancel()
             await asyncio.gather(starting, return_exceptions=True)
         assert await start_all(client, "trip-1") == ["trip-1"]
+
+
+async def test_starts_avoid_a_frozen_stream(coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Guards L2. The frozen stream is also closed, although its server never ends it."""
+    monkeypatch.setattr(_batching, "IDLE_TIMEOUT_S", 0.3)
+    start_service = StuckStarts(coordinator)
+    async with batching_client(coordinator, start_service) as client:
+        monkeypatch.setattr(starts, "SILENCE_S", 0.05)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(start_all(client, "lost"), 0.1)
+        assert await asyncio.wait_for(start_all(client, "trip-1"), 5) == ["trip-1"]
+        await eventually(lambda: start_service.open_now == 0, what="the stream has ended")
+
+
+@pytest.mark.infrastructure
+async def test_nginx_cuts_no_stream_for_its_size_or_silence(coordinator: HoldingCoordinator) -> None:
+    start_service, large = FakeStartService(coordinator), PlanTrip(destination="x" * 30_000)
+    async with serving(coordinator, start_service=start_service) as address:
+        with nginx(address, location="client_body_timeout 1500ms;") as proxy:
+            async with BatchingClient(proxy.address) as client:
+                asyncio.get_running_loop().call_later(2, coordinator.gate.set)
+                await start_all(client, "held-1")
+                assert client.starts.is_streaming
+                for number in range(100):
+                    await start_all(client, f"trip-{number}", wanted=large)
+            assert not re.search("too large|timed out", proxy.error_log.read_text())
+    assert len(start_service.started) > 80
+    assert start_service.opened < 8
 
 
 async def test_omitted_response_is_fetched_by_unary_call(coordinator: HoldingCoordinator) -> None:

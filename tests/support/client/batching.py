@@ -108,7 +108,8 @@ class FakeStartService(StartServiceServicer):
     async def _read(self, frames: AsyncIterator[pb.OpenStartsRequest], ends: asyncio.Queue[pb.End | None]) -> None:
         async with asyncio.TaskGroup() as answering:
             async for frame in frames:
-                self.frames.append(frame)
+                if frame.ByteSize():
+                    self.frames.append(frame)
                 for start in frame.starts:
                     answering.create_task(self._answer(start, ends))
         ends.put_nowait(None)

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from amends_coordinator.calls import call_stream
 from amends_coordinator.calls.call_stream import CallStream, CallStreams, unary_call
 from amends_coordinator.calls.unary import UnaryParticipants
 from amends_coordinator.system import SystemClock
@@ -17,12 +18,19 @@ from tests.support.waiting import pause
 TRANSPORTS = ("unary", "stream")
 
 
+def keep_streams_fresh(monkeypatch):
+    """Let a stream take calls however long a busy machine delays the test."""
+    monkeypatch.setattr(call_stream, "MAX_AGE_S", 600)
+    monkeypatch.setattr(call_stream, "SILENCE_S", 600)
+
+
 def force_transport(monkeypatch, name):
     """Skip negotiation in this process, so that even a method's first call uses the transport.
 
     A call is still unary if the stream does not open or the call does not fit.
     """
     negotiated = CallStreams.call
+    keep_streams_fresh(monkeypatch)
 
     async def unary(self, instance_id, *call):
         return await unary_call(self._channel, *call)
@@ -30,7 +38,7 @@ def force_transport(monkeypatch, name):
     async def stream(self, instance_id, path, *call):
         offer = ("amends-call-stream", instance_id)
         self._negotiate(path, offer, [offer])
-        while self._next is not None and not self._next.is_open:
+        while not self._probe.done() or (self._next is not None and not self._next.is_open):
             await pause()
         return await negotiated(self, instance_id, path, *call)
 
@@ -46,11 +54,17 @@ def transport(request, monkeypatch):
 
 @pytest.fixture
 def frames(monkeypatch):
-    """The number of calls in each call stream frame that this process writes."""
+    """The number of calls in each call stream frame that this process writes. Streams are not renewed by time."""
+    keep_streams_fresh(monkeypatch)
+    return count_frames(monkeypatch)
+
+
+def count_frames(monkeypatch):
     counts, encode = [], CallStream._encode
 
     def counting(self, requests, *others):
-        counts.append(len(requests))
+        if requests:
+            counts.append(len(requests))
         return encode(self, requests, *others)
 
     monkeypatch.setattr(CallStream, "_encode", counting)

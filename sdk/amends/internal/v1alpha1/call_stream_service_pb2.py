@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from amends.internal.v1alpha1 import start_service_pb2 as amends_dot_internal_dot_v1alpha1_dot_start__service__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n2amends/internal/v1alpha1/call_stream_service.proto\x12\x18\x61mends.internal.v1alpha1\x1a,amends/internal/v1alpha1/start_service.proto\"\x8d\x01\n\x10OpenCallsRequest\x12-\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x1e.amends.internal.v1alpha1.Call\x12\x1a\n\x12\x63\x61ncelled_call_ids\x18\x02 \x03(\x03\x12\x11\n\telapsed_s\x18\x03 \x01(\x01\x12\x1b\n\x13receive_limit_bytes\x18\x04 \x01(\x05\"]\n\x04\x43\x61ll\x12\x0f\n\x07\x63\x61ll_id\x18\x01 \x01(\x03\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x11\n\ttimeout_s\x18\x04 \x01(\x01\x12\x10\n\x08metadata\x18\x05 \x01(\t\"\xad\x01\n\x11OpenCallsResponse\x12=\n\rframe_version\x18\x01 \x01(\x0e\x32&.amends.internal.v1alpha1.FrameVersion\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\x05\x12\x35\n\x07results\x18\x03 \x03(\x0b\x32$.amends.internal.v1alpha1.CallResult\x12\x10\n\x08\x64raining\x18\x04 \x01(\x08\"\xc5\x01\n\nCallResult\x12\x0f\n\x07\x63\x61ll_id\x18\x01 \x01(\x03\x12\x0c\n\x04\x63ode\x18\x02 \x01(\x05\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x10\n\x08response\x18\x04 \x01(\x0c\x12\x44\n\x08trailers\x18\x05 \x03(\x0b\x32\x32.amends.internal.v1alpha1.CallResult.TrailersEntry\x1a/\n\rTrailersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x32}\n\x11\x43\x61llStreamService\x12h\n\tOpenCalls\x12*.amends.internal.v1alpha1.OpenCallsRequest\x1a+.amends.internal.v1alpha1.OpenCallsResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n2amends/internal/v1alpha1/call_stream_service.proto\x12\x18\x61mends.internal.v1alpha1\x1a,amends/internal/v1alpha1/start_service.proto\"\x9e\x01\n\x10OpenCallsRequest\x12-\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x1e.amends.internal.v1alpha1.Call\x12\x1a\n\x12\x63\x61ncelled_call_ids\x18\x02 \x03(\x03\x12\x11\n\telapsed_s\x18\x03 \x01(\x01\x12\x1b\n\x13receive_limit_bytes\x18\x04 \x01(\x05\x12\x0f\n\x07padding\x18\x05 \x01(\x0c\"]\n\x04\x43\x61ll\x12\x0f\n\x07\x63\x61ll_id\x18\x01 \x01(\x03\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x11\n\ttimeout_s\x18\x04 \x01(\x01\x12\x10\n\x08metadata\x18\x05 \x01(\t\"\xad\x01\n\x11OpenCallsResponse\x12=\n\rframe_version\x18\x01 \x01(\x0e\x32&.amends.internal.v1alpha1.FrameVersion\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\x05\x12\x35\n\x07results\x18\x03 \x03(\x0b\x32$.amends.internal.v1alpha1.CallResult\x12\x10\n\x08\x64raining\x18\x04 \x01(\x08\"\xc5\x01\n\nCallResult\x12\x0f\n\x07\x63\x61ll_id\x18\x01 \x01(\x03\x12\x0c\n\x04\x63ode\x18\x02 \x01(\x05\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x10\n\x08response\x18\x04 \x01(\x0c\x12\x44\n\x08trailers\x18\x05 \x03(\x0b\x32\x32.amends.internal.v1alpha1.CallResult.TrailersEntry\x1a/\n\rTrailersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x32}\n\x11\x43\x61llStreamService\x12h\n\tOpenCalls\x12*.amends.internal.v1alpha1.OpenCallsRequest\x1a+.amends.internal.v1alpha1.OpenCallsResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,15 +35,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CALLRESULT_TRAILERSENTRY']._loaded_options = None
   _globals['_CALLRESULT_TRAILERSENTRY']._serialized_options = b'8\001'
   _globals['_OPENCALLSREQUEST']._serialized_start=127
-  _globals['_OPENCALLSREQUEST']._serialized_end=268
-  _globals['_CALL']._serialized_start=270
-  _globals['_CALL']._serialized_end=363
-  _globals['_OPENCALLSRESPONSE']._serialized_start=366
-  _globals['_OPENCALLSRESPONSE']._serialized_end=539
-  _globals['_CALLRESULT']._serialized_start=542
-  _globals['_CALLRESULT']._serialized_end=739
-  _globals['_CALLRESULT_TRAILERSENTRY']._serialized_start=692
-  _globals['_CALLRESULT_TRAILERSENTRY']._serialized_end=739
-  _globals['_CALLSTREAMSERVICE']._serialized_start=741
-  _globals['_CALLSTREAMSERVICE']._serialized_end=866
+  _globals['_OPENCALLSREQUEST']._serialized_end=285
+  _globals['_CALL']._serialized_start=287
+  _globals['_CALL']._serialized_end=380
+  _globals['_OPENCALLSRESPONSE']._serialized_start=383
+  _globals['_OPENCALLSRESPONSE']._serialized_end=556
+  _globals['_CALLRESULT']._serialized_start=559
+  _globals['_CALLRESULT']._serialized_end=756
+  _globals['_CALLRESULT_TRAILERSENTRY']._serialized_start=709
+  _globals['_CALLRESULT_TRAILERSENTRY']._serialized_end=756
+  _globals['_CALLSTREAMSERVICE']._serialized_start=758
+  _globals['_CALLSTREAMSERVICE']._serialized_end=883
 # @@protoc_insertion_point(module_scope)

@@ -23,7 +23,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class OpenCallsRequest(_message.Message):
-    """A frame from the coordinator. Cancellations are processed before calls."""
+    """A frame from the coordinator. Cancellations are processed before calls. An empty frame keeps the stream alive."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -31,12 +31,17 @@ class OpenCallsRequest(_message.Message):
     CANCELLED_CALL_IDS_FIELD_NUMBER: _builtins.int
     ELAPSED_S_FIELD_NUMBER: _builtins.int
     RECEIVE_LIMIT_BYTES_FIELD_NUMBER: _builtins.int
+    PADDING_FIELD_NUMBER: _builtins.int
     elapsed_s: _builtins.float
     """When this frame was written, in seconds since the coordinator opened the stream. It lets the participant subtract
     the time that the frame spent in buffers from the calls' timeouts.
     """
     receive_limit_bytes: _builtins.int
     """The largest message that the coordinator can receive. A larger result is replaced by `RESOURCE_EXHAUSTED`."""
+    padding: _builtins.bytes
+    """Ignored. Before it streams any call, a coordinator sends a full-sized frame on a stream of its own, to learn whether
+    a proxy limits the size of a stream.
+    """
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]:
         """The calls, at most 256."""
@@ -52,10 +57,11 @@ class OpenCallsRequest(_message.Message):
         cancelled_call_ids: _abc.Iterable[_builtins.int] | None = ...,
         elapsed_s: _builtins.float = ...,
         receive_limit_bytes: _builtins.int = ...,
+        padding: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "cancelled_call_ids", b"cancelled_call_ids", "elapsed_s", b"elapsed_s", "receive_limit_bytes", b"receive_limit_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "cancelled_call_ids", b"cancelled_call_ids", "elapsed_s", b"elapsed_s", "padding", b"padding", "receive_limit_bytes", b"receive_limit_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
