@@ -13,6 +13,7 @@ import pytest
 from amends import Committed, Retry, Saga
 from tests.e2e.compatibility import replica
 from tests.support.nginx import nginx
+from tests.support.participant.calls import NO_COORDINATOR
 from tests.support.participant.transports import count_frames
 from tests.support.processes import CHECKOUT, free_port, spawn_async
 from tests.support.release import python_path
@@ -36,14 +37,20 @@ def naps(timeout, retry):
 
 @asynccontextmanager
 async def proxied(tmp_path, tree, *, replicas=1, **directives):
+    """Only the first replica registers, and it gets every stream. Unary calls go to all replicas in turn."""
     ports = [free_port() for _ in range(replicas)]
     group = "upstream replicas {{ {} }}".format("".join(f"server 127.0.0.1:{port};" for port in ports))
+    pinned = f"location /amends.internal {{ grpc_pass grpc://127.0.0.1:{ports[0]}; }}" if replicas > 1 else ""
     async with AsyncExitStack() as stack:
-        proxy = stack.enter_context(nginx("replicas", http=group, **directives))
+        proxy = stack.enter_context(nginx("replicas", http=group, server=pinned, **directives))
         node = await stack.enter_async_context(embedded_coordinator(tmp_path))
         options = {"cwd": CHECKOUT, "env": {**os.environ, "PYTHONPATH": python_path(tree)}, "stdout": subprocess.PIPE}
-        commands = [(sys.executable, "-m", replica.__name__, node.address, str(port), proxy.address) for port in ports]
-        for process in [await stack.enter_async_context(spawn_async(*command, **options)) for command in commands]:
+        processes = []
+        for port in ports:
+            coordinator = NO_COORDINATOR if processes else node.address
+            command = (sys.executable, "-m", replica.__name__, coordinator, str(port), proxy.address)
+            processes.append(await stack.enter_async_context(spawn_async(*command, **options)))
+        for process in processes:
             assert await process.stdout.readline() == b"serving\n"
         yield node.client, proxy
 
@@ -54,11 +61,13 @@ async def commit(client, saga, seconds=0.0):
     return result.output
 
 
-async def test_frozen_replica_rolls_nothing_back(tmp_path):
+async def test_frozen_replica_rolls_nothing_back(tmp_path, monkeypatch):
     """L2."""
+    frames = count_frames(monkeypatch)
     saga = naps(SECOND / 4, Retry(initial_delay=SECOND / 50, maximum_delay=SECOND / 10, total_timeout=15 * SECOND))
     async with proxied(tmp_path, CHECKOUT, replicas=2) as (client, _):
-        for _ in range(5):
+        while len(frames) < 6:  # until all six steps were streamed
+            frames.clear()
             busy = await commit(client, saga)
         os.kill(busy.pid, signal.SIGSTOP)
         await asyncio.gather(*(commit(client, saga) for _ in range(8)))
@@ -84,14 +93,3 @@ async def test_reload_with_a_shutdown_timeout_loses_no_call(tmp_path, monkeypatc
         end_s = loop.time() + 3.5
         while loop.time() < end_s:
             await asyncio.gather(*(commit(client, saga, seconds) for seconds in (0.1, 0.2)))
-
-
-async def test_call_does_not_inherit_the_silence_of_its_stream(tmp_path, monkeypatch):
-    """The pause and the step each fit in the read timeout, but not together."""
-    frames, saga = count_frames(monkeypatch), Saga("nap", input=replica.Nap)
-    saga.read_only("nap", replica.nap(saga.input), retry=ONCE)
-    async with proxied(tmp_path, CHECKOUT, location="grpc_read_timeout 2s;") as (client, _):
-        while not frames:
-            await commit(client, saga)
-        await asyncio.sleep(1.4)
-        await commit(client, saga, seconds=0.9)

@@ -16,7 +16,7 @@ from amends_coordinator.calls import call_stream
 from amends_coordinator.core.model.states import Outcome
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from tests.support.nginx import nginx
-from tests.support.participant.attempts import listening
+from tests.support.participant.attempts import Directory, listening
 from tests.support.participant.calls import RESERVE, SERVICE, Inventory
 from tests.support.participant.transports import calling, frames, transport, until_streamed
 from tests.support.waiting import eventually
@@ -284,3 +284,17 @@ async def test_retries_and_very_long_calls_are_unary(frames):
     async with streaming(frames) as (call, _, _):
         answers = [await call(attempt=2), await call(timeout_us=61_000_000, deadline_time=2**62)]
         assert ({answer.outcome for answer in answers}, frames) == ({Outcome.SUCCEEDED}, [])
+
+
+@pytest.mark.parametrize("limit", ["SILENCE_S", "MAX_AGE_S"])
+async def test_silent_or_old_stream_takes_no_more_calls(frames, monkeypatch, limit):
+    async with streaming(frames) as (call, _, _):
+        monkeypatch.setattr(call_stream, limit, 0)
+        assert ((await call()).outcome, frames) == (Outcome.SUCCEEDED, [])
+
+
+async def test_instances_that_share_an_address_get_unary_calls(frames, monkeypatch):
+    async with streaming(frames) as (call, _, _):
+        instances = Directory.instances
+        monkeypatch.setattr(Directory, "instances", lambda self, **names: 2 * instances(self, **names))
+        assert ((await call()).outcome, frames) == (Outcome.SUCCEEDED, [])
