@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 
-from amends import Codes, Committed, Compensated, Rejected, Retry, Saga, errors, not_
+from amends import Codes, Committed, Compensated, Rejected, Saga, errors, not_
 from amends.testing import FaultMatrix, StandsStillError, Trait
 from amends.v1 import saga_pb2
 from tests.integration.barrier.bank import (
@@ -58,15 +58,15 @@ def test_only_a_debit_that_happened_is_refunded(bank, guard, case, amount, booke
 
 @AMOUNTS
 def test_abort_after_a_lost_reply(amount, booked):
-    saga = payment(retry=Retry(initial_delay=4 * SECOND, maximum_delay=4 * SECOND))
+    saga, retried = payment(), asyncio.Event()
 
     async def body(rehearsal):
         handle = await rehearsal.client.start(saga, Debit(amount))
-        await asyncio.sleep(1)
+        await retried.wait()
         await handle.abort()
         return await rehearsal.settled(handle.saga_id)
 
-    ended = rehearse(body, Network(replies=["action"]))
+    ended = rehearse(body, Network(replies=["action"], before={"action 2": retried.set}))
     assert (ended.state, ended.failure.reason, entries()) == (saga_pb2.Saga.STATE_COMPENSATED, "ABORTED", booked)
     action, replay, *_ = ended.intents
     assert action.state == (saga_pb2.Intent.STATE_SUCCEEDED if booked else saga_pb2.Intent.STATE_REJECTED)
@@ -185,5 +185,6 @@ async def world():
 
 
 @pytest.mark.fault_matrix(FaultMatrix(payment(), input=Debit(5), world=world, forbid=[Trait.UNPROVEN]))
-def test_fault_matrix_accepts_replays(fault_case):
+@pytest.mark.slow
+def test_fault_matrix_reaches_the_conditional_compensation(fault_case):
     fault_case.run()

@@ -115,9 +115,18 @@ class RequestLost(_CallInjector):
 
 
 class RequestLate(_CallInjector):
-    """The first request arrives after the saga ends. If `persistent`, later requests are lost."""
+    """The first request arrives after the saga ends. If `persistent`, later requests and replays are lost."""
+
+    _method = ""
+
+    async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
+        is_replay = (site.step, site.direction, site.method) == (self.at[0], LOOKUP, self._method)
+        if is_replay and self.at[1] == ACTION and self.persistent and not self.lifted:
+            return _lost("the network holds the request back")
+        return await super().call(controls, site, send)
 
     async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        self._method = site.method
         if self.fire_count == 1:
             controls.keep(send)
         return _lost("the network holds the request back")
