@@ -76,11 +76,12 @@ async def test_canary_never_reaches_the_database(store, tmp_path):
             await driver.execute("a", request=packed(DoRequest(name=CANARY)))
             await driver.announce("b")
             await driver.report("b", CANARY)
-            await driver.report("b", f"{CANARY}-again")  # opens a dead letter that holds the report
             operator = OperatorServiceStub(node.channel)
-            [letter] = (await operator.ListDeadLetters(operator_pb2.ListDeadLettersRequest())).dead_letters
-            assert letter.last_error.isprintable()
             await operator.TerminateSaga(operator_pb2.TerminateSagaRequest(saga_id="s", reason="test"))
+            await driver.report("b", f"{CANARY}-again")  # opens a dead letter that holds the report
+            letter = (await operator.ListDeadLetters(operator_pb2.ListDeadLettersRequest())).dead_letters[-1]
+            assert letter.reason == letter.REASON_LATE_REPORT
+            assert letter.last_error.isprintable()
             assert CANARY in str(await driver.get())
             assert (await node.client.get("declared")).metadata["x-tenant"] == CANARY
             assert "out of stock" in str(await node.client.get("declared"))
