@@ -50,6 +50,7 @@ SIGNAL_METHOD = "SignalSaga"
 MAX_CONFLICTS = 20
 
 LOOKUP_POLL_INTERVAL_S = 0.05
+HOLD_RETRY_DELAY_S = 0.2
 
 LOOKUP_MARGIN_S = 3.0
 """Added to the lookup's timeout for adopting the saga, connecting and writing the result."""
@@ -156,7 +157,16 @@ class CommandRunner:
         """Hold everything and pause the unfinished sagas. This must precede the node's first heartbeat and claim."""
         reason = "a node was started with --start-held"
         actor = Actor(actor=f"node:{self._context.node}", claimed_actor="", reason=reason)
-        await self.place_hold(HoldKey(HoldScope.EVERYTHING), actor, after_restore=True)
+        end_s = self._context.clock.elapsed_s() + self._context.settings.lease_ttl_s
+        while True:
+            try:
+                await self.place_hold(HoldKey(HoldScope.EVERYTHING), actor, after_restore=True)
+            except LedgerUnavailableError:  # Workers start together, and each locks the hold while it pauses sagas.
+                if self._context.clock.elapsed_s() >= end_s:
+                    raise
+                await asyncio.sleep(HOLD_RETRY_DELAY_S)
+            else:
+                return
 
     async def release_hold(self, key: HoldKey, actor: Actor) -> bool:
         released = await self._context.ledger.release_hold(key, self._hold_audit("ReleaseHold", key, actor))

@@ -17,6 +17,7 @@ from amends_coordinator.core.model.states import Outcome, Resolution, SagaState
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.client_driven import RequestedSteps, empty_definition, resolve_header
 from amends_coordinator.ports.engine import SagaBusyError, StartRequest
+from amends_coordinator.ports.ledger import LedgerUnavailableError
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.support.engine.rig import LOST, stored, succeed
@@ -83,6 +84,17 @@ async def test_hold_outlasts_its_node(cluster):
     assert other.participants.calls == []
     await release(other)
     assert (await node.end("s")).saga.state is SagaState.COMMITTED
+
+
+@in_cluster
+async def test_placing_the_hold_is_retried_for_one_lease(cluster):
+    node = await cluster.add()
+    node.ledger.is_down = True
+    with pytest.raises(LedgerUnavailableError):
+        await node.engine.commands.hold_after_restore()
+    asyncio.get_running_loop().call_later(5, setattr, node.ledger, "is_down", False)
+    await node.engine.commands.hold_after_restore()
+    assert cluster.store.is_restoring
 
 
 @pytest.mark.parametrize("signalled", ["under the hold", "after the release", "never"])

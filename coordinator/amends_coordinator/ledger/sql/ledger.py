@@ -410,9 +410,7 @@ class SqlLedger:
         return await self._opened().pool.run(dead_letters.nodes)
 
     async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
-        place = partial(holds.place, dialect=self._dialect, hold=hold, audit=audit)
-        # Workers start together, and the first one locks the hold's row until it has paused every saga.
-        await self._opened().writer.run(place, wait_briefly=not hold.after_restore)
+        await self._opened().writer.run(lambda connection: holds.place(connection, self._dialect, hold, audit))
 
     async def release_hold(self, key: HoldKey, audit: AuditEntry) -> bool:
         return await self._opened().writer.run(lambda connection: holds.release(connection, key, audit))

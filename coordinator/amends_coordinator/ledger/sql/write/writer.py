@@ -171,12 +171,10 @@ class Writer:
         self._put(Decision(future, time.monotonic(), content, content.saga.id))
         return future
 
-    def run(
-        self, task: Callable[[Connection], T], *, urgent: bool = False, wait_briefly: bool = True
-    ) -> asyncio.Future[T]:
+    def run(self, task: Callable[[Connection], T], *, urgent: bool = False) -> asyncio.Future[T]:
         """Queue a task with its own transaction. It may run more than once, and fails if the node is fenced."""
         future: asyncio.Future[T] = self._loop.create_future()
-        self._put(_Task(future, time.monotonic(), task, needs_fence=True, urgent=urgent, wait_briefly=wait_briefly))
+        self._put(_Task(future, time.monotonic(), task, needs_fence=True, urgent=urgent))
         return future
 
     def run_unfenced(self, task: Callable[[Connection], T], *, wait_briefly: bool = True) -> asyncio.Future[T]:
