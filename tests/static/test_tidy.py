@@ -58,11 +58,18 @@ ON_VIRTUAL_TIME = (
     "tests/support/api/client_driven.py",
     "tests/support/client/rehearsed.py",
     "tests/integration/flow/",
+    "tests/unit/engine/test_outages.py",
 )
 """These tests run on virtual time, where sleeping is instant."""
 
 
-FAULT_SCHEDULES = ("tests/model/simulation/", "tests/e2e/chaos/", "tests/generated/", "tests/support/generated/")
+FAULT_SCHEDULES = (
+    "tests/model/simulation/",
+    "tests/e2e/chaos/",
+    "tests/e2e/compatibility/replica.py",
+    "tests/generated/",
+    "tests/support/generated/",
+)
 """These programs sleep to pace their load and to model latency."""
 
 

@@ -168,6 +168,18 @@ async def test_every_second_renewal_is_stored(bench: Bench) -> None:
     assert bench.ledger.written == 5
 
 
+async def test_lease_from_a_clock_that_was_ahead_ends_after_one_lease(bench: Bench) -> None:
+    """L1."""
+    bench.clock.advance(86_400_000_000)
+    await bench.registry.announce(announcement())
+    bench.clock.advance(-86_400_000_000)
+    again = await bench.restarted()
+    assert again.serving(SERVICE) == ["shop"]
+    bench.clock.advance(LEASE_US)
+    await again.load()
+    assert again.serving(SERVICE) == []
+
+
 async def test_changed_address_is_stored_immediately(bench: Bench) -> None:
     await bench.registry.announce(announcement())
     await bench.registry.announce(announcement(address="127.0.0.1:2"))

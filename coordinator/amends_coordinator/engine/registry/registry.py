@@ -39,6 +39,9 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Ledger
     from amends_coordinator.ports.telemetry import Telemetry
 
+LEASE_SLACK_US = 3_600_000_000
+"""Another node may grant leases that are this much longer than our own."""
+
 
 class Registry:
     """Registers participants and implements `Directory`. Use it on one event loop.
@@ -56,6 +59,7 @@ class Registry:
         self._known = KnownParticipants()
         self._stored_lease_ends: dict[tuple[str, str], Instant] = {}
         self._seen: dict[str, Instant] = {}
+        self._corrected: dict[InstanceRow, InstanceRow] = {}
 
     async def load(self) -> None:
         """Read the ledger. A corrupt row is reported and skipped until it is registered again."""
@@ -91,7 +95,7 @@ class Registry:
             if row.connection is None:
                 self._known.drop_instance(row.participant, row.instance_id)
         self._stored_lease_ends.clear()
-        for row in instances:
+        for row in self._with_plausible_leases(instances, now):
             if self._known.get(row.participant) is not None:
                 self._known.put_instance(row)
                 self._stored_lease_ends[row.participant, row.instance_id] = row.lease_end_time
@@ -101,6 +105,16 @@ class Registry:
             self._telemetry.participant_left(*key)
         for joined in filter(None, map(self._known.get, sorted({name for name, _ in after - before}))):
             self._emit_announced(joined, now)
+
+    def _with_plausible_leases(self, rows: Sequence[InstanceRow], now: Instant) -> list[InstanceRow]:
+        """Give one more lease to instances that a clock far ahead renewed. A dead one would otherwise stay for long."""
+        latest_time = now + self.lease_us + LEASE_SLACK_US
+        self._corrected = {
+            row: self._corrected.get(row) or replace(row, lease_end_time=Instant(now + self.lease_us))
+            for row in rows
+            if row.lease_end_time > latest_time or row in self._corrected
+        }
+        return [self._corrected.get(row, row) for row in rows]
 
     async def announce(self, announcement: Announcement) -> Announced:
         """Add or renew an instance and its participant."""
