@@ -35,11 +35,11 @@ class NotAValueError(DefinitionError, TypeError):
 
 
 class WrongMessageError(AmendsError, TypeError):
-    """A saga's input, a step's payload or one of its dataclass fields has the wrong type."""
+    """A saga's input, a step's payload or one of its fields has the wrong type."""
 
 
 class UnreadablePayloadError(AmendsError, ValueError):
-    """A payload does not fit its dataclass, usually because the class was edited. The message names the field."""
+    """A payload does not fit its class, because it is invalid or the class was edited. The message names the field."""
 
 
 class InvalidAddressError(AmendsError, ValueError):

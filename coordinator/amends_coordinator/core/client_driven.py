@@ -207,14 +207,10 @@ def _identity(step: AddedStep) -> tuple[object, ...]:
     """What a repeated step must match. Timeouts and descriptors may change when the client is redeployed."""
     plan = step.template.by_name[step.template_step]
     if step.role is StepRole.EFFECT:
-        return (
-            step.name,
-            step.role,
-            plan.call(Direction.COMPENSATION).method,
-            plan.participant,
-            step.compensation_request,
-        )
-    return step.name, step.role, plan.action.method, plan.participant, step.request
+        call, request = plan.call(Direction.COMPENSATION), step.compensation_request
+    else:
+        call, request = plan.action, step.request
+    return step.name, step.role, call.method, plan.participant, call.comparable(request)
 
 
 def _commit(draft: Draft, steps: tuple[AddedStep, ...]) -> None:
@@ -302,8 +298,15 @@ def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
 
 def _is_new_report(draft: Draft, action: Intent, report: Report) -> bool:
     """Whether a report differs from the recorded outcome and from earlier late reports."""
-    request = report.compensation_request
-    if request == action.response and (request is not None or action.resolution is not Resolution.HAPPENED):
+    request, comparable = (
+        report.compensation_request,
+        draft.plan.by_name[report.step].call(Direction.COMPENSATION).comparable,
+    )
+    if request is None or action.response is None:
+        is_recorded = request == action.response and action.resolution is not Resolution.HAPPENED
+    else:
+        is_recorded = comparable(request) == comparable(action.response)
+    if is_recorded:
         return False
     late = (DeadLetterReason.LATE_REPORT, report.step, request)
     return all((letter.reason, letter.step, letter.report) != late for letter in draft.dead_letters)

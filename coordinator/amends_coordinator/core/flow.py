@@ -22,6 +22,7 @@ from amends_coordinator.core.model.plan import (
     SignalPlan,
     SingleCallPlan,
     UndoOnlyPlan,
+    UnreadableResponseError,
 )
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
 from amends_coordinator.core.model.states import ACTION, PENDING, RUNNING, DeadLetterReason, IntentState
@@ -116,7 +117,12 @@ def _queued(draft: Draft, step: StepPlan) -> Intent | None:
 
 def _start(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
     pass_point_of_no_return(draft, step)  # even if the step is skipped, because later steps are never rejected
-    if step.when is not None and not step.when(draft.payloads):
+    try:
+        runs = step.when is None or step.when(draft.payloads)
+        count = step.form.count(draft.payloads) if runs and isinstance(step.form, ForEachPlan) else 0
+    except UnreadableResponseError as error:
+        return fail_step(draft, step, action, "UNREADABLE_PAYLOAD", str(error))
+    if not runs:
         draft.move(action, IntentMove.SKIP)
         return None
     match step.form:
@@ -127,7 +133,7 @@ def _start(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
         case SignalPlan():
             draft.move(action, IntentMove.WAIT, last_error="")
         case ForEachPlan():
-            if (count := step.form.count(draft.payloads)) > MAX_ITEMS:
+            if count > MAX_ITEMS:
                 message = f"the list has {count} items; the limit is {MAX_ITEMS}"
                 return fail_step(draft, step, action, "TOO_MANY_ITEMS", message)
             draft.move(action, IntentMove.WAIT, request=b"%d" % count)

@@ -15,7 +15,7 @@ from amends_coordinator.core import guards
 from amends_coordinator.core.barrier import is_beyond_barrier
 from amends_coordinator.core.budget import Charge, backoff_us, charge, stalled
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.plan import PollPlan
+from amends_coordinator.core.model.plan import PollPlan, UnreadableResponseError
 from amends_coordinator.core.model.saga import Failure, Intent
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, OnUnknown, Outcome, StepKind
 from amends_coordinator.core.transitions import IntentMove
@@ -28,9 +28,14 @@ if TYPE_CHECKING:
 
 def apply_rejected_if(step: StepPlan, answer: Answer) -> Answer:
     """Turn a successful action or lookup into a rejection if its response reports one."""
-    if step.action.rejection_in is None or answer.outcome is not Outcome.SUCCEEDED:
+    if answer.outcome is not Outcome.SUCCEEDED:
         return answer
-    rejection = step.action.rejection_in(answer.response or b"")
+    try:
+        rejection = step.action.rejection_in and step.action.rejection_in(answer.response or b"")
+        if rejection is None and isinstance(step.form, PollPlan):
+            step.form.is_done(answer.response or b"")
+    except UnreadableResponseError as error:  # The response proves neither success nor rejection.
+        return replace(answer, outcome=Outcome.UNKNOWN, response=None, message=str(error))
     if rejection is None:
         return answer
     outcome = Outcome.REJECTED_SEALED if guards.response_is_final(step, answer) else Outcome.REJECTED

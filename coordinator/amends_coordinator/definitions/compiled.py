@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError, EncodeError
 
+from amends._payload_marks import may_have_marks
+from amends._payload_rules import class_rules, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
-from amends_coordinator.core.model.ids import StepName, declared_name
-from amends_coordinator.core.model.plan import SignalPlan
+from amends_coordinator.core.model.ids import Metadata, StepName, declared_name
+from amends_coordinator.core.model.plan import SignalPlan, UnreadableResponseError
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.bindings.builders import (
     BindingScope,
@@ -22,8 +24,11 @@ from amends_coordinator.definitions.bindings.builders import (
     rename_sources,
 )
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
+from amends_coordinator.definitions.bindings.entry import EntryChecks
 from amends_coordinator.definitions.bindings.flow import FlowReaders
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
+from amends_coordinator.definitions.payloads.completion import complete
+from amends_coordinator.definitions.payloads.wire import comparable, request_to_send
 from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import PathError
@@ -72,6 +77,12 @@ class CompiledDefinition:
             flow=FlowReaders(definition, schema),
         )
         self._scope = scope
+        self._has_python_input = class_rules(scope.input) is not None
+        entries = {each.name: each.signal.message_type for each in definition.steps if each.HasField("signal")}
+        self._entry_checks = {
+            name: EntryChecks(definition, schema, schema.message(type_name), name)
+            for name, type_name in {"": definition.input_type, **entries}.items()
+        }
         self._requests = dict(_requests(definition, self.plan, self._types))
         self._builders = {
             key: Builder(request, place, scope)
@@ -132,23 +143,38 @@ class CompiledDefinition:
         """Build the saga's output, or return None if the definition has none."""
         return None if self._output is None else self._output.build(saga)
 
-    def canonical_input(self, type_name: str, value: bytes) -> bytes:
-        """Reserialize an input so that equal inputs have equal bytes. Raises `PayloadError` if it is invalid."""
+    def canonical_input(self, type_name: str, value: bytes, *, from_sdk: bool = True, is_new: bool = True) -> bytes:
+        """Complete and reserialize an input. Raises `PayloadError` if it is invalid.
+
+        `from_sdk` is as in `complete`. Unless the input `is_new`, it only has to be compared with a stored one.
+        """
         if type_name != self.input_type:
             raise PayloadError(
                 f"definition {self.name} takes a {self.input_type}, not a {quote(type_name)}; send that type"
             )
         try:
             parsed = self._parse_input(value)
+            if self._has_python_input:
+                gaps = complete(parsed, "input", from_sdk=from_sdk)
+                if is_new:
+                    self._entry_checks[""].check(parsed, gaps, "input")
             self._scope.flow.check_item_counts(parsed)
             return parsed.SerializeToString(deterministic=True)
         except DecodeError as error:
             raise PayloadError(f"the bytes don't parse as {self.input_type}; send a message of that type") from error
         except EncodeError as error:
             raise PayloadError(f"{error}; fill them") from error
+        except UnreadableResponseError as error:
+            raise PayloadError(str(error)) from error
 
-    def canonical_signal(self, step: str, type_name: str, value: bytes) -> bytes:
-        """Reserialize a signal so that equal signals have equal bytes. Raises `PayloadError` if it is invalid."""
+    def comparable_input(self, canonical: bytes) -> bytes:
+        """Return bytes that are equal for equal inputs, whichever SDK release or tool sent them."""
+        return comparable(self._scope.input, canonical)
+
+    def canonical_signal(
+        self, step: str, type_name: str, value: bytes, *, stored: bytes | None = None, from_sdk: bool = True
+    ) -> bytes:
+        """Complete and reserialize a signal, or return the `stored` one if it is equal. Raises `PayloadError`."""
         waits = [each.name for each in self.plan.steps if isinstance(each.form, SignalPlan)]
         if step not in waits:
             raise PayloadError(f"{self.name} has no signal {quote(step)}; its signals: {listing(waits)}", path="step")
@@ -156,9 +182,30 @@ class CompiledDefinition:
         if type_name != wanted.full_name:
             raise PayloadError(f"step {step} waits for a {wanted.full_name}, not {quote(type_name)}", path="payload")
         try:
-            return message_class(wanted).FromString(value).SerializeToString(deterministic=True)
+            parsed = message_class(wanted).FromString(value)
+            gaps = complete(parsed, "payload", from_sdk=from_sdk)
+            canonical = parsed.SerializeToString(deterministic=True)
         except (DecodeError, EncodeError) as error:
             raise PayloadError(f"the bytes are not a valid {wanted.full_name}", path="payload") from error
+        if stored is not None and comparable(wanted, stored) == comparable(wanted, canonical):
+            return stored
+        self._entry_checks[step].check(parsed, gaps, "payload")
+        return canonical
+
+    def canonical_response(self, step: StepName, value: bytes) -> bytes:
+        """Complete an action's response that an operator supplies, and that parses. Raises `PayloadError`."""
+        kind = self.schema_of(step).message(self.response_type(step, Direction.ACTION))
+        if not form_of(kind):
+            return value
+        parsed = message_class(kind).FromString(value)
+        complete(parsed, "response", from_sdk=False)
+        return parsed.SerializePartialToString(deterministic=True)
+
+    def request_to_send(self, step: StepName, direction: Direction, request: bytes) -> tuple[bytes, Metadata]:
+        """Return a stored request as its participant receives it, with the headers that belong to it."""
+        if not may_have_marks(request):
+            return request, ()
+        return request_to_send(request, self.schema_of(step).message(self.request_type(step, direction)))
 
     def participant(self, saga: Saga, step: StepName) -> str:
         """Return a step's participant, or "" if any may serve it. Raises `PayloadError` for a corrupt input."""

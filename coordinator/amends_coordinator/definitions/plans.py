@@ -6,6 +6,7 @@ A definition stored by an earlier release lacks newer fields, and keeps the beha
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from amends.v1 import annotations_pb2
@@ -26,6 +27,7 @@ from amends_coordinator.core.model.plan import (
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.flow import FlowReaders, response_test
 from amends_coordinator.definitions.bindings.rejections import condition_header, rejection_reader
+from amends_coordinator.definitions.payloads.wire import comparable
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.codes import code_name
 from amends_coordinator.definitions.validation.step_calls import annotation_of
@@ -168,6 +170,7 @@ def _call_plan(
         guarantee_declared=_declares_guarantee(call, step, schema),
         rejection_in=rejection_reader(call.rejected_if, method.output_type) if declines else None,
         rejected_if=condition_header(call.rejected_if, method.output_type) if declines else "",
+        comparable=partial(comparable, method.input_type),
         barrier_annotated=annotation is not None and annotation.guarantee == annotations_pb2.GUARANTEE_BARRIER,
     )
 

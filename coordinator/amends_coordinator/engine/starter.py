@@ -190,7 +190,7 @@ class Starter:
             saga=saga,
             start_token=self._ids.token(),
             owner=owner,
-            input_hash=input_hash(saga.input),
+            input_hash=input_hash(definition.comparable_input(saga.input)),
             input_hash_recipe=RECIPE,
             participants=tuple(sorted(definition.chosen_participants(saga.input))),
             waits_for=waits_for,

@@ -8,6 +8,7 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.message import DecodeError
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from amends._payload_marks import add_marks, has_sdk_fields
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_definition_pb2, saga_pb2
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.redaction import redact, redacted
@@ -22,6 +23,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.definitions.bindings.keys import key_uuid
+from amends_coordinator.definitions.payloads.wire import detached
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.connections import connection_message
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
@@ -363,8 +365,14 @@ def failure_message(failure: Failure) -> saga_pb2.Failure:
 def _write_any(field: AnyMessage, type_name: str, value: bytes, schema: Schema, *, result_of: str = "") -> None:
     """Write a payload as the caller may see it. `result_of` names the definition if it is an output or a response."""
     caller = current_caller.get()
+    marks = None
+    if has_sdk_fields(value):
+        value, marks = detached(value, schema.message(type_name))
     if caller.masked and not (result_of and caller.receives_results_of(result_of)):
-        value = redacted(type_name, value, schema)
+        value, whole = redacted(type_name, value, schema), value
+        marks = marks if value == whole else None  # With marks, a cleared field would read as omitted.
+    if marks is not None:
+        add_marks(field, marks)
     field.type_url = f"{TYPE_PREFIX}{type_name}"
     field.value = value
 

@@ -20,6 +20,7 @@ from amends._definition.options import check_duration
 from amends._definition.payloads import from_message, message_class, to_message
 from amends._definition.steps import Step
 from amends._formats import enum_word
+from amends._payload_marks import attach, table_in_any
 from amends.results import Committed, Compensated, CompensationFailed, OpenDeadLetter, SagaFailure
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import AbortSagaRequest, SignalSagaRequest, WaitSagaRequest, WatchSagaRequest
@@ -133,6 +134,7 @@ def unpack(payload: any_pb2.Any, declared: type[Out], subject: str, *, advice: s
     is_empty = not payload.type_url and not message.DESCRIPTOR.fields
     try:
         if payload.Unpack(message) or _unpack_bytes(payload, message) or is_empty:
+            attach(message, table_in_any(payload))
             return from_message(declared, message)
         problem = f"is {payload.TypeName() or 'missing'}{advice}"
     except (DecodeError, errors.UnreadablePayloadError) as error:

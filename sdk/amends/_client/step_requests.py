@@ -93,7 +93,7 @@ class StepRequests:
     """Builds the requests of one saga, without the saga id and the driver number."""
 
     def __init__(self, name: str) -> None:
-        self.scope = Scope(name)
+        self.scope = Scope(name, runs_once=True)
 
     def execute(
         self,

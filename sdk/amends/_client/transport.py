@@ -290,7 +290,7 @@ _ERROR_TYPES: dict[str, type[CoordinatorError]] = {
 _ADVICE = {
     "UNAUTHENTICATED": "Pass a valid token or certificate as credentials=Credentials(...).",
     "INVALID_REQUEST": "Correct the named fields.",
-    "INVALID_PAYLOAD": "Send a message of the type that the definition names.",
+    "INVALID_PAYLOAD": "Correct the payload and send it again. Nothing was stored.",
     "INVALID_DEFINITION": "Correct the saga at the named paths and start it again.",
     "TOO_MANY_WATCHERS": "Use `SagaHandle.wait`, or watch fewer sagas at once.",
     "NO_ANSWER": "The request may have taken effect. It is safe to retry.",

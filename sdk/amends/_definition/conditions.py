@@ -6,7 +6,9 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import TYPE_CHECKING, NoReturn, TypeVar
 
+from amends._definition.payloads.value_types import stored_text
 from amends._definition.references import STRING, Reference, Scope, Source, message_reference, source_of
+from amends._payload_rules import pointless_test
 from amends.errors import DefinitionError, NotAValueError
 from amends.v1 import saga_definition_pb2 as pb
 
@@ -31,6 +33,14 @@ class Condition:
             " `and` or `or` in a read-only step"
         )
 
+    def check(self, where: str, *, may_be_missing: bool = False, rejects: bool = False) -> None:
+        """Raise `DefinitionError` if the condition can never hold, or if it `rejects` every response."""
+        path, values, negated = self.source.fields, self.values, self.negated
+        if problem := pointless_test(
+            path, values=values, negated=negated, may_be_missing=may_be_missing, rejects=rejects
+        ):
+            raise DefinitionError(f"{where}: {problem}")
+
     def to_proto(self) -> pb.Condition:
         """Convert the condition to protobuf."""
         message = pb.Condition(present=self.present, values=self.values, negated=self.negated)
@@ -45,7 +55,11 @@ class Condition:
 
 
 def is_set(field: object) -> Condition:
-    """Test that a field is set, or non-empty if it has no presence. `is_set(step.response)` tests that a step ran."""
+    """Test that a field is set. `is_set(step.response)` tests that a step ran.
+
+    A field that is declared `| None`, or that has presence in protobuf, is set unless it is None or absent. Any other
+    field is set if Python finds it true: it is neither empty nor zero.
+    """
     return Condition(data_source(field, "is_set"), present=True)
 
 
@@ -73,7 +87,7 @@ def condition_of(given: object, where: str) -> Condition:
     return Condition(source)
 
 
-def response_condition(test: object, response: Descriptor, where: str) -> pb.Condition:
+def response_condition(test: object, response: Descriptor, where: str, *, rejects: bool = True) -> pb.Condition:
     """Convert a function such as `lambda operation: operation.done` to a condition on a response."""
     if not callable(test) or isinstance(test, Reference):
         raise DefinitionError(f"{where} must be a function of the response, such as `lambda response: response.done`")
@@ -81,6 +95,7 @@ def response_condition(test: object, response: Descriptor, where: str) -> pb.Con
     found = condition_of(test(message_reference(scope, "response", "", response)), where)
     if found.source.scope is not scope or not found.source.path:
         raise DefinitionError(f"{where} must test a field of its argument, not {found.source}")
+    found.check(where, rejects=rejects)
     return found.to_proto()
 
 
@@ -97,8 +112,6 @@ def _value_name(source: Source, value: object) -> str:
     enum = source.shape.enum
     if enum is not None and isinstance(value, int) and value in enum.values_by_number:
         return enum.values_by_number[value].name
-    if source.shape.fits(STRING) and isinstance(value, Enum):  # as a dataclass stores it
-        return value.value if isinstance(value.value, str) else value.name
-    if source.shape.fits(STRING) and isinstance(value, str):
-        return value
+    if source.shape.fits(STRING) and isinstance(value, Enum | str):
+        return stored_text(value)
     raise DefinitionError(f"is_one_of: {source} is of type {source.shape.text}, which cannot be tested for {value!r}")

@@ -38,6 +38,7 @@ class SagaSpec(NamedTuple):
     policy: saga_definition_pb2.CompensationFailurePolicy.ValueType | None
     steps: Sequence[Step[Any, Any]]
     steps_once_compensated: Sequence[Step[Any, Any]]
+    runs_once: bool
 
 
 _cached_descriptor_set = lru_cache(maxsize=64)(descriptor_set)  # client-driven sagas build a definition for every step
@@ -51,9 +52,9 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     definition = saga_definition_pb2.SagaDefinition(
         name=saga.name,
         input_type=saga.input_type.DESCRIPTOR.full_name,
-        steps=_steps(saga.steps),
+        steps=_steps(saga.steps, inline_marks=saga.runs_once),
         timeout=duration_message(saga.timeout),
-        on_compensated=_steps(saga.steps_once_compensated),
+        on_compensated=_steps(saga.steps_once_compensated, inline_marks=saga.runs_once),
         compensation_failure_policy=saga.policy or saga_definition_pb2.COMPENSATION_FAILURE_POLICY_UNSPECIFIED,
     )
     definition.descriptors.CopyFrom(_cached_descriptor_set(frozenset(_files(saga))))
@@ -91,7 +92,7 @@ def _missing_lookup(step: Step[Any, Any]) -> Iterator[str]:
         yield f"step {step.name!r} has already_done codes and no lookup; call looked_up_by(...), or leave them out"
 
 
-def _steps(steps: Sequence[Step[Any, Any]]) -> Iterator[saga_definition_pb2.Step]:
+def _steps(steps: Sequence[Step[Any, Any]], *, inline_marks: bool) -> Iterator[saga_definition_pb2.Step]:
     for index, step in enumerate(steps):
         options = step.options
         message = saga_definition_pb2.Step(
@@ -99,9 +100,9 @@ def _steps(steps: Sequence[Step[Any, Any]]) -> Iterator[saga_definition_pb2.Step
             kind=step.kind.value,
             after=[before.name for before in step.after],
             after_none=index > 0 and not step.after,
-            action=_call(step.action) if step.has_action else None,
-            compensation=_compensation(step),
-            lookup=_call(step.lookup) if step.lookup else None,
+            action=_call(step.action, inline_marks) if step.has_action else None,
+            compensation=_compensation(step, inline_marks),
+            lookup=_call(step.lookup, inline_marks) if step.lookup else None,
             participant=options.participant,
             participant_input=options.participant_input,
             guarantee=options.guarantee.value if options.guarantee else annotations_pb2.GUARANTEE_UNSPECIFIED,
@@ -115,17 +116,17 @@ def _steps(steps: Sequence[Step[Any, Any]]) -> Iterator[saga_definition_pb2.Step
         yield message
 
 
-def _compensation(step: Step[Any, Any]) -> saga_definition_pb2.Call | None:
+def _compensation(step: Step[Any, Any], inline_marks: bool) -> saga_definition_pb2.Call | None:
     if step.compensation:
-        return _call(step.compensation)
+        return _call(step.compensation, inline_marks)
     return step.action.call.method.default_compensation(step.name) if step.kind is StepKind.COMPENSATABLE else None
 
 
-def _call(step_call: StepCall) -> saga_definition_pb2.Call:
+def _call(step_call: StepCall, inline_marks: bool) -> saga_definition_pb2.Call:
     options = step_call.options
     message = saga_definition_pb2.Call(
         method=step_call.call.method.full_name,
-        request=step_call.call.template.to_proto(),
+        request=step_call.call.template.to_proto(inline_marks=inline_marks),
         timeout=duration_message(options.timeout),
         retry=_retry(options.retry),
         by_key=options.by_key,

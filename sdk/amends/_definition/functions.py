@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast, overlo
 from amends._definition.descriptors import descriptor_of, descriptor_set
 from amends._definition.methods import Call, Method
 from amends._definition.options import Guarantee, check_duration, check_type
-from amends._definition.payloads import camel_case, message_class, type_hints, without_none
-from amends._definition.proto_files import new_file, proto_sources, register
+from amends._definition.payloads import message_class
+from amends._definition.payloads.classes import type_hints, without_none
+from amends._definition.proto_files import camel_case, new_file, proto_sources, register
 from amends._definition.templates import template_of
+from amends._definition.unused_calls import note_described
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2
 
@@ -83,7 +85,7 @@ class Service:
     def step(self, function: Callable[[Any], Any]) -> FunctionStep[Any, Any]:
         """Declare a sync or async function as a step. `book_room` becomes the method `BookRoom`.
 
-        The function takes a dataclass or protobuf message, and returns one or None.
+        The function takes a dataclass, a Pydantic model or a protobuf message, and returns one or None.
 
         Raises:
             DefinitionError: An annotation is missing or unsupported, or the name is taken.
@@ -107,7 +109,7 @@ class Service:
         return register(file, f"service {self.name}").services_by_name[service.name]
 
     def proto_files(self) -> dict[str, str]:
-        """Return the `.proto` source of the service and its dataclasses, by import path."""
+        """Return the `.proto` source of the service and its payload classes, by import path."""
         return proto_sources(descriptor_set([self.descriptor.file]).file)
 
     def _reserve(self, rpc: str) -> None:
@@ -158,12 +160,16 @@ class FunctionStep(Generic[Req, Res]):
         The request is a reference, as in `book(trip.input)`, or a value. A dataclass may hold references, as in
         `book(BookHotel(city=trip.input.city, nights=2))`.
         """
-        return Call(self.method, template_of(self.request, self.method.full_name, request))
+        call = Call(self.method, template_of(self.request, self.method.full_name, request))
+        if not call.template.sources:
+            note_described(call, self.name)
+        return call
 
     def bind(self, request: Callable[P, Req]) -> Method[P, Req, Res]:
         """Return a method that takes the request's fields: `book.bind(BookHotel)(city=trip.input.city)`.
 
-        Use it if the class cannot hold references: a protobuf message, or a dataclass that validates its fields.
+        Use it if the class cannot hold references: a protobuf message, a Pydantic model, or a dataclass that validates
+        its fields.
         """
         if cast("object", request) is not self.request:
             raise DefinitionError(f"{self.name} takes {self.request.__name__}, not {request!r}")
@@ -212,6 +218,8 @@ def _signature(function: Callable[..., object]) -> tuple[list[Any], Any]:
     """Return the types of the parameters and the result. A missing annotation is None, and `None` is `NoneType`."""
     if not inspect.isroutine(inspect.unwrap(function)):
         raise DefinitionError(f"expected a function or a bound method, got {function!r}")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise DefinitionError(f"{function.__name__} has a `yield`, so calling it would not run its body")
     hints, parameters = type_hints(function), inspect.signature(function).parameters.values()
     for each in parameters:
         if each.kind not in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, ca
 from google.protobuf.message import Message
 
 from amends._definition.templates import Template, make_template, template_of
+from amends._definition.unused_calls import note_used
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
@@ -141,6 +142,7 @@ def _check_message_type(given: object, wanted: Descriptor, what: str) -> None:
 def check_call(given: object, where: str) -> None:
     """Raise `DefinitionError` unless `given` is a `Call`."""
     if isinstance(given, Call):
+        note_used(cast("object", given))
         return
     what = "a message" if isinstance(given, Message) else repr(given)
     if isinstance(given, Method):

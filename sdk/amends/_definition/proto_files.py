@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
 from google.protobuf import descriptor_pool, text_format
@@ -16,6 +17,10 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import FileDescriptor
 
 _derived: set[str] = set()
+
+
+def camel_case(name: str) -> str:
+    return "".join(part[:1].upper() + part[1:] for part in name.split("_"))
 
 
 def new_file(full_name: str, imports: Iterable[FileDescriptor]) -> FileDescriptorProto:
@@ -60,10 +65,23 @@ def _file_lines(file: FileDescriptorProto) -> Iterator[str]:
         yield "}"
     for message in file.message_type:
         yield f"\nmessage {message.name} {{"
-        for field in message.field:
-            options = " [debug_redact = true]" if field.options.debug_redact else ""
-            yield f"  {_type_text(field, message)} {field.name} = {field.number}{options};"
+        if form := message.options.Extensions[annotations_pb2.payload_form]:
+            yield f"  option (.amends.v1.payload_form) = {annotations_pb2.PayloadForm.Name(form)};"
+        fields = [
+            f"{_type_text(each, message)} {each.name} = {each.number}{_options_text(each)};" for each in message.field
+        ]
+        if form == annotations_pb2.PAYLOAD_FORM_UNION:
+            fields = [f"oneof {message.oneof_decl[0].name} {{", *(f"  {each}" for each in fields), "}"]
+        yield from (f"  {each}" for each in fields)
         yield "}"
+
+
+def _options_text(field: FieldDescriptorProto) -> str:
+    options = [f"json_name = {json.dumps(field.json_name, ensure_ascii=False)}"] if field.json_name else []
+    options += ["debug_redact = true"] if field.options.debug_redact else []
+    if rule := text_format.MessageToString(field.options.Extensions[annotations_pb2.payload_field], as_one_line=True):
+        options.append(f"(.amends.v1.payload_field) = {{ {rule} }}")
+    return f" [{', '.join(options)}]" if options else ""
 
 
 def _type_text(field: FieldDescriptorProto, message: DescriptorProto) -> str:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NoReturn, cast
 
 from google.protobuf.descriptor import FieldDescriptor
 
+from amends._payload_rules import BOX, UNION, form_of, is_repeated
 from amends.errors import NotAValueError, UnknownFieldError
 from amends.v1 import saga_definition_pb2
 
@@ -25,6 +26,8 @@ class Scope:
 
     saga: str
     changes: int = 0
+    runs_once: bool = False
+    """The builder belongs to one client-driven saga, so its literals serve no other saga."""
 
     def __repr__(self) -> str:
         return f"saga {self.saga!r}"
@@ -46,6 +49,8 @@ class Source:
     """The value belongs to one item of a `for_each` step, so only that step's calls can read it."""
     oneof: str = ""
     """The oneof that the field belongs to."""
+    fields: tuple[FieldDescriptor, ...] = ()
+    """The fields that `path` names."""
 
     def excludes(self, other: Source) -> bool:
         """Whether the two are different members of one oneof, so that at most one is set."""
@@ -60,9 +65,16 @@ class Source:
         message = self.shape.message
         if message is None:
             raise UnknownFieldError(f"{self} is of type {self.shape.text}: it has no field {name!r}")
+        if form_of(message) == UNION:
+            raise UnknownFieldError(f"{self} is a union, so its field {name!r} may not exist: pass the whole value")
         field = find_field(message, name)
         oneof = "" if field.containing_oneof is None else field.containing_oneof.name
-        return replace(self, path=(*self.path, name), shape=shape_of_field(field), oneof=oneof)
+        shape = shape_of_field(field)
+        return replace(self, path=(*self.path, name), shape=shape, oneof=oneof, fields=(*self.fields, field))
+
+    def unboxed(self) -> Source:
+        """Return the source of a list's element as Python sees it, if protobuf needs a message around it."""
+        return self.field("value") if form_of(self.shape.message) == BOX else self
 
     def binding(self, target: str) -> saga_definition_pb2.Binding:
         """Return the binding that copies this source into `target`."""
@@ -228,12 +240,6 @@ def shape_of_field(field: FieldDescriptor) -> Shape:
         return Shape(f"map from {_single(key).text} to {_single(value).text}")
     single = _single(field)
     return single.repeated() if is_repeated(field) else single
-
-
-def is_repeated(field: FieldDescriptor) -> bool:
-    """Return whether a field is a list or a map. Older protobuf releases have only `label`."""
-    newer = getattr(field, "is_repeated", None)
-    return bool(getattr(field, "label", None) == FieldDescriptor.LABEL_REPEATED if newer is None else newer)
 
 
 def empty_scalar(field: FieldDescriptor) -> object:

@@ -123,7 +123,7 @@ class Saga(Generic[In, Out]):
 
         Args:
             name: Matches `[a-z][a-z0-9_-]{0,63}`. All versions of the saga share it.
-            input: The input's class: a protobuf message or a dataclass.
+            input: The input's class: a protobuf message, a dataclass or a Pydantic model.
             output: The output's class, if any. Bind its fields with `output()`.
             timeout: The saga rolls back if it has not reached its point of no return in this time. Default: 1 h.
             compensation_failure_policy: Default: `CONTINUE`.
@@ -391,7 +391,7 @@ class Saga(Generic[In, Out]):
             raise DefinitionError(f'{where}: best_effort needs kind="read_only" or kind="retriable"')
         if not callable(call):
             raise DefinitionError(f"{where}: pass a function of the item, such as `lambda line: Reserve(sku=line.sku)`")
-        item = Source(self._scope, "item", name, (), source.shape.item, per_item=True)
+        item = Source(self._scope, "item", name, (), source.shape.item, per_item=True).unboxed()
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(
             participant=participant,
@@ -454,7 +454,7 @@ class Saga(Generic[In, Out]):
 
         Args:
             name: As in `step`.
-            message: The signal's class: a protobuf message or a dataclass.
+            message: The signal's class: a protobuf message, a dataclass or a Pydantic model.
             timeout: How long to wait. The saga then rolls back or, past the point of no return, needs an operator.
                 Default and maximum: the saga's timeout.
             rejected_if: Rejects the step if the signal matches, as in `lambda decision: not_(decision.approved)`.
@@ -499,7 +499,7 @@ class Saga(Generic[In, Out]):
         check_call(call, where)
         check_duration(f"{where}: interval", interval)
         check_duration(f"{where}: timeout", timeout)
-        done = response_condition(until, call.method.descriptor.output_type, f"{where}: until")
+        done = response_condition(until, call.method.descriptor.output_type, f"{where}: until", rejects=False)
         form = saga_definition_pb2.Step(poll=saga_definition_pb2.Poll(until=done, interval=duration_message(interval)))
         retry = None if timeout is None else Retry(total_timeout=timeout)
         call_options = CallOptions(timeout=call_timeout, retry=retry, codes=codes)
@@ -560,6 +560,7 @@ class Saga(Generic[In, Out]):
             policy.value if policy else None,
             self.steps,
             self.steps_once_compensated,
+            self._scope.runs_once,
         )
 
     def _add(
@@ -583,13 +584,17 @@ class Saga(Generic[In, Out]):
         dependencies = followed_by(new, self._steps, after)
         if not new.begins_once_compensated:
             check_order(new, self._steps, dependencies)
+        optional = {step.name for step in self._steps if new.begins_once_compensated or step.is_optional}
         if options.when is not None:
-            reads = [*reads, ("when", condition_of(options.when, f"{where}: when").source)]
+            when = condition_of(options.when, f"{where}: when")
+            when.check(f"{where}: when", may_be_missing=when.source.step in optional)
+            reads = [*reads, ("when", when.source)]
         elif action is not None:
-            optional = {step.name for step in self.steps if new.begins_once_compensated or step.is_optional}
+            optional -= {step.name for step in self.steps_once_compensated}
             action.call.template.check_optional(optional, where)
         if action is not None:
             action.options.check(where)
+            action.call.template.check_reusable(self._scope, where)
             reads = [*reads, *action.call.template.sources]
         options.check(where)
         participant, participant_input = participant_of(self._scope, options.participant, where)
@@ -623,6 +628,7 @@ class Saga(Generic[In, Out]):
                 raise DefinitionError(f"{where}: {target} is filled from {source}, but an output has no key")
         check_sources(self._scope, template.sources, where, Readable(steps=frozenset(step.name for step in self.steps)))
         template.check_optional({step.name for step in self.steps if step.is_optional}, where)
+        template.check_reusable(self._scope, where)
         self.output_template = template
         self._scope.changes += 1
 

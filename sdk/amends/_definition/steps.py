@@ -292,6 +292,7 @@ class Step(Generic[Req, Res]):
         check_call(call, where)
         options.check(where)
         check_sources(self._scope, call.template.sources, where, readable)
+        call.template.check_reusable(self._scope, where)
         self._scope.changes += 1
         return StepCall(call, options)
 

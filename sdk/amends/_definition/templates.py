@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, is_dataclass
-from dataclasses import fields as dataclass_fields
+from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
@@ -13,19 +12,26 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from amends._definition.descriptors import descriptor_of
-from amends._definition.payloads import VALUE_ERRORS, DataclassCodec, FieldCodec, codec_of, message_class, to_message
+from amends._definition.instances import Unbuilt, computed_fields, constructor_arguments, holds_references
+from amends._definition.payloads import codec_of, message_class, to_message
+from amends._definition.payloads.codec import VALUE_ERRORS, Codec, FieldCodec
+from amends._definition.payloads.value_types import JSON
 from amends._definition.references import (
+    Scope,
     Shape,
     Source,
     empty_scalar,
     find_field,
-    is_repeated,
     shape_of_field,
     shape_of_message,
     source_of,
 )
-from amends.errors import DefinitionError
+from amends._payload_marks import add_marks, detach, implied_marks, marks_of, python_messages
+from amends._payload_rules import BOX, UNION, field_rule, is_repeated
+from amends.errors import DefinitionError, WrongMessageError
 from amends.v1 import saga_definition_pb2
+from amends.v1.annotations_pb2 import PayloadField
+from amends.v1.payload_marks_pb2 import PayloadMarks
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -35,9 +41,12 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
+_PYTHON_ONLY_DEFAULTS = (PayloadField.DEFAULT_PRIVATE, PayloadField.DEFAULT_COMPUTED)
+_JSON_SCALARS = ("string", "bool", "integer", "floating-point number")
+
 
 @dataclass(frozen=True, slots=True)
-class Template:
+class Template(Unbuilt):
     """The references and literals that fill one message."""
 
     message_type: type[Message]
@@ -48,7 +57,20 @@ class Template:
     defaults: tuple[str, ...]
     """Fields explicitly left empty. `literals` cannot record this for a field without presence."""
     required: frozenset[str] = frozenset()
-    """The dataclass fields without which the receiver cannot read the message."""
+    """The fields of Python classes without which the receiver cannot read the message."""
+    computed: tuple[str, ...] = ()
+    """The fields, as "Class.field", whose literal may come from a default such as `uuid4`."""
+    forwards_message: bool = False
+
+    def check_reusable(self, scope: Scope, where: str) -> None:
+        """Reject a literal that Python would compute anew for each saga."""
+        if self.computed and not scope.runs_once:
+            owner, _, name = self.computed[0].partition(".")
+            raise DefinitionError(
+                f"{where}: the default of {owner}.{name} is computed on each call, but a definition would give every "
+                f"saga the same value. Bind it to a reference, such as an input field or saga.key_uuid. For a fixed "
+                f"value, write step.bind({owner})({name}=...) or nested({owner})({name}=...)"
+            )
 
     def check_optional(self, steps: Container[str], where: str) -> None:
         """Reject a required field that is filled from one of `steps`, which may not have run."""
@@ -63,13 +85,22 @@ class Template:
                     )
                 )
 
-    def to_proto(self) -> saga_definition_pb2.MessageTemplate:
-        """Convert the template to protobuf, deterministically."""
-        template = saga_definition_pb2.MessageTemplate()
-        if self.literals.ListFields():
-            template.literals.type_url = f"type.googleapis.com/{self.literals.DESCRIPTOR.full_name}"
-            # Partial, because bindings may fill the required fields.
-            template.literals.value = self.literals.SerializePartialToString(deterministic=True)
+    def to_proto(self, *, inline_marks: bool = False) -> saga_definition_pb2.MessageTemplate:
+        """Convert the template to protobuf, deterministically.
+
+        The literals of a definition must survive JSON, so their marks go in a field of their own, if they say anything.
+        """
+        template = saga_definition_pb2.MessageTemplate(forwards_message=self.forwards_message)
+        literals = self.message_type.FromString(self.literals.SerializePartialToString())
+        if not inline_marks:
+            implied = all(marks_of(each) in (None, implied_marks(each)) for _, each in python_messages(literals))
+            table = detach(literals)
+            if not implied:
+                template.literal_marks.CopyFrom(table)
+        # Partial, because bindings may fill the required fields.
+        if value := literals.SerializePartialToString(deterministic=True):
+            template.literals.type_url = f"type.googleapis.com/{literals.DESCRIPTOR.full_name}"
+            template.literals.value = value
         template.bindings.extend(source.binding(target) for target, source in self.sources)
         template.bindings.extend(
             saga_definition_pb2.Binding(target=target, default_value=saga_definition_pb2.DefaultValue())
@@ -79,7 +110,7 @@ class Template:
 
 
 def nested(message: Callable[P, T]) -> Callable[P, T]:
-    """Return a constructor that accepts references, which the constructor of a protobuf class does not.
+    """Return a constructor that accepts references, which a protobuf class or a Pydantic model does not.
 
         Send(to=nested(Recipient)(address=order.input.email))
 
@@ -103,7 +134,8 @@ def make_template(
             f"{where} takes its fields by name: write field=value. A method takes a whole message in with_request()"
         )
     if codec := codec_of(payload_type):
-        return _dataclass_template(codec, where, fields)
+        aliases = {each.declared.alias: name for name, each in codec.fields.items()}
+        return _class_template(codec, where, {aliases.get(name, name): value for name, value in fields.items()})
     message_type = message_class(payload_type)
     descriptor = descriptor_of(message_type)
     named = sorted(
@@ -118,17 +150,17 @@ def make_template(
             found.add(field.name, source, shape_of_field(field))
             continue
         literal = _literal(
-            message_type, field, found.extract(field, value) if _holds_references(value) else value, where
+            message_type, field, found.extract(field, value) if holds_references(value) else value, where
         )
         if literal.ListFields():
             literals.MergeFrom(literal)
-        elif not _holds_references(value):
+        elif not holds_references(value):
             defaults.append(field.name)
     return Template(message_type, tuple(found.sources), literals, tuple(defaults))
 
 
 def template_of(payload_type: type, where: str, request: object) -> Template:
-    """Build a template from a whole request: a reference, a message, or a dataclass that may hold references."""
+    """Build a template from a whole request: a reference, a message, or an object that may hold references."""
     message_type, codec = message_class(payload_type), codec_of(payload_type)
     descriptor = descriptor_of(message_type)
     names = sorted(descriptor.fields_by_name)
@@ -137,8 +169,11 @@ def template_of(payload_type: type, where: str, request: object) -> Template:
     source = source_of(request)
     if source is not None and not source.shape.fits(shape_of_message(descriptor)):
         raise DefinitionError(f"{where} takes {descriptor.full_name}, but {source} is of type {source.shape.text}")
-    if codec and (source is not None or isinstance(request, payload_type)):
-        return _dataclass_template(codec, where, {name: getattr(request, name) for name in names})
+    if codec and source is not None:
+        template = _class_template(codec, where, {name: getattr(request, name) for name in names})
+        return replace(template, forwards_message=bool(names) and _must_forward(codec, source))
+    if codec and isinstance(request, payload_type):
+        return _instance_template(codec, where, request)
     if source is not None:
         return Template(message_type, tuple((name, source.field(name)) for name in names), message_type(), ())
     literals = message_type.FromString(to_message(payload_type, request, f"the request of {where}").SerializeToString())
@@ -146,35 +181,79 @@ def template_of(payload_type: type, where: str, request: object) -> Template:
     return Template(message_type, (), literals, tuple(name for name in names if name not in filled))
 
 
-def _dataclass_template(codec: DataclassCodec, where: str, given: Mapping[str, object]) -> Template:
+def _must_forward(codec: Codec, source: Source) -> bool:
+    """Whether copying an object field by field could differ from passing it on."""
+    may_be_none = any(rule.nullable for each in source.fields if (rule := field_rule(each)))
+    return (
+        may_be_none
+        or codec.validates
+        or any(each.rule.default_kind in _PYTHON_ONLY_DEFAULTS for each in codec.fields.values())
+    )
+
+
+def _instance_template(codec: Codec, where: str, instance: object) -> Template:
+    computed = tuple(computed_fields(instance))
+    if holds_references(instance):
+        template = _class_template(codec, where, constructor_arguments(codec, instance, where))
+        return replace(template, computed=(*computed, *template.computed))
+    try:
+        literals = codec.encode(instance)
+    except WrongMessageError as error:
+        raise DefinitionError(f"{where}: {error}") from error
+    filled = {field.name for field, _ in literals.ListFields()}
+    return Template(codec.message, (), literals, tuple(sorted(codec.fields.keys() - filled)), computed=computed)
+
+
+def _class_template(codec: Codec, where: str, given: Mapping[str, object]) -> Template:
+    """Build the template of a value that the participant constructs, which is when its validators run."""
     descriptor = descriptor_of(codec.message)
     described = {name: find_field(descriptor, name) for name in (*given, *codec.fields)}
-    literals, found = codec.message(), _References(where)
-    found.required.update(name for name, field in codec.fields.items() if field.required)
+    literals, marks, found, empty = codec.message(), PayloadMarks(), _References(where), list[str]()
     for name, field in codec.fields.items():
-        if name not in given and not field.has_default:
-            raise DefinitionError(f"{where}: {name} is missing and has no default")
-        value = given[name] if name in given else field.default()
-        if (source := source_of(value)) is not None:
-            found.add(name, source, shape_of_field(described[name]))
-            continue
+        declared = field.declared
+        if name not in given:
+            if codec.kind.form == UNION or not _use_default(codec, field, found, marks):
+                continue
+        elif field.required:
+            found.required.add(name)
         try:
-            literal = found.extract(described[name], value, field) if _holds_references(value) else field.encode(value)
-            literals.MergeFrom(codec.message(**{name: literal}))
+            value = given[name] if name in given else declared.default_value({})
+            literal = found.extract(described[name], value, field)
+            # A bound field keeps this mark if its source turns out to be None or empty.
+            if source_of(value) is None or literal is not None or field.container or field.rule.nullable:
+                codec.put(literals, marks, name, [] if literal is None and not field.rule.nullable else literal)
         except VALUE_ERRORS as error:
             raise DefinitionError(f"{where}: {name}: {error}") from error
-    filled = {field.name for field, _ in literals.ListFields()} | {name.partition("[")[0] for name, _ in found.sources}
-    empty = tuple(name for name in codec.fields if name not in filled)
-    return Template(codec.message, tuple(found.sources), literals, empty, frozenset(found.required))
+        if not holds_references(value) and (literal is None or (field.container and not literal)):
+            empty.append(name)
+    if codec.kind.form != UNION:
+        add_marks(literals, marks)
+    sources, required = tuple(found.sources), frozenset(found.required)
+    return Template(codec.message, sources, literals, tuple(empty), required, tuple(found.computed))
+
+
+def _use_default(codec: Codec, field: FieldCodec, found: _References, marks: PayloadMarks) -> bool:
+    """Record that a field was not given. Return False if only the participant can fill it."""
+    declared, kind = field.declared, field.rule.default_kind
+    if not declared.has_default:
+        raise DefinitionError(f"{found.where}: {declared.name} is missing and has no default")
+    if kind == PayloadField.DEFAULT_COMPUTED:
+        found.computed.append(f"{codec.kind.cls.__name__}.{declared.name}")
+    if kind == PayloadField.DEFAULT_PRIVATE and (codec.kind.config is not None or declared.default is None):
+        return False
+    if codec.kind.config is not None:
+        marks.default_fields.append(field.number)
+    return not declared.factory_reads_fields
 
 
 class _References:
     """Collects the references of one message, at any depth."""
 
     def __init__(self, where: str) -> None:
-        self._where = where
+        self.where = where
         self.sources: list[tuple[str, Source]] = []
         self.required: set[str] = set()
+        self.computed: list[str] = []
 
     def add(self, target: str, source: Source, wanted: Shape) -> None:
         if not source.shape.fits(wanted):
@@ -182,13 +261,19 @@ class _References:
         self.sources.append((target, source))
 
     def extract(self, field: FieldDescriptor, value: Any, codec: FieldCodec | None = None) -> object:
-        """Record the references inside a field's value, and return the literal that remains."""
-        shape, kind = shape_of_field(field), value.__class__
+        """Record the references inside a field's value, and return the literal that remains, if any."""
+        shape, kind, source = shape_of_field(field), value.__class__, source_of(value)
+        if codec and not holds_references(value):
+            self.computed += computed_fields(value)
+            return codec.encode(value)
+        if source is not None and (is_repeated(field) or source.shape.fits(shape)):
+            self.add(field.name, source, shape)
+            return None
         if not is_repeated(field):
             return self._single(field.name, field, value, codec)
         if shape.item is not None and issubclass(kind, (list, tuple)):
             targets = [f"{field.name}[{index}]" for index in range(len(value))]
-            self.required.update(targets)
+            self.required.update(target for target in targets if not (codec and _takes_none(codec)))
             return [self._single(target, field, item, codec) for target, item in zip(targets, value, strict=True)]
         if shape.item is not None or field.message_type is None or not issubclass(kind, Mapping):
             raise self._mismatch(field.name, shape, f"not this {kind.__name__}")
@@ -198,40 +283,74 @@ class _References:
             if not isinstance(key, type(empty_scalar(entry["key"]))):
                 raise self._mismatch(field.name, shape, f"which cannot have the key {key!r}")
             literal = self._single(f"{field.name}[{json.dumps(key)}]", entry["value"], item, codec)
-            if source_of(item) is None:
+            if source_of(item) is None or (codec and _takes_none(codec)):
                 entries[key] = literal
         return entries
 
     def _single(self, target: str, field: FieldDescriptor, value: Any, codec: FieldCodec | None) -> object:
-        shape, where = shape_of_field(field).item or shape_of_field(field), f"{self._where}: {target}"
-        if (source := source_of(value)) is not None:
+        shape, where = shape_of_field(field).item or shape_of_field(field), f"{self.where}: {target}"
+        source, item = source_of(value), codec.item if codec else None
+        if source is not None and item is not None and item.tag == JSON.tag:
+            self.add(target, source, source.shape if _is_json_scalar(source) else shape)
+            return JSON.encode(None)
+        if source is not None and (source.shape.fits(shape) or not isinstance(item, Codec) or item.is_class):
             self.add(target, source, shape)  # The placeholder keeps the positions of later list elements.
             return empty_scalar(field) if shape.message is None else GetMessageClass(shape.message)()
-        if not _holds_references(value):
-            return codec.item.checked(value) if codec else value
-        if shape.message is not None and codec is None and issubclass(value.__class__, Mapping):
+        if not holds_references(value):
+            self.computed += computed_fields(value)
+            return item.checked(value) if item else value
+        if shape.message is not None and item is None and issubclass(value.__class__, Mapping):
             value = make_template(GetMessageClass(shape.message), where, (), value)
-        elif codec and issubclass(value.__class__, codec.item.accepted):
-            value = template_of(codec.item.accepted[0], where, value)
+        elif isinstance(item, Codec) and not item.is_class:
+            value = _class_template(item, where, _wrapped(item, value, where))
+        elif isinstance(item, Codec) and isinstance(value, item.kind.cls):
+            value = _instance_template(item, where, value)
         if not isinstance(value, Template):
-            raise self._mismatch(target, shape, f"not this {type(value).__name__}")
+            raise self._mismatch(target, shape, f"not this {type(value).__name__} with references in it")
         if not (given := shape_of_message(descriptor_of(value.message_type))).fits(shape):
             raise self._mismatch(target, shape, f"not {given.text}")
         self.sources += [(f"{target}.{inner}", source) for inner, source in value.sources]
-        self.required.update(f"{target}.{inner}" for inner in value.required)
+        is_optional = source is not None and codec is not None and not (codec.required or codec.container)
+        self.required.update(f"{target}.{inner}" for inner in value.required if not is_optional)
+        self.computed += value.computed
         return value.literals
 
     def _mismatch(self, target: str, wanted: Shape, problem: str) -> DefinitionError:
-        return DefinitionError(f"{self._where}: {target} is of type {wanted.text}, {problem}")
+        return DefinitionError(f"{self.where}: {target} is of type {wanted.text}, {problem}")
 
 
-def _holds_references(value: Any) -> bool:
-    kind = value.__class__
-    if kind is Template or source_of(value) is not None:
-        return True
-    if issubclass(kind, (Mapping, list, tuple)):
-        return any(map(_holds_references, value.values() if issubclass(kind, Mapping) else value))
-    return is_dataclass(kind) and any(_holds_references(getattr(value, each.name)) for each in dataclass_fields(kind))
+def _takes_none(codec: FieldCodec) -> bool:
+    """Whether an element of a collection may be None."""
+    item = codec.item
+    return item.tag == JSON.tag or (
+        isinstance(item, Codec) and item.kind.form == BOX and item.fields["value"].rule.nullable
+    )
+
+
+def _is_json_scalar(source: Source) -> bool:
+    rule = field_rule(source.fields[-1]) if source.fields else None
+    return source.shape.text in _JSON_SCALARS and not (rule and rule.value.format)
+
+
+def _wrapped(wrapper: Codec, value: object, where: str) -> dict[str, object]:
+    """Return the fields of the message that holds a union, a tuple or a nested collection."""
+    source = source_of(value)
+    if wrapper.kind.form == UNION and (source is not None or isinstance(value, Template)):
+        shape = source.shape if source else shape_of_message(descriptor_of(cast("Template", value).message_type))
+        rule = field_rule(source.fields[-1]) if source and source.fields else None
+        for name, member in wrapper.fields.items():
+            described = descriptor_of(wrapper.message).fields_by_name[name]
+            inner = described.message_type.fields[0] if described.message_type and _is_box(member) else described
+            if shape.fits(shape_of_field(inner)) and (rule.value.format if rule else 0) == member.rule.value.format:
+                return {name: value}
+        raise DefinitionError(f"{where} takes {' or '.join(wrapper.fields)}, not {shape.text}")
+    if source is not None and wrapper.kind.form != BOX:
+        raise DefinitionError(f"{where} takes a tuple of other types than {source}")
+    return wrapper.kind.values(value)
+
+
+def _is_box(member: FieldCodec) -> bool:
+    return isinstance(member.item, Codec) and member.item.kind.form == BOX
 
 
 def _literal(message_type: type[Message], field: FieldDescriptor, value: object, where: str) -> Message:

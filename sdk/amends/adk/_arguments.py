@@ -13,7 +13,7 @@ from pydantic_core import to_jsonable_python
 
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads import from_message, message_class, to_message
-from amends._definition.references import is_repeated
+from amends._payload_rules import is_repeated
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from amends._payload_reading import UnreadableFieldError, holds
 from amends.participant.context import IF_UNRECORDED, POLL_UNTIL, REJECTED_IF, REPLAY, StoredAction
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ def is_provisional(step: StepContext, action: Row) -> bool:
     """Return whether the coordinator repeats an action to get another response than the stored one."""
     try:
         return was_declined(step, action) or _test(step.header(POLL_UNTIL), action) is False
-    except UnknownFieldError:
+    except (UnknownFieldError, UnreadableFieldError):
         return False  # a replay is always safe
 
 
@@ -55,7 +56,7 @@ def _test(condition: str | None, action: Row) -> bool | None:
 def matches(condition: dict[str, Any], response: Message) -> bool:  # Any: parsed JSON
     """Evaluate a condition. An unset message on the way to the field has default values."""
     value: Any = response
-    is_set = True
+    is_set, path = True, list[Any]()
     for number in condition["field"]:
         field = value.DESCRIPTOR.fields_by_number.get(number)
         if field is None:
@@ -64,7 +65,10 @@ def matches(condition: dict[str, Any], response: Message) -> bool:  # Any: parse
             )
         parent, value = value, getattr(value, field.name)
         is_set = parent.HasField(field.name) if field.has_presence else bool(value)
-    if "values" in condition:
+        path.append(field)
+    if condition.get("python"):
+        found = holds(response, path, values=condition.get("values", ()), present=bool(condition.get("present")))
+    elif "values" in condition:
         found = value in condition["values"]
     else:
         found = is_set if condition.get("present") else bool(value)

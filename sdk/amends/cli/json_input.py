@@ -9,10 +9,12 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
+from functools import partial
 from typing import Any as Json
-from typing import TypeVar, cast
+from typing import Self, TypeVar, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.descriptor_pool import DescriptorPool
@@ -32,10 +34,24 @@ ANY = "google.protobuf.Any"
 MAX_FLOAT32 = Decimal("3.4028236e38")
 
 
+class WrittenFloat(float):
+    """A number with a fraction or an exponent. A `Decimal` field takes its exact `text`."""
+
+    __slots__ = ("text",)
+
+    text: str
+
+    def __new__(cls, text: str) -> Self:
+        number = super().__new__(cls, text)
+        number.text = text
+        return number
+
+
 def load_json(data: str | bytes, source: str) -> Json:
     """Decode JSON text, or bytes in UTF-8, UTF-16 or UTF-32. A byte order mark is allowed. Errors name `source`."""
     try:
-        return json.loads(data.removeprefix("\ufeff") if isinstance(data, str) else data, object_pairs_hook=_unique)
+        text = data.removeprefix("\ufeff") if isinstance(data, str) else data
+        return json.loads(text, object_pairs_hook=_unique, parse_float=WrittenFloat)
     except UnicodeDecodeError as error:
         raise CommandError(f"{source} is not UTF-8 text (byte {error.start}).") from error
     except ValueError as error:
@@ -50,15 +66,20 @@ def _unique(pairs: list[tuple[str, Json]]) -> dict[str, Json]:
     return result
 
 
-def parse_json(value: Json, message: M, pool: DescriptorPool, source: str) -> M:
-    """Fill `message` from decoded JSON. `pool` resolves `Any` fields. A matching "@type" key is allowed."""
+def parse_json(
+    value: Json, message: M, pool: DescriptorPool, source: str, fill: Callable[[Json, M], object] | None = None
+) -> M:
+    """Fill `message` from decoded JSON. `pool` resolves `Any` fields. A matching "@type" key is allowed.
+
+    `fill` replaces `fill_message`, and its errors are reported in the same way.
+    """
     kind = cast("Descriptor", message.DESCRIPTOR)
     try:
         if kind.full_name != ANY and _type_name(value) == kind.full_name:  # as `saga get --json` prints it
             value = _unwrap_any(value, kind)
-        _check_message(value, kind, pool, "")
-        return ParseDict(value, message, descriptor_pool=pool)
-    except _InvalidFieldError as error:
+        (fill or partial(fill_message, pool=pool))(value, message)
+        return message
+    except InvalidFieldError as error:
         path, problem = error.args
     except (ParseError, ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError) as error:
         path, problem = ".".join(FAILED_FIELD.findall(str(error))), FAILED_FIELD.sub("", str(error)).rstrip(". ")
@@ -66,13 +87,24 @@ def parse_json(value: Json, message: M, pool: DescriptorPool, source: str) -> M:
     raise CommandError(f"{source}: {where}: {cut(problem, 1_000)}.")
 
 
-class _InvalidFieldError(Exception):
+def fill_message(value: Json, message: Message, pool: DescriptorPool) -> None:
+    """Check ProtoJSON and parse it into a message."""
+    _check_message(value, cast("Descriptor", message.DESCRIPTOR), pool, "")
+    ParseDict(value, message, descriptor_pool=pool)
+
+
+def check_json(value: Json, kind: Descriptor, path: str) -> None:
+    """Raise `InvalidFieldError` unless ProtoJSON has the fields and types of a message."""
+    _check_message(value, kind, kind.file.pool, path)
+
+
+class InvalidFieldError(Exception):
     """The arguments are the field's path and the problem."""
 
 
 def _expect(holds: bool, expected: str, value: Json, path: str) -> None:
     if not holds:
-        raise _InvalidFieldError(path, f"expected {expected}, got {cut(json.dumps(value, ensure_ascii=False), 60)}")
+        raise InvalidFieldError(path, f"expected {expected}, got {cut(json.dumps(value, ensure_ascii=False), 60)}")
 
 
 def _type_name(value: Json) -> str:
@@ -110,9 +142,9 @@ def _check_fields(value: Json, kind: Descriptor, pool: DescriptorPool, parent: s
         field, path = fields.get(key), f"{parent}.{key}"
         if field is None:
             known = ", ".join(each.json_name for each in kind.fields) or "no fields"
-            raise _InvalidFieldError(path, f"unknown field; {kind.full_name} has {known}")
+            raise InvalidFieldError(path, f"unknown field; {kind.full_name} has {known}")
         if seen.setdefault(field.number, key) != key:
-            raise _InvalidFieldError(path, f"already given as {seen[field.number]}")
+            raise InvalidFieldError(path, f"already given as {seen[field.number]}")
         if item is None:
             continue
         items = {path: item}
@@ -133,7 +165,7 @@ def _check_scalar(value: Json, field: FieldDescriptor, path: str) -> None:
     if field.cpp_type == field.CPPTYPE_STRING:
         _expect(isinstance(value, str), "a string", value, path)
         if field.type == field.TYPE_BYTES and not BASE64.fullmatch(re.sub(r"\r?\n", "", value)):
-            raise _InvalidFieldError(path, "the value is not base64, which JSON requires for a bytes field")
+            raise InvalidFieldError(path, "the value is not base64, which JSON requires for a bytes field")
     elif field.enum_type is not None:
         names = [each.name for each in field.enum_type.values]
         _expect(value in names or bool(re.fullmatch(r"-?\d+(\.0)?", str(value))), " or ".join(names), value, path)

@@ -24,8 +24,11 @@ from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends._client.transport import Transport
+from amends._payload_marks import attach, table_in_any
+from amends._payload_rules import form_of
+from amends.cli.class_json import mark_nulls, natural_json, proto_json
 from amends.cli.errors import CommandError
-from amends.cli.json_input import load_json, parse_json
+from amends.cli.json_input import fill_message, load_json, parse_json
 from amends.errors import CoordinatorError
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DeadLetter, Saga
@@ -104,9 +107,15 @@ def pack_payload(
             kind = pool.FindMethodByName(name).output_type if response_of else pool.FindMessageTypeByName(name)
     except KeyError as error:
         raise CommandError(f"Definition {definition.name!r} has no descriptor for {name}.", REGISTER_AGAIN) from error
+
+    def fill(given: Json, message: Message) -> None:
+        converted = proto_json(given, kind)
+        fill_message(converted, message, pool)
+        mark_nulls(converted, message)
+
     payload = Any()
     try:
-        payload.Pack(parse_json(value, GetMessageClass(kind)(), pool, option), deterministic=True)
+        payload.Pack(parse_json(value, GetMessageClass(kind)(), pool, option, fill), deterministic=True)
     except EncodeError as error:  # a required proto2 field is unset
         raise CommandError(f"{option}: {error}.") from error
     return payload
@@ -185,5 +194,10 @@ def _payload_json(payload: Any, pool: DescriptorPool) -> Json:
     # The coordinator wraps an unparsable payload in BytesValue, a type that the definition may not carry.
     types = Default() if payload.Is(BytesValue.DESCRIPTOR) else pool
     with suppress(TypeError, ValueError, KeyError, DecodeError, RecursionError, json_format.Error):
-        return json_format.MessageToDict(payload, descriptor_pool=types)
+        shown = json_format.MessageToDict(payload, descriptor_pool=types)
+        if not form_of(kind := types.FindMessageTypeByName(payload.TypeName())):
+            return shown
+        message = GetMessageClass(kind).FromString(payload.value)
+        attach(message, table_in_any(payload))
+        return natural_json(shown, message)
     return {"@type": payload.type_url, "base64": base64.b64encode(payload.value).decode("ascii")}

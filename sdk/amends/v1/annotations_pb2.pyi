@@ -99,6 +99,42 @@ GUARANTEE_BARRIER: Guarantee.ValueType  # 3
 """One effect per key, and an action that arrives after its compensation is rejected."""
 Global___Guarantee: _TypeAlias = Guarantee  # noqa: Y015
 
+class _PayloadForm:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _PayloadFormEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PayloadForm.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    PAYLOAD_FORM_UNSPECIFIED: _PayloadForm.ValueType  # 0
+    """Never sent; the message has no Python class."""
+    PAYLOAD_FORM_DATACLASS: _PayloadForm.ValueType  # 1
+    """A dataclass."""
+    PAYLOAD_FORM_MODEL: _PayloadForm.ValueType  # 2
+    """A Pydantic model."""
+    PAYLOAD_FORM_BOX: _PayloadForm.ValueType  # 3
+    """A collection or an optional value inside another collection. Its only field is `value`."""
+    PAYLOAD_FORM_TUPLE: _PayloadForm.ValueType  # 4
+    """A tuple of fixed length, with one field per position."""
+    PAYLOAD_FORM_UNION: _PayloadForm.ValueType  # 5
+    """A union. Exactly one field is set."""
+
+class PayloadForm(_PayloadForm, metaclass=_PayloadFormEnumTypeWrapper):
+    """The kind of Python type that a derived message carries."""
+
+PAYLOAD_FORM_UNSPECIFIED: PayloadForm.ValueType  # 0
+"""Never sent; the message has no Python class."""
+PAYLOAD_FORM_DATACLASS: PayloadForm.ValueType  # 1
+"""A dataclass."""
+PAYLOAD_FORM_MODEL: PayloadForm.ValueType  # 2
+"""A Pydantic model."""
+PAYLOAD_FORM_BOX: PayloadForm.ValueType  # 3
+"""A collection or an optional value inside another collection. Its only field is `value`."""
+PAYLOAD_FORM_TUPLE: PayloadForm.ValueType  # 4
+"""A tuple of fixed length, with one field per position."""
+PAYLOAD_FORM_UNION: PayloadForm.ValueType  # 5
+"""A union. Exactly one field is set."""
+Global___PayloadForm: _TypeAlias = PayloadForm  # noqa: Y015
+
 @_typing.final
 class StepOptions(_message.Message):
     """Defaults for steps that call a method. `compensation`, `lookup` and the rejection codes apply when the method is an
@@ -203,6 +239,223 @@ class StatusCodes(_message.Message):
 
 Global___StatusCodes: _TypeAlias = StatusCodes  # noqa: Y015
 
+@_typing.final
+class PayloadField(_message.Message):
+    """What a Python class declares about a field. The coordinator completes and checks inputs and signals by these rules."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Default:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _DefaultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[PayloadField._Default.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        DEFAULT_UNSPECIFIED: PayloadField._Default.ValueType  # 0
+        """Nothing: the field is required."""
+        DEFAULT_NULL: PayloadField._Default.ValueType  # 1
+        """`None`."""
+        DEFAULT_EMPTY: PayloadField._Default.ValueType  # 2
+        """An empty collection."""
+        DEFAULT_VALUE: PayloadField._Default.ValueType  # 3
+        """The value in `default_value`."""
+        DEFAULT_PRIVATE: PayloadField._Default.ValueType  # 4
+        """A fixed value that only Python knows, for example that of a redacted field."""
+        DEFAULT_COMPUTED: PayloadField._Default.ValueType  # 5
+        """A value that may differ each time that Python computes it, such as a new UUID."""
+
+    class Default(_Default, metaclass=_DefaultEnumTypeWrapper):
+        """What an omitted field becomes."""
+
+    DEFAULT_UNSPECIFIED: PayloadField.Default.ValueType  # 0
+    """Nothing: the field is required."""
+    DEFAULT_NULL: PayloadField.Default.ValueType  # 1
+    """`None`."""
+    DEFAULT_EMPTY: PayloadField.Default.ValueType  # 2
+    """An empty collection."""
+    DEFAULT_VALUE: PayloadField.Default.ValueType  # 3
+    """The value in `default_value`."""
+    DEFAULT_PRIVATE: PayloadField.Default.ValueType  # 4
+    """A fixed value that only Python knows, for example that of a redacted field."""
+    DEFAULT_COMPUTED: PayloadField.Default.ValueType  # 5
+    """A value that may differ each time that Python computes it, such as a new UUID."""
+
+    class _Validator:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ValidatorEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[PayloadField._Validator.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        VALIDATOR_UNSPECIFIED: PayloadField._Validator.ValueType  # 0
+        """No validator reads it."""
+        VALIDATOR_CHECKS: PayloadField._Validator.ValueType  # 1
+        """A validator may refuse the value."""
+        VALIDATOR_CHANGES: PayloadField._Validator.ValueType  # 2
+        """A validator may replace the value."""
+
+    class Validator(_Validator, metaclass=_ValidatorEnumTypeWrapper):
+        """What the class's Python validators do with the field."""
+
+    VALIDATOR_UNSPECIFIED: PayloadField.Validator.ValueType  # 0
+    """No validator reads it."""
+    VALIDATOR_CHECKS: PayloadField.Validator.ValueType  # 1
+    """A validator may refuse the value."""
+    VALIDATOR_CHANGES: PayloadField.Validator.ValueType  # 2
+    """A validator may replace the value."""
+
+    NULLABLE_FIELD_NUMBER: _builtins.int
+    DEFAULT_KIND_FIELD_NUMBER: _builtins.int
+    DEFAULT_VALUE_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    UNIQUE_FIELD_NUMBER: _builtins.int
+    MIN_ITEM_COUNT_FIELD_NUMBER: _builtins.int
+    MAX_ITEM_COUNT_FIELD_NUMBER: _builtins.int
+    VALIDATOR_FIELD_NUMBER: _builtins.int
+    VALIDATES_DEFAULT_FIELD_NUMBER: _builtins.int
+    NEEDS_MARKS_FIELD_NUMBER: _builtins.int
+    VALIDATOR_TYPE_FIELD_NUMBER: _builtins.int
+    nullable: _builtins.bool
+    """The field may be `None`."""
+    default_kind: Global___PayloadField.Default.ValueType
+    """What an omitted field becomes."""
+    default_value: _builtins.bytes
+    """With `DEFAULT_VALUE`: a serialized message of the field's own class in which only this field is set."""
+    unique: _builtins.bool
+    """The list is a set."""
+    min_item_count: _builtins.int
+    """The smallest number of elements."""
+    max_item_count: _builtins.int
+    """The largest number of elements. Unset: unlimited."""
+    validator: Global___PayloadField.Validator.ValueType
+    """What the class's Python validators do with the field."""
+    validates_default: _builtins.bool
+    """Those validators also see the default."""
+    needs_marks: _builtins.bool
+    """The first payload format had no such field type, so a payload without marks that lacks the field has omitted it."""
+    validator_type: _builtins.str
+    """The Pydantic type, such as "EmailStr", that is the field's only validator. Optional."""
+    @_builtins.property
+    def value(self) -> Global___PayloadValue:
+        """The rule for the value, or for each element of a list or each value of a map. Optional."""
+
+    @_builtins.property
+    def key(self) -> Global___PayloadValue:
+        """The rule for each key of a map. Optional."""
+
+    def __init__(
+        self,
+        *,
+        nullable: _builtins.bool = ...,
+        default_kind: Global___PayloadField.Default.ValueType = ...,
+        default_value: _builtins.bytes = ...,
+        value: Global___PayloadValue | None = ...,
+        key: Global___PayloadValue | None = ...,
+        unique: _builtins.bool = ...,
+        min_item_count: _builtins.int = ...,
+        max_item_count: _builtins.int | None = ...,
+        validator: Global___PayloadField.Validator.ValueType = ...,
+        validates_default: _builtins.bool = ...,
+        needs_marks: _builtins.bool = ...,
+        validator_type: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_item_count", b"_max_item_count", "key", b"key", "max_item_count", b"max_item_count", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_item_count", b"_max_item_count", "default_kind", b"default_kind", "default_value", b"default_value", "key", b"key", "max_item_count", b"max_item_count", "min_item_count", b"min_item_count", "needs_marks", b"needs_marks", "nullable", b"nullable", "unique", b"unique", "validates_default", b"validates_default", "validator", b"validator", "validator_type", b"validator_type", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__max_item_count: _TypeAlias = _typing.Literal["max_item_count"]  # noqa: Y015
+    _WhichOneofArgType__max_item_count: _TypeAlias = _typing.Literal["_max_item_count", b"_max_item_count"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_item_count) -> _WhichOneofReturnType__max_item_count | None: ...
+
+Global___PayloadField: _TypeAlias = PayloadField  # noqa: Y015
+
+@_typing.final
+class PayloadValue(_message.Message):
+    """The values that a field accepts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Format:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _FormatEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[PayloadValue._Format.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        FORMAT_UNSPECIFIED: PayloadValue._Format.ValueType  # 0
+        """The protobuf type says it all."""
+        FORMAT_DECIMAL: PayloadValue._Format.ValueType  # 1
+        """A `Decimal`, such as "12.50"."""
+        FORMAT_UUID: PayloadValue._Format.ValueType  # 2
+        """A `UUID`."""
+        FORMAT_DATE: PayloadValue._Format.ValueType  # 3
+        """A `date`, such as "2026-03-04"."""
+        FORMAT_TIME: PayloadValue._Format.ValueType  # 4
+        """A `time`, such as "10:30:00"."""
+        FORMAT_ENUM: PayloadValue._Format.ValueType  # 5
+        """A member of an `Enum` that is not a string itself."""
+        FORMAT_JSON: PayloadValue._Format.ValueType  # 6
+        """JSON. `{"$int": "..."}` holds an integer beyond 2^53, and `{"$float": "..."}` a whole or infinite float.
+        `{"$dict": {...}}` holds an object whose only key is one of these three.
+        """
+
+    class Format(_Format, metaclass=_FormatEnumTypeWrapper):
+        """The Python type behind a string or a `google.protobuf.Value`."""
+
+    FORMAT_UNSPECIFIED: PayloadValue.Format.ValueType  # 0
+    """The protobuf type says it all."""
+    FORMAT_DECIMAL: PayloadValue.Format.ValueType  # 1
+    """A `Decimal`, such as "12.50"."""
+    FORMAT_UUID: PayloadValue.Format.ValueType  # 2
+    """A `UUID`."""
+    FORMAT_DATE: PayloadValue.Format.ValueType  # 3
+    """A `date`, such as "2026-03-04"."""
+    FORMAT_TIME: PayloadValue.Format.ValueType  # 4
+    """A `time`, such as "10:30:00"."""
+    FORMAT_ENUM: PayloadValue.Format.ValueType  # 5
+    """A member of an `Enum` that is not a string itself."""
+    FORMAT_JSON: PayloadValue.Format.ValueType  # 6
+    """JSON. `{"$int": "..."}` holds an integer beyond 2^53, and `{"$float": "..."}` a whole or infinite float.
+    `{"$dict": {...}}` holds an object whose only key is one of these three.
+    """
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    CHOICES_FIELD_NUMBER: _builtins.int
+    FALSE_CHOICES_FIELD_NUMBER: _builtins.int
+    CONSTRAINTS_FIELD_NUMBER: _builtins.int
+    format: Global___PayloadValue.Format.ValueType
+    """The Python type behind the value."""
+    constraints: _builtins.str
+    """Pydantic's constraints as a JSON object, such as `{"gt": 0}`. Optional."""
+    @_builtins.property
+    def choices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The only values allowed, as Python prints them. Empty: any."""
+
+    @_builtins.property
+    def false_choices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The choices that are false in Python."""
+
+    def __init__(
+        self,
+        *,
+        format: Global___PayloadValue.Format.ValueType = ...,
+        choices: _abc.Iterable[_builtins.str] | None = ...,
+        false_choices: _abc.Iterable[_builtins.str] | None = ...,
+        constraints: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choices", b"choices", "constraints", b"constraints", "false_choices", b"false_choices", "format", b"format"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PayloadValue: _TypeAlias = PayloadValue  # noqa: Y015
+
 STEP_FIELD_NUMBER: _builtins.int
+PAYLOAD_FORM_FIELD_NUMBER: _builtins.int
+PAYLOAD_FIELD_FIELD_NUMBER: _builtins.int
 step: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___StepOptions]
 """How the method behaves as a saga step. The field number is in protobuf's range for in-house extensions."""
+payload_form: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MessageOptions, Global___PayloadForm.ValueType]
+"""The kind of Python type that the message carries."""
+payload_field: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, Global___PayloadField]
+"""What the Python class declares about the field."""

@@ -33,8 +33,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     `steps[1].action.method` names a method that is not in the descriptors.
     """
     ERROR_REASON_INVALID_PAYLOAD: _ErrorReason.ValueType  # 3
-    """INVALID_ARGUMENT: A payload has the wrong type or does not parse. Example: `input` is a `shop.v1.Cart`, but the
-    definition takes `shop.v1.PlaceOrder`.
+    """INVALID_ARGUMENT: A payload has the wrong type, does not parse, or has a field that its Python class would refuse.
+    Example: `input` is a `shop.v1.Cart`, but the definition takes `shop.v1.PlaceOrder`.
     """
     ERROR_REASON_SAGA_NOT_FOUND: _ErrorReason.ValueType  # 4
     """NOT_FOUND: No saga has the id in `ResourceInfo`. Check the id and the coordinator address."""
@@ -147,8 +147,8 @@ ERROR_REASON_INVALID_DEFINITION: ErrorReason.ValueType  # 2
 `steps[1].action.method` names a method that is not in the descriptors.
 """
 ERROR_REASON_INVALID_PAYLOAD: ErrorReason.ValueType  # 3
-"""INVALID_ARGUMENT: A payload has the wrong type or does not parse. Example: `input` is a `shop.v1.Cart`, but the
-definition takes `shop.v1.PlaceOrder`.
+"""INVALID_ARGUMENT: A payload has the wrong type, does not parse, or has a field that its Python class would refuse.
+Example: `input` is a `shop.v1.Cart`, but the definition takes `shop.v1.PlaceOrder`.
 """
 ERROR_REASON_SAGA_NOT_FOUND: ErrorReason.ValueType  # 4
 """NOT_FOUND: No saga has the id in `ResourceInfo`. Check the id and the coordinator address."""

@@ -23,51 +23,52 @@ _sym_db = _symbol_database.Default()
 
 
 from amends.v1 import annotations_pb2 as amends_dot_v1_dot_annotations__pb2
+from amends.v1 import payload_marks_pb2 as amends_dot_v1_dot_payload__marks__pb2
 from google.protobuf import any_pb2 as google_dot_protobuf_dot_any__pb2
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x61mends/v1/saga_definition.proto\x12\tamends.v1\x1a\x1b\x61mends/v1/annotations.proto\x1a\x19google/protobuf/any.proto\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xae\x03\n\x0eSagaDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x12\n\ninput_type\x18\x03 \x01(\t\x12\x13\n\x0boutput_type\x18\x04 \x01(\t\x12\x1e\n\x05steps\x18\x05 \x03(\x0b\x32\x0f.amends.v1.Step\x12*\n\x06output\x18\x06 \x01(\x0b\x32\x1a.amends.v1.MessageTemplate\x12*\n\x07timeout\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12I\n\x1b\x63ompensation_failure_policy\x18\x08 \x01(\x0e\x32$.amends.v1.CompensationFailurePolicy\x12\x37\n\x0b\x64\x65scriptors\x18\t \x01(\x0b\x32\".google.protobuf.FileDescriptorSet\x12/\n\x0b\x63reate_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x0eon_compensated\x18\x0b \x03(\x0b\x32\x0f.amends.v1.Step\"\xc1\x04\n\x04Step\x12\x0c\n\x04name\x18\x01 \x01(\t\x12!\n\x04kind\x18\x02 \x01(\x0e\x32\x13.amends.v1.StepKind\x12\r\n\x05\x61\x66ter\x18\x03 \x03(\t\x12\x1f\n\x06\x61\x63tion\x18\x04 \x01(\x0b\x32\x0f.amends.v1.Call\x12%\n\x0c\x63ompensation\x18\x05 \x01(\x0b\x32\x0f.amends.v1.Call\x12\x1f\n\x06lookup\x18\x06 \x01(\x0b\x32\x0f.amends.v1.Call\x12\x13\n\x0bparticipant\x18\x07 \x01(\t\x12\'\n\tguarantee\x18\x08 \x01(\x0e\x32\x14.amends.v1.Guarantee\x12\x12\n\nafter_none\x18\t \x01(\x08\x12(\n\non_unknown\x18\n \x01(\x0e\x32\x14.amends.v1.OnUnknown\x12/\n\x0csettle_delay\x18\x0b \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0c\x61t_most_once\x18\x0c \x01(\x08\x12\x19\n\x11participant_input\x18\r \x01(\t\x12\"\n\x04when\x18\x0e \x01(\x0b\x32\x14.amends.v1.Condition\x12$\n\x08\x66or_each\x18\x0f \x01(\x0b\x32\x12.amends.v1.ForEach\x12\x13\n\x0b\x62\x65st_effort\x18\x10 \x01(\x08\x12\x11\n\tundo_only\x18\x11 \x01(\x08\x12!\n\x06signal\x18\x12 \x01(\x0b\x32\x11.amends.v1.Signal\x12\x1d\n\x04poll\x18\x13 \x01(\x0b\x32\x0f.amends.v1.Poll\"\x9b\x01\n\tCondition\x12\x0f\n\x05input\x18\x01 \x01(\tH\x00\x12-\n\rstep_response\x18\x02 \x01(\x0b\x32\x14.amends.v1.StepFieldH\x00\x12\x12\n\x08response\x18\x03 \x01(\tH\x00\x12\x0f\n\x07present\x18\x04 \x01(\x08\x12\x0e\n\x06values\x18\x05 \x03(\t\x12\x0f\n\x07negated\x18\x06 \x01(\x08\x42\x08\n\x06source\"g\n\x07\x46orEach\x12\x0f\n\x05input\x18\x01 \x01(\tH\x00\x12-\n\rstep_response\x18\x02 \x01(\x0b\x32\x14.amends.v1.StepFieldH\x00\x12\x13\n\x0b\x63oncurrency\x18\x03 \x01(\x05\x42\x07\n\x05items\"u\n\x06Signal\x12\x14\n\x0cmessage_type\x18\x01 \x01(\t\x12*\n\x07timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12)\n\x0brejected_if\x18\x03 \x01(\x0b\x32\x14.amends.v1.Condition\"X\n\x04Poll\x12#\n\x05until\x18\x01 \x01(\x0b\x32\x14.amends.v1.Condition\x12+\n\x08interval\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"\x87\x04\n\x04\x43\x61ll\x12\x0e\n\x06method\x18\x01 \x01(\t\x12+\n\x07request\x18\x02 \x01(\x0b\x32\x1a.amends.v1.MessageTemplate\x12*\n\x07timeout\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12%\n\x05retry\x18\x04 \x01(\x0b\x32\x16.amends.v1.RetryPolicy\x12\x0e\n\x06\x62y_key\x18\x05 \x01(\x08\x12\x33\n\x14\x61\x64\x64\x65\x64_rejected_codes\x18\x06 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x35\n\x16removed_rejected_codes\x18\x07 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x31\n\x12\x61lready_done_codes\x18\x08 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x35\n\x15nothing_to_undo_codes\x18\t \x01(\x0b\x32\x16.amends.v1.StatusCodes\x12\x35\n\x12idempotency_window\x18\n \x01(\x0b\x32\x19.google.protobuf.Duration\x12\'\n\tguarantee\x18\x0b \x01(\x0e\x32\x14.amends.v1.Guarantee\x12)\n\x0brejected_if\x18\x0c \x01(\x0b\x32\x14.amends.v1.Condition\"\xdc\x01\n\x0bRetryPolicy\x12\x30\n\rinitial_delay\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rmaximum_delay\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rtotal_timeout\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1d\n\x15maximum_refusal_count\x18\x04 \x01(\x05\x12\x18\n\x10maximum_attempts\x18\x05 \x01(\x05\"_\n\x0fMessageTemplate\x12&\n\x08literals\x18\x01 \x01(\x0b\x32\x14.google.protobuf.Any\x12$\n\x08\x62indings\x18\x02 \x03(\x0b\x32\x12.amends.v1.Binding\"\xa5\x02\n\x07\x42inding\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\x0f\n\x05input\x18\x02 \x01(\tH\x00\x12,\n\x0cstep_request\x18\x03 \x01(\x0b\x32\x14.amends.v1.StepFieldH\x00\x12-\n\rstep_response\x18\x04 \x01(\x0b\x32\x14.amends.v1.StepFieldH\x00\x12$\n\x04saga\x18\x05 \x01(\x0e\x32\x14.amends.v1.SagaFieldH\x00\x12\x30\n\rdefault_value\x18\x06 \x01(\x0b\x32\x17.amends.v1.DefaultValueH\x00\x12*\n\x07\x66\x61ilure\x18\x07 \x01(\x0e\x32\x17.amends.v1.FailureFieldH\x00\x12\x0e\n\x04item\x18\x08 \x01(\tH\x00\x42\x08\n\x06source\"\'\n\tStepField\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\"\x0e\n\x0c\x44\x65\x66\x61ultValue*W\n\tOnUnknown\x12\x1a\n\x16ON_UNKNOWN_UNSPECIFIED\x10\x00\x12\x19\n\x15ON_UNKNOWN_COMPENSATE\x10\x01\x12\x13\n\x0fON_UNKNOWN_PARK\x10\x02*\x89\x01\n\x08StepKind\x12\x19\n\x15STEP_KIND_UNSPECIFIED\x10\x00\x12\x1b\n\x17STEP_KIND_COMPENSATABLE\x10\x01\x12\x17\n\x13STEP_KIND_READ_ONLY\x10\x02\x12\x13\n\x0fSTEP_KIND_PIVOT\x10\x03\x12\x17\n\x13STEP_KIND_RETRIABLE\x10\x04*\x98\x01\n\x19\x43ompensationFailurePolicy\x12+\n\'COMPENSATION_FAILURE_POLICY_UNSPECIFIED\x10\x00\x12(\n$COMPENSATION_FAILURE_POLICY_CONTINUE\x10\x01\x12$\n COMPENSATION_FAILURE_POLICY_HALT\x10\x02*\xa7\x01\n\tSagaField\x12\x1a\n\x16SAGA_FIELD_UNSPECIFIED\x10\x00\x12\x16\n\x12SAGA_FIELD_SAGA_ID\x10\x01\x12\x12\n\x0eSAGA_FIELD_KEY\x10\x02\x12\x17\n\x13SAGA_FIELD_KEY_UUID\x10\x03\x12\x19\n\x15SAGA_FIELD_ACTION_KEY\x10\x04\x12\x1e\n\x1aSAGA_FIELD_ACTION_KEY_UUID\x10\x05*\x99\x01\n\x0c\x46\x61ilureField\x12\x1d\n\x19\x46\x41ILURE_FIELD_UNSPECIFIED\x10\x00\x12\x16\n\x12\x46\x41ILURE_FIELD_STEP\x10\x01\x12\x18\n\x14\x46\x41ILURE_FIELD_REASON\x10\x02\x12\x1d\n\x19\x46\x41ILURE_FIELD_STATUS_CODE\x10\x03\x12\x19\n\x15\x46\x41ILURE_FIELD_MESSAGE\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x61mends/v1/saga_definition.proto\x12\tamends.v1\x1a\x1b\x61mends/v1/annotations.proto\x1a\x1d\x61mends/v1/payload_marks.proto\x1a\x19google/protobuf/any.proto\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xae\x03\n\x0eSagaDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x12\n\ninput_type\x18\x03 \x01(\t\x12\x13\n\x0boutput_type\x18\x04 \x01(\t\x12\x1e\n\x05steps\x18\x05 \x03(\x0b\x32\x0f.amends.v1.Step\x12*\n\x06output\x18\x06 \x01(\x0b\x32\x1a.amends.v1.MessageTemplate\x12*\n\x07timeout\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12I\n\x1b\x63ompensation_failure_policy\x18\x08 \x01(\x0e\x32$.amends.v1.CompensationFailurePolicy\x12\x37\n\x0b\x64\x65scriptors\x18\t \x01(\x0b\x32\".google.protobuf.FileDescriptorSet\x12/\n\x0b\x63reate_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x0eon_compensated\x18\x0b \x03(\x0b\x32\x0f.amends.v1.Step\"\xc1\x04\n\x04Step\x12\x0c\n\x04name\x18\x01 \x01(\t\x12!\n\x04kind\x18\x02 \x01(\x0e\x32\x13.amends.v1.StepKind\x12\r\n\x05\x61\x66ter\x18\x03 \x03(\t\x12\x1f\n\x06\x61\x63tion\x18\x04 \x01(\x0b\x32\x0f.amends.v1.Call\x12%\n\x0c\x63ompensation\x18\x05 \x01(\x0b\x32\x0f.amends.v1.Call\x12\x1f\n\x06lookup\x18\x06 \x01(\x0b\x32\x0f.amends.v1.Call\x12\x13\n\x0bparticipant\x18\x07 \x01(\t\x12\'\n\tguarantee\x18\x08 \x01(\x0e\x32\x14.amends.v1.Guarantee\x12\x12\n\nafter_none\x18\t \x01(\x08\x12(\n\non_unknown\x18\n \x01(\x0e\x32\x14.amends.v1.OnUnknown\x12/\n\x0csettle_delay\x18\x0b \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0c\x61t_most_once\x18\x0c \x01(\x08\x12\x19\n\x11participant_input\x18\r \x01(\t\x12\"\n\x04when\x18\x0e \x01(\x0b\x32\x14.amends.v1.Condition\x12$\n\x08\x66or_each\x18\x0f \x01(\x0b\x32\x12.amends.v1.ForEach\x12\x13\n\x0b\x62\x65st_effort\x18\x10 \x01(\x08\x12\x11\n\tundo_only\x18\x11 \x01(\x08\x12!\n\x06signal\x18\x12 \x01(\x0b\x32\x11.amends.v1.Signal\x12\x1d\n\x04poll\x18\x13 \x01(\x0b\x32\x0f.amends.v1.Poll\"\x9b\x01\n\tCondition\x12\x0f\n\x05input\x18\x01 \x01(\tH\x00\x12-\n\rstep_response\x18\x02 \x01(\x0b\x32\x14.amends.v1.StepFieldH\x00\x12\x12\n\x08response\x18\x03 \x01(\tH\x00\x12\x0f\n\x07present\x18\x04 \x01(\x08\x12\x0e\n\x06values\x18\x05 \x03(\t\x12\x0f\n\x07negated\x18\x06 \x01(\x08\x42\x08\n\x06source\"g\n\x07\x46orEach\x12\x0f\n\x05input\x18\x01 \x01(\tH\x00\x12-\n\rstep_response\x18\x02 \x01(\x0b\x32\x14.amends.v1.StepFieldH\x00\x12\x13\n\x0b\x63oncurrency\x18\x03 \x01(\x05\x42\x07\n\x05items\"u\n\x06Signal\x12\x14\n\x0cmessage_type\x18\x01 \x01(\t\x12*\n\x07timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12)\n\x0brejected_if\x18\x03 \x01(\x0b\x32\x14.amends.v1.Condition\"X\n\x04Poll\x12#\n\x05until\x18\x01 \x01(\x0b\x32\x14.amends.v1.Condition\x12+\n\x08interval\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"\x87\x04\n\x04\x43\x61ll\x12\x0e\n\x06method\x18\x01 \x01(\t\x12+\n\x07request\x18\x02 \x01(\x0b\x32\x1a.amends.v1.MessageTemplate\x12*\n\x07timeout\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12%\n\x05retry\x18\x04 \x01(\x0b\x32\x16.amends.v1.RetryPolicy\x12\x0e\n\x06\x62y_key\x18\x05 \x01(\x08\x12\x33\n\x14\x61\x64\x64\x65\x64_rejected_codes\x18\x06 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x35\n\x16removed_rejected_codes\x18\x07 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x31\n\x12\x61lready_done_codes\x18\x08 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x35\n\x15nothing_to_undo_codes\x18\t \x01(\x0b\x32\x16.amends.v1.StatusCodes\x12\x35\n\x12idempotency_window\x18\n \x01(\x0b\x32\x19.google.protobuf.Duration\x12\'\n\tguarantee\x18\x0b \x01(\x0e\x32\x14.amends.v1.Guarantee\x12)\n\x0brejected_if\x18\x0c \x01(\x0b\x32\x14.amends.v1.Condition\"\xdc\x01\n\x0bRetryPolicy\x12\x30\n\rinitial_delay\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rmaximum_delay\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rtotal_timeout\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1d\n\x15maximum_refusal_count\x18\x04 \x01(\x05\x12\x18\n\x10maximum_attempts\x18\x05 \x01(\x05\"\xa7\x01\n\x0fMessageTemplate\x12&\n\x08literals\x18\x01 \x01(\x0b\x32\x14.google.protobuf.Any\x12$\n\x08\x62indings\x18\x02 \x03(\x0b\x32\x12.amends.v1.Binding\x12,\n\rliteral_marks\x18\x03 \x01(\x0b\x32\x15.amends.v1.MarksTable\x12\x18\n\x10\x66orwards_message\x18\x04 \x01(\x08\"\xa5\x02\n\x07\x42inding\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\x0f\n\x05input\x18\x02 \x01(\tH\x00\x12,\n\x0cstep_request\x18\x03 \x01(\x0b\x32\x14.amends.v1.StepFieldH\x00\x12-\n\rstep_response\x18\x04 \x01(\x0b\x32\x14.amends.v1.StepFieldH\x00\x12$\n\x04saga\x18\x05 \x01(\x0e\x32\x14.amends.v1.SagaFieldH\x00\x12\x30\n\rdefault_value\x18\x06 \x01(\x0b\x32\x17.amends.v1.DefaultValueH\x00\x12*\n\x07\x66\x61ilure\x18\x07 \x01(\x0e\x32\x17.amends.v1.FailureFieldH\x00\x12\x0e\n\x04item\x18\x08 \x01(\tH\x00\x42\x08\n\x06source\"\'\n\tStepField\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\"\x0e\n\x0c\x44\x65\x66\x61ultValue*W\n\tOnUnknown\x12\x1a\n\x16ON_UNKNOWN_UNSPECIFIED\x10\x00\x12\x19\n\x15ON_UNKNOWN_COMPENSATE\x10\x01\x12\x13\n\x0fON_UNKNOWN_PARK\x10\x02*\x89\x01\n\x08StepKind\x12\x19\n\x15STEP_KIND_UNSPECIFIED\x10\x00\x12\x1b\n\x17STEP_KIND_COMPENSATABLE\x10\x01\x12\x17\n\x13STEP_KIND_READ_ONLY\x10\x02\x12\x13\n\x0fSTEP_KIND_PIVOT\x10\x03\x12\x17\n\x13STEP_KIND_RETRIABLE\x10\x04*\x98\x01\n\x19\x43ompensationFailurePolicy\x12+\n\'COMPENSATION_FAILURE_POLICY_UNSPECIFIED\x10\x00\x12(\n$COMPENSATION_FAILURE_POLICY_CONTINUE\x10\x01\x12$\n COMPENSATION_FAILURE_POLICY_HALT\x10\x02*\xa7\x01\n\tSagaField\x12\x1a\n\x16SAGA_FIELD_UNSPECIFIED\x10\x00\x12\x16\n\x12SAGA_FIELD_SAGA_ID\x10\x01\x12\x12\n\x0eSAGA_FIELD_KEY\x10\x02\x12\x17\n\x13SAGA_FIELD_KEY_UUID\x10\x03\x12\x19\n\x15SAGA_FIELD_ACTION_KEY\x10\x04\x12\x1e\n\x1aSAGA_FIELD_ACTION_KEY_UUID\x10\x05*\x99\x01\n\x0c\x46\x61ilureField\x12\x1d\n\x19\x46\x41ILURE_FIELD_UNSPECIFIED\x10\x00\x12\x16\n\x12\x46\x41ILURE_FIELD_STEP\x10\x01\x12\x18\n\x14\x46\x41ILURE_FIELD_REASON\x10\x02\x12\x1d\n\x19\x46\x41ILURE_FIELD_STATUS_CODE\x10\x03\x12\x19\n\x15\x46\x41ILURE_FIELD_MESSAGE\x10\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'amends.v1.saga_definition_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ONUNKNOWN']._serialized_start=2881
-  _globals['_ONUNKNOWN']._serialized_end=2968
-  _globals['_STEPKIND']._serialized_start=2971
-  _globals['_STEPKIND']._serialized_end=3108
-  _globals['_COMPENSATIONFAILUREPOLICY']._serialized_start=3111
-  _globals['_COMPENSATIONFAILUREPOLICY']._serialized_end=3263
-  _globals['_SAGAFIELD']._serialized_start=3266
-  _globals['_SAGAFIELD']._serialized_end=3433
-  _globals['_FAILUREFIELD']._serialized_start=3436
-  _globals['_FAILUREFIELD']._serialized_end=3589
-  _globals['_SAGADEFINITION']._serialized_start=202
-  _globals['_SAGADEFINITION']._serialized_end=632
-  _globals['_STEP']._serialized_start=635
-  _globals['_STEP']._serialized_end=1212
-  _globals['_CONDITION']._serialized_start=1215
-  _globals['_CONDITION']._serialized_end=1370
-  _globals['_FOREACH']._serialized_start=1372
-  _globals['_FOREACH']._serialized_end=1475
-  _globals['_SIGNAL']._serialized_start=1477
-  _globals['_SIGNAL']._serialized_end=1594
-  _globals['_POLL']._serialized_start=1596
-  _globals['_POLL']._serialized_end=1684
-  _globals['_CALL']._serialized_start=1687
-  _globals['_CALL']._serialized_end=2206
-  _globals['_RETRYPOLICY']._serialized_start=2209
-  _globals['_RETRYPOLICY']._serialized_end=2429
-  _globals['_MESSAGETEMPLATE']._serialized_start=2431
-  _globals['_MESSAGETEMPLATE']._serialized_end=2526
-  _globals['_BINDING']._serialized_start=2529
-  _globals['_BINDING']._serialized_end=2822
-  _globals['_STEPFIELD']._serialized_start=2824
-  _globals['_STEPFIELD']._serialized_end=2863
-  _globals['_DEFAULTVALUE']._serialized_start=2865
-  _globals['_DEFAULTVALUE']._serialized_end=2879
+  _globals['_ONUNKNOWN']._serialized_start=2985
+  _globals['_ONUNKNOWN']._serialized_end=3072
+  _globals['_STEPKIND']._serialized_start=3075
+  _globals['_STEPKIND']._serialized_end=3212
+  _globals['_COMPENSATIONFAILUREPOLICY']._serialized_start=3215
+  _globals['_COMPENSATIONFAILUREPOLICY']._serialized_end=3367
+  _globals['_SAGAFIELD']._serialized_start=3370
+  _globals['_SAGAFIELD']._serialized_end=3537
+  _globals['_FAILUREFIELD']._serialized_start=3540
+  _globals['_FAILUREFIELD']._serialized_end=3693
+  _globals['_SAGADEFINITION']._serialized_start=233
+  _globals['_SAGADEFINITION']._serialized_end=663
+  _globals['_STEP']._serialized_start=666
+  _globals['_STEP']._serialized_end=1243
+  _globals['_CONDITION']._serialized_start=1246
+  _globals['_CONDITION']._serialized_end=1401
+  _globals['_FOREACH']._serialized_start=1403
+  _globals['_FOREACH']._serialized_end=1506
+  _globals['_SIGNAL']._serialized_start=1508
+  _globals['_SIGNAL']._serialized_end=1625
+  _globals['_POLL']._serialized_start=1627
+  _globals['_POLL']._serialized_end=1715
+  _globals['_CALL']._serialized_start=1718
+  _globals['_CALL']._serialized_end=2237
+  _globals['_RETRYPOLICY']._serialized_start=2240
+  _globals['_RETRYPOLICY']._serialized_end=2460
+  _globals['_MESSAGETEMPLATE']._serialized_start=2463
+  _globals['_MESSAGETEMPLATE']._serialized_end=2630
+  _globals['_BINDING']._serialized_start=2633
+  _globals['_BINDING']._serialized_end=2926
+  _globals['_STEPFIELD']._serialized_start=2928
+  _globals['_STEPFIELD']._serialized_end=2967
+  _globals['_DEFAULTVALUE']._serialized_start=2969
+  _globals['_DEFAULTVALUE']._serialized_end=2983
 # @@protoc_insertion_point(module_scope)

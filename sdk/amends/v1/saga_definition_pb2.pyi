@@ -4,6 +4,7 @@ isort:skip_file
 Saga definitions: the steps of a saga, their requests and their compensations, as data."""
 
 from amends.v1 import annotations_pb2 as _annotations_pb2
+from amends.v1 import payload_marks_pb2 as _payload_marks_pb2
 from collections import abc as _abc
 from google.protobuf import any_pb2 as _any_pb2
 from google.protobuf import descriptor as _descriptor
@@ -712,6 +713,12 @@ class MessageTemplate(_message.Message):
 
     LITERALS_FIELD_NUMBER: _builtins.int
     BINDINGS_FIELD_NUMBER: _builtins.int
+    LITERAL_MARKS_FIELD_NUMBER: _builtins.int
+    FORWARDS_MESSAGE_FIELD_NUMBER: _builtins.int
+    forwards_message: _builtins.bool
+    """The bindings copy every field of one message of the target's type, which is forwarded as it is. Its Python
+    validators then do not run again.
+    """
     @_builtins.property
     def literals(self) -> _any_pb2.Any:
         """Fields with a fixed value, as a message of the target's type. Unset: none."""
@@ -720,15 +727,21 @@ class MessageTemplate(_message.Message):
     def bindings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Binding]:
         """Fields copied from elsewhere in the saga. They override `literals`. Each target may appear once."""
 
+    @_builtins.property
+    def literal_marks(self) -> _payload_marks_pb2.MarksTable:
+        """The marks of `literals`, if the target is a Python class. Unset: a field without a value has its default."""
+
     def __init__(
         self,
         *,
         literals: _any_pb2.Any | None = ...,
         bindings: _abc.Iterable[Global___Binding] | None = ...,
+        literal_marks: _payload_marks_pb2.MarksTable | None = ...,
+        forwards_message: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["literals", b"literals"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["literal_marks", b"literal_marks", "literals", b"literals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bindings", b"bindings", "literals", b"literals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bindings", b"bindings", "forwards_message", b"forwards_message", "literal_marks", b"literal_marks", "literals", b"literals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

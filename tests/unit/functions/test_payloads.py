@@ -1,7 +1,8 @@
 """Dataclasses survive the wire, and an edited dataclass never misreads a stored payload."""
 
+from collections.abc import Sequence
 from dataclasses import InitVar, dataclass, field, make_dataclass, replace
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag, StrEnum
 from itertools import count
@@ -69,6 +70,18 @@ def read_as(cls, value):
         (Annotated[int, "cents"], [3]),
         (Line, [Line("", 0)]),
         (Nothing, [Nothing()]),
+        (time, [time(0), time(23, 59, 59, 1, UTC)]),
+        (Literal[1, 2], [2]),
+        (Literal[Size.LARGE], [Size.LARGE]),
+        (list[str], [[], [""]]),
+        (set[Decimal], [set(), {Decimal(2), Decimal("0.5")}]),
+        (frozenset[Line], [frozenset({Line("a"), Line("b")})]),
+        (dict[UUID, list[int | None]], [{}, {UUID(int=1): [None, 0], UUID(int=2): []}]),
+        (tuple[int, str | None, list[Line]], [(0, None, []), (1, "", [Line("a")])]),
+        (Line | Nothing, [Line("a"), Nothing()]),
+        (int | str | bool | list[int], [0, "0", False, []]),
+        (Any, [0, 2**53, -(10**30), 1.0, 0.5, "", True, [], {"$int": "1"}, {"a": [None, {"$dict": {}}]}]),
+        (dict[str, Any], [{}, {"id": 2**63 + 1, "none": None}]),
         (Struct, [Struct(), Struct(fields={"a": Value(number_value=1)})]),
     ],
 )
@@ -90,17 +103,15 @@ def test_empty_values_are_not_replaced_by_defaults():
 @pytest.mark.parametrize(
     "hint",
     [
-        Any,
-        list,
-        set[str],
-        int | str,
-        list[list[int]],
-        list[int | None],
-        list[int] | None,
-        tuple[int, str],
+        object,
+        complex,
+        Sequence[int],
+        list[object],
+        list[int] | list[str],
+        tuple[()],
         dict[float, int],
-        dict[str, Any],
-        Literal[1],
+        dict[Line, int],
+        Literal[1, "a"],
         Flag("Bits", "A B"),
         InitVar[int],
     ],
@@ -132,6 +143,12 @@ def test_recursive_unresolved_and_redefined_classes_are_refused():
         (list[str], "abc"),
         (Literal["a"], "b"),
         (Line, {"sku": "x"}),
+        (Nothing, make_dataclass("Something", [("extra", int)], bases=(Nothing,))(1)),
+        (float, 2**53 + 1),
+        (Line | int, "x"),
+        (dict[str, Any], {"a": Decimal(1)}),
+        (Any, (1, 2)),
+        (Any, {1: 2}),
         (date, datetime.fromtimestamp(0, UTC)),
         (datetime, datetime.fromisoformat("2030-01-01")),
     ],

@@ -12,7 +12,17 @@ from google.protobuf.wrappers_pb2 import StringValue
 from grpc_tools import protoc
 from typer.testing import CliRunner
 
-from amends import Committed, DefinitionError, Guarantee, Rejected, Saga, Service, WrongMessageError, current_step
+from amends import (
+    Committed,
+    DefinitionError,
+    Guarantee,
+    InvalidRequestError,
+    Rejected,
+    Saga,
+    Service,
+    WrongMessageError,
+    current_step,
+)
 from amends._definition.descriptors import descriptor_set
 from amends.cli.app import app
 from amends.testing import Rehearsal, run
@@ -111,10 +121,9 @@ def test_protobuf_request_is_a_reference_or_a_literal():
     assert calls == [Value(string_value="a"), Value(bool_value=False)]
 
 
-def test_unreadable_request_is_rejected_before_the_function_runs():
-    failure = outcome(trip, trip.input_type()).failure
-    assert (failure.reason, calls) == ("UNREADABLE_PAYLOAD", [])
-    assert "Stay.guest: the payload lacks Guest.name" in failure.message
+def test_incomplete_input_is_refused_before_the_saga_starts():
+    with pytest.raises(InvalidRequestError, match=r"Guest\.name is required"):
+        outcome(trip, trip.input_type())
 
 
 def test_wrong_input_is_refused():

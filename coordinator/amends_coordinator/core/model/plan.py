@@ -36,6 +36,10 @@ class RetryPlan:
     """0 means no limit."""
 
 
+class UnreadableResponseError(ValueError):
+    """A condition or a fan-out reads a field that a response lacks, for example because its participant renamed it."""
+
+
 class Rejection(NamedTuple):
     """A refusal that an OK response reports."""
 
@@ -60,6 +64,7 @@ class CallPlan:
         rejection_in: Returns the rejection that an OK response reports, if any.
         rejected_if: The condition of `rejection_in`, encoded for participants.
         barrier_annotated: The method's annotation declared a barrier when the definition was registered.
+        comparable: Returns a request without the parts that differ between senders of an equal value.
     """
 
     method: str
@@ -75,6 +80,7 @@ class CallPlan:
     rejection_in: Callable[[bytes], Rejection | None] | None = field(default=None, compare=False)
     rejected_if: str = ""
     barrier_annotated: bool = False
+    comparable: Callable[[bytes], bytes] = field(default=bytes, compare=False)
 
     @property
     def finds_unanswered_work(self) -> bool:

@@ -2,28 +2,40 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias, cast
 
 from google.protobuf.message import DecodeError, EncodeError, Message
 
+from amends._payload_marks import add_marks
+from amends._payload_reading import is_python_field, read_path
+from amends._payload_rules import field_name, form_of
 from amends.v1 import saga_definition_pb2 as pb
+from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction
+from amends_coordinator.definitions.bindings.flow import stored_part
 from amends_coordinator.definitions.bindings.keys import key_uuid
-from amends_coordinator.definitions.bindings.moves import Move, clearer
+from amends_coordinator.definitions.bindings.moves import Move, Write, clearer
+from amends_coordinator.definitions.bindings.python_targets import (
+    forwarded_binding,
+    is_python_target,
+    mark_literals,
+    python_move,
+    python_writer,
+)
 from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import BindingError, DamagedPayloadError
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import find_path
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 
-    from google.protobuf.descriptor import Descriptor
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
     from amends_coordinator.core.model.saga import Failure, Saga
     from amends_coordinator.definitions.bindings.flow import FlowReaders
@@ -121,12 +133,15 @@ class Builder:
 def _prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[], Message]:
     """Return a factory for the message with its literals, which the bindings then overwrite."""
     new = message_class(target)
-    if not template.HasField("literals"):
+    if not (template.HasField("literals") or form_of(target)):
         return new
     literals = new.FromString(template.literals.value)
     for binding in template.bindings:
         if binding.HasField("default_value"):
             clearer(find_path(target, binding.target))(literals)
+    if form_of(target):
+        filled = (each for each in template.bindings if not each.HasField("default_value"))
+        mark_literals(literals, template, (Target(target, each.target) for each in filled))
     content = literals.SerializePartialToString(deterministic=True)
     return lambda: new.FromString(content)
 
@@ -135,10 +150,54 @@ def _best_effort(copy: Move) -> Move:
     """Skip a value that does not fit, such as invalid UTF-8 from proto2. The output must not block a commit."""
 
     def copy_if_possible(origin: Message, built: Message) -> None:
-        with suppress(TypeError, ValueError):
+        with _best_effort_output(built):
             copy(origin, built)
 
     return copy_if_possible
+
+
+@contextmanager
+def _best_effort_output(built: Message) -> Generator[None]:
+    """A Python class would give the skipped field its default, so its reader is told to refuse the output instead."""
+    try:
+        yield
+    except (TypeError, ValueError) as error:
+        if form_of(cast("Descriptor", built.DESCRIPTOR)):
+            add_marks(built, PayloadMarks(error=str(error)))
+
+
+def _move(source: Sequence[FieldDescriptor], target: Target, *, of_request: bool = False) -> Move:
+    """A request's field must be read as the step's validators left it."""
+    if is_python_target(target):
+        return python_move(source, target, needs_validation=of_request)
+    copy = target.move(source)
+    if not (of_request and source and is_python_field(source[0])):
+        return copy
+
+    def copy_if_validated(origin: Message, built: Message) -> None:
+        read_path(origin, source, needs_validation=True)
+        copy(origin, built)
+
+    return copy_if_validated
+
+
+def _forward(source: Sequence[FieldDescriptor], *, of_request: bool = False) -> Move:
+    def copy(origin: Message, built: Message) -> None:
+        if (value := read_path(origin, source, needs_validation=of_request)) is None:
+            raise ValueError(f"{field_name(source[-1])} has no value, but it is the whole message")
+        built.CopyFrom(value)
+
+    return copy
+
+
+def _writer(target: Target) -> Write:
+    return python_writer(target) if is_python_target(target) else target.writer()
+
+
+def _bindings(template: pb.MessageTemplate) -> Sequence[pb.Binding]:
+    """A binding without a target fills the whole message."""
+    whole = forwarded_binding(template)
+    return template.bindings if whole is None else [whole]
 
 
 def _copies(
@@ -146,12 +205,15 @@ def _copies(
 ) -> tuple[tuple[Root, tuple[Move, ...]], ...]:
     """Group the copies by source message, so that each message is parsed once."""
     moves: dict[tuple[str, str], list[Move]] = {}
-    for binding in template.bindings:
+    for binding in _bindings(template):
         found = source_of(binding)
         if found is not None and found[1] not in scope.flow.fan_outs:
             kind, step, path = found
             source = find_path(_source_type(kind, StepName(step), scope), path)
-            copy = Target(place.target, binding.target).move(source)
+            if binding.target:
+                copy = _move(source, Target(place.target, binding.target), of_request=kind == "step_request")
+            else:
+                copy = _forward(source, of_request=kind == "step_request")
             moves.setdefault((kind, step), []).append(copy if place.step is not None else _best_effort(copy))
     return tuple((_root(kind, StepName(step), place, scope), tuple(copies)) for (kind, step), copies in moves.items())
 
@@ -179,14 +241,14 @@ def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) 
     parse = message_class(_source_type(kind, step, scope)).FromString
     if kind == "input":
         return lambda saga: parse(saga.input)
-    part = kind.removeprefix("step_")
+    part, types = kind.removeprefix("step_"), scope.steps[step]
     optional = step in (place.may_lack_request if part == "request" else place.may_lack_response)
 
     def read(saga: Saga) -> Message | None:
         action = saga.intent(step, Direction.ACTION)
         if action is not None and action.bypassed:
             return None
-        payload: bytes | None = getattr(action, part, None)
+        payload = None if action is None else stored_part(action, part, types.request, types.response)
         if payload is None and not optional:
             raise BindingError(f"cannot build {place}: step {step} has no {part}")
         return None if payload is None else parse(payload)
@@ -196,7 +258,7 @@ def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) 
 
 def _fan_out_puts(template: pb.MessageTemplate, place: BindingTarget, flow: FlowReaders) -> Iterator[Put]:
     """Compile the bindings that read the current item, or all items of another step as a list."""
-    for binding in template.bindings:
+    for binding in _bindings(template):
         found = source_of(binding)
         if binding.HasField("item"):
             yield _item_put(binding, place, flow)
@@ -206,21 +268,21 @@ def _fan_out_puts(template: pb.MessageTemplate, place: BindingTarget, flow: Flow
 
 def _item_put(binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> Put:
     step, _, index = str(place.step).partition(".")
-    items, item_type, target = flow.items(step), flow.item_type(step), Target(place.target, binding.target)
+    items, item_type = flow.items(step), flow.item_type(step)
     if item_type is None:
-        write = target.writer()
+        write = _writer(Target(place.target, binding.target))
         return lambda saga, built: write(built, items(saga.payloads)[int(index)])
-    copy = target.move(find_path(item_type, binding.item))
+    source = find_path(item_type, binding.item)
+    copy = _move(source, Target(place.target, binding.target)) if binding.target else _forward(source)
     return lambda saga, built: copy(items(saga.payloads)[int(index)], built)
 
 
 def _list_put(binding: pb.Binding, source: tuple[str, str, str], place: BindingTarget, flow: FlowReaders) -> Put:
     kind, step, path = source
-    values, write = flow.values(step, path, kind.removeprefix("step_")), Target(place.target, binding.target).writer()
-    ignored = (TypeError, ValueError) if place.step is None else ()  # as in `_best_effort`
+    values, write = flow.values(step, path, kind.removeprefix("step_")), _writer(Target(place.target, binding.target))
 
     def put(saga: Saga, built: Message) -> None:
-        with suppress(*ignored):
+        with _best_effort_output(built) if place.step is None else nullcontext():
             write(built, values(saga.payloads))
 
     return put
@@ -235,7 +297,7 @@ def rename_sources(template: pb.MessageTemplate, old: str, new: str) -> None:
 
 
 def _put(binding: pb.Binding, place: BindingTarget, ledger_name: str) -> Put:
-    write = Target(place.target, binding.target).writer()
+    write = _writer(Target(place.target, binding.target))
     if binding.HasField("failure"):
         value = _failure_value(binding.failure)
     else:

@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
+from amends._payload_marks import split_accepted_request
+from amends._payload_reading import UnreadableFieldError, holds, is_python_field, read_path, tests_presence
+from amends._payload_rules import accepted_values, class_rules, field_name, field_rule
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import StepName, item_name
-from amends_coordinator.core.model.plan import MAX_ITEMS
+from amends_coordinator.core.model.plan import MAX_ITEMS, UnreadableResponseError
 from amends_coordinator.definitions.bindings.moves import ABSENT, Read, Value, reader
 from amends_coordinator.definitions.errors import DamagedPayloadError, PayloadError
 from amends_coordinator.definitions.protobuf.descriptors import message_class
-from amends_coordinator.definitions.protobuf.fields import find_path
+from amends_coordinator.definitions.protobuf.fields import find_path, is_repeated
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from google.protobuf.descriptor import Descriptor
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
     from google.protobuf.message import Message
 
-    from amends_coordinator.core.model.plan import Payloads
+    from amends_coordinator.core.model.plan import Payloads, StoredCall
     from amends_coordinator.definitions.protobuf.schema import Schema
 
 
@@ -69,13 +74,16 @@ class FlowReaders:
 
     def values(self, step: str, path: str, part: str = "response") -> Callable[[Payloads], list[Value]]:
         """Return a reader of one field in each request or response of a step. The step "" is the input."""
-        payloads, parse, read = self._payloads(step, part), _parser(self._type(step, part)), _getter(path)
+        kind = self._type(step, part)
+        payloads, parse = self._payloads(step, part), _parser(kind)
+        read = _getter(find_path(kind, path), needs_validation=part == "request")
         return lambda saga: [read(parse(each)) for each in payloads(saga)]
 
     def check_item_counts(self, given: Message) -> None:
         """Raise `PayloadError` if a list in a saga's input is too long for its fan-out."""
         for name, for_each in self.fan_outs.items():
-            if for_each.input and (count := len(_getter(for_each.input)(given))) > MAX_ITEMS:
+            read = _getter(find_path(self._type(""), for_each.input))
+            if for_each.input and (count := len(read(given))) > MAX_ITEMS:
                 problem = f"the list has {count} items, and step {name} takes at most {MAX_ITEMS}; split the work"
                 raise PayloadError(problem, path=f"input.{for_each.input}")
 
@@ -85,19 +93,21 @@ class FlowReaders:
         step = self._steps[name]
         if step.HasField("signal"):
             return self._schema.message(step.signal.message_type)
-        method = self._schema.method(step.action.method)
+        method = self._schema.method(step.action.method or step.compensation.method)  # an undo-only step has no action
         return method.output_type if part == "response" else method.input_type
 
     def _payloads(self, step: str, part: str = "response") -> Callable[[Payloads], list[bytes]]:
         if not step:
             return lambda saga: [saga.input]
+        request, response = self._type(step, "request"), self._type(step)
 
         def read(saga: Payloads) -> list[bytes]:
             own = saga.actions.get(StepName(step))
             found = [own]
             if own is not None and step in self.fan_outs:
                 found = [saga.actions.get(item_name(StepName(step), index)) for index in range(own.item_count)]
-            return [getattr(each, part) for each in found if each and each.response is not None and not each.bypassed]
+            answered = (each for each in found if each and each.response is not None and not each.bypassed)
+            return [stored_part(each, part, request, response) or b"" for each in answered]
 
         return read
 
@@ -106,21 +116,69 @@ def _location(source: pb.Condition | pb.ForEach) -> tuple[str, str]:
     return source.step_response.step, source.step_response.path or source.input
 
 
-def _getter(path: str) -> Read:
-    """Return a reader that gives the default for an unset field, as generated code does."""
-    return attrgetter(path) if path else reader(())
+def stored_part(action: StoredCall, part: str, request: Descriptor, response: Descriptor) -> bytes | None:
+    """Return an action's "response", or its "request" as the participant's validators left it."""
+    answer, accepted = action.response, None
+    if answer is not None:
+        with suppress(DecodeError):  # The caller's parser reports it.
+            answer, accepted = split_accepted_request(answer, response)
+    if part == "response":
+        return answer
+    sent: bytes = getattr(action, part)
+    return sent if accepted is None or class_rules(request) is None else accepted
+
+
+def _getter(path: Sequence[FieldDescriptor], *, needs_validation: bool = False) -> Read:
+    """Return a reader that gives the default for an unset protobuf field, as generated code does."""
+    get = attrgetter(".".join(field.name for field in path)) if path else reader(())
+    if not path or not is_python_field(path[0]):
+        return get
+    python_path = [field for field in path if is_python_field(field)]
+    rest = attrgetter(".".join(field.name for field in path[len(python_path) :])) if python_path != list(path) else None
+    keeps_none = field_rule(path[0]) is not None and not is_repeated(path[-1])
+
+    def read(message: Message) -> Value:
+        try:
+            value = read_path(message, python_path, needs_validation=needs_validation)
+        except UnreadableFieldError as error:
+            raise UnreadableResponseError(str(error)) from error
+        if value is None and keeps_none:
+            raise UnreadableResponseError(f"{field_name(path[-1])} is None in one item, which the list does not allow")
+        return get(message) if value is None else rest(value) if rest else value
+
+    return read
 
 
 def _field_test(condition: pb.Condition, message: Descriptor, path: str) -> Callable[[Message], bool]:
-    fields, get = find_path(message, path), _getter(path)
+    fields = find_path(message, path)
+    wanted, get = wanted_values(condition, fields), _getter(fields)
+    if fields and field_rule(fields[0]) is not None:
+        return partial(_python_test, fields, wanted, condition.present and tests_presence(fields[-1]))
     if condition.values:
-        enum = fields[-1].enum_type
-        wanted = {name if enum is None else enum.values_by_name[name].number for name in condition.values}
         return lambda parsed: get(parsed) in wanted
     if condition.present and (not fields or fields[-1].has_presence):
         read = reader(fields)
-        return lambda parsed: read(parsed) is not ABSENT
+        return lambda parsed: get(parsed) is not None and read(parsed) is not ABSENT
     return lambda parsed: bool(get(parsed))
+
+
+def wanted_values(condition: pb.Condition, fields: Sequence[FieldDescriptor]) -> list[str | int]:
+    """Return a condition's values as its field stores them."""
+    if not condition.values:
+        return []
+    if (enum := fields[-1].enum_type) is not None:
+        return [enum.values_by_name[name].number for name in condition.values]
+    rule = field_rule(fields[-1])
+    return sorted({*condition.values, *(accepted_values(condition.values, rule.value) if rule else ())})
+
+
+def _python_test(fields: Sequence[FieldDescriptor], values: list[str | int], present: bool, message: Message) -> bool:
+    try:
+        return holds(message, fields, values=values, present=present)
+    except UnreadableFieldError as error:
+        raise UnreadableResponseError(str(error)) from error
+    except ValueError as error:
+        raise UnreadableResponseError(f"{field_name(fields[-1])}: {error}") from error
 
 
 def _parser(message: Descriptor) -> Callable[[bytes], Message]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from google.protobuf.message import Message
 
+from amends._payload_reading import is_python_field, read_path
 from amends_coordinator.definitions.protobuf.fields import is_map, is_repeated, is_required
 
 if TYPE_CHECKING:
@@ -57,9 +58,14 @@ def _declared_default(source: Sequence[FieldDescriptor], target: Sequence[FieldD
 
 
 def reader(path: Sequence[FieldDescriptor]) -> Read:
-    """Return a function that reads a field, or returns `ABSENT` if the field or a parent is unset."""
+    """Return a function that reads a field, or returns `ABSENT` if the field or a parent is unset.
+
+    For a field of a Python class, the function raises as `read_path` does.
+    """
     if not path:
         return lambda origin: origin
+    if is_python_field(path[0]):
+        return lambda origin: _or_absent(read_path(origin, path))
     *parents, last = [field.name for field in path]
     checked = path[-1].has_presence
 
@@ -73,6 +79,10 @@ def reader(path: Sequence[FieldDescriptor]) -> Read:
         return getattr(origin, last)
 
     return read
+
+
+def _or_absent(value: Value) -> Value:
+    return ABSENT if value is None else value
 
 
 def writer(path: Sequence[FieldDescriptor]) -> Write:

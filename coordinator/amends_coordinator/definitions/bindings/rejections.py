@@ -12,9 +12,11 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 
 from amends._batching import STATUS_CODES
 from amends._metadata import fit_metadata
+from amends._payload_reading import tests_presence
+from amends._payload_rules import field_rule
 from amends_coordinator.core.model.plan import Rejection
 from amends_coordinator.core.text import TEXT_LIMIT_BYTES, clean_text
-from amends_coordinator.definitions.bindings.flow import response_test
+from amends_coordinator.definitions.bindings.flow import response_test, wanted_values
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import STRING, Shape, field_shape, find_path
 
@@ -60,9 +62,10 @@ def condition_header(condition: pb.Condition, response: Descriptor) -> str:
     fields = find_path(response, condition.response)
     encoded: dict[str, object] = {"field": [field.number for field in fields]}
     if condition.values:
-        enum = fields[-1].enum_type
-        encoded["values"] = [name if enum is None else enum.values_by_name[name].number for name in condition.values]
-    if condition.present:
+        encoded["values"] = wanted_values(condition, fields)
+    if field_rule(fields[0]) is not None:
+        encoded["python"] = True
+    if condition.present and tests_presence(fields[-1]):
         encoded["present"] = True
     if condition.negated:
         encoded["negated"] = True

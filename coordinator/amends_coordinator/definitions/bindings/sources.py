@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from amends._payload_rules import form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.errors import choices, did_you_mean, quote
@@ -220,6 +221,13 @@ def resolve_by_name(
                         " give one `default_value`",
                     )
             others.append((each.name, found))
+    if form_of(target) and not (filled or left_empty):  # A Python object is passed on, not constructed again.
+        template.forwards_message = any(
+            message is not None
+            and message.full_name == target.full_name
+            and {(copied or ())[:2] for copied in map(source_of, template.bindings)} == {(kind, step)}
+            for kind, step, message in sources
+        )
 
 
 def mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple[set[str], set[str]]:

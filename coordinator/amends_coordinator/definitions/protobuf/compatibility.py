@@ -6,18 +6,20 @@ value, type or method is compatible, so services that share a file can be deploy
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import TYPE_CHECKING, TypeAlias
 
 from google.protobuf.descriptor_pb2 import DescriptorProto, EnumDescriptorProto, ServiceDescriptorProto
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
 
+from amends._payload_rules import FIELD_NUMBERS, is_derived
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.descriptors import is_library_file, is_reserved, readable_files, symbols_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
-    from google.protobuf.descriptor_pb2 import FileDescriptorSet
+    from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
     from google.protobuf.message import Message
 
 Symbols: TypeAlias = "Mapping[str, Message]"
@@ -48,6 +50,31 @@ def conflicts(others: Mapping[str, Symbols], new: Symbols) -> list[str]:
     ]
 
 
+def clashing_classes(own: FileDescriptorSet, sources: Iterable[Iterable[FileDescriptorProto]]) -> list[str]:
+    """Return the Python classes that a definition would take from several participants, which disagree about them."""
+    versions: dict[str, list[DescriptorProto]] = defaultdict(list)
+    given = {file.name for file in own.file}
+    for file in (file for files in sources for file in files if file.name not in given):
+        for name, symbol in symbols_of(file):
+            if isinstance(symbol, DescriptorProto) and is_derived(
+                name, file.name, [each.number for each in symbol.field]
+            ):
+                versions[name].append(symbol)
+    return sorted(name for name, found in versions.items() if any(_differ(found[0], each) for each in found[1:]))
+
+
+def _differ(ours: DescriptorProto, theirs: DescriptorProto) -> bool:
+    """An SDK release without rules declares the same fields."""
+    if ours.options.ByteSize() and theirs.options.ByteSize():
+        return ours != theirs
+    return {each.number for each in ours.field} != {each.number for each in theirs.field}
+
+
+def _is_python_class(message: Message) -> bool:
+    """Hashed field numbers make a reader refuse a payload of another class, so two classes may share a name."""
+    return isinstance(message, DescriptorProto) and all(each.number in FIELD_NUMBERS for each in message.field)
+
+
 class _Comparison:
     def __init__(self, ours: Symbols, theirs: Symbols) -> None:
         self._ours, self._theirs = ours, theirs
@@ -61,7 +88,7 @@ class _Comparison:
     def _compare(self, ours: Message, theirs: Message) -> Iterator[str]:
         if type(ours) is not type(theirs):
             yield "the name belongs to another kind of declaration there"
-        elif ours == theirs:
+        elif ours == theirs or (_is_python_class(ours) and _is_python_class(theirs)):
             return
         elif isinstance(ours, DescriptorProto) and isinstance(theirs, DescriptorProto):
             yield from self._fields(ours, theirs)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from amends._payload_rules import pointless_test
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.flow import as_binding
 from amends_coordinator.definitions.bindings.sources import source_shape
@@ -13,7 +14,9 @@ from amends_coordinator.definitions.protobuf.fields import STRING, PathError, Sh
 from amends_coordinator.definitions.validation.durations import HOUR_US, SECOND_US, DurationRule, readable
 
 if TYPE_CHECKING:
-    from google.protobuf.descriptor import Descriptor
+    from collections.abc import Sequence
+
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
     from amends_coordinator.definitions.bindings.sources import Scope
     from amends_coordinator.definitions.errors import ViolationList
@@ -79,6 +82,10 @@ def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: Viola
     """Validate the fields that a step's conditions and `for_each` read. Return the type of an item, if any."""
     if step.HasField("when") and (shape := _shape(step.when, scope, f"{path}.when", violations)):
         _check_test(step.when, shape, f"{path}.when", violations)
+        source = step.when.step_response
+        if (message := scope.steps[source.step].response if source.step else scope.input) is not None:
+            fields = find_path(message, source.path or step.when.input)
+            _check_outcome(step.when, fields, f"{path}.when", violations, may_be_missing=bool(source.step))
     response = scope.steps[step.name].response
     if step.action.HasField("rejected_if"):
         check_response_condition(step.action.rejected_if, response, f"{path}.action.rejected_if", violations)
@@ -101,7 +108,9 @@ def check_response_condition(
         violations.add(f"{path}.response", "required; name a field of the step's own response")
     elif response is not None:
         try:
-            _check_test(condition, field_shape(find_path(response, condition.response)[-1]), path, violations)
+            fields = find_path(response, condition.response)
+            _check_test(condition, field_shape(fields[-1]), path, violations)
+            _check_outcome(condition, fields, path, violations, may_be_missing=False)
         except PathError as error:
             violations.add(f"{path}.response", str(error))
 
@@ -129,6 +138,21 @@ def _check_test(condition: pb.Condition, shape: Shape, path: str, violations: Vi
                 violations.add(f"{path}.values", f"{shape} has no value {quote(name)}{instead}")
     elif shape != STRING:
         violations.add(f"{path}.values", f"the field is of type {shape}; name an enum or string field")
+
+
+def _check_outcome(
+    condition: pb.Condition,
+    fields: Sequence[FieldDescriptor],
+    path: str,
+    violations: ViolationList,
+    *,
+    may_be_missing: bool,
+) -> None:
+    values, negated, rejects = condition.values, condition.negated, path.endswith("rejected_if")
+    if problem := pointless_test(
+        fields, values=values, negated=negated, may_be_missing=may_be_missing, rejects=rejects
+    ):
+        violations.add(path, problem)
 
 
 def _check_undo_only(step: pb.Step, definition: pb.SagaDefinition, path: str, violations: ViolationList) -> None:

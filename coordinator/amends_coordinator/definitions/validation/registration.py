@@ -25,6 +25,7 @@ from amends_coordinator.definitions.errors import (
     ViolationList,
     quote,
 )
+from amends_coordinator.definitions.protobuf.compatibility import clashing_classes
 from amends_coordinator.definitions.protobuf.descriptors import (
     closure,
     file_digest,
@@ -50,6 +51,7 @@ from amends_coordinator.definitions.validation.step_order import fill_order
 from amends_coordinator.definitions.validation.templates import (
     canonicalize_request,
     check_filled,
+    check_python_fields,
     check_required,
     check_template,
     sort_bindings,
@@ -93,12 +95,12 @@ def resolve(
     resolved.ClearField("version")
     resolved.ClearField("create_time")
     violations = ViolationList()
-    schema = _schema_for(resolved, [readable_files(files) for files in (resolved.descriptors, *announced)])
+    schema = _schema_for(resolved, [readable_files(files) for files in (resolved.descriptors, *announced)], violations)
     check_files(resolved.descriptors, violations)
     check_unknown_fields(resolved, "", violations)
     if steps_required and not resolved.steps:
         violations.add("steps", "a saga must have 1 to 64 steps, got none")
-    _Resolution(resolved, schema, violations).run(templates_used=templates_used)
+    _Resolution(resolved, schema, violations, is_declared=steps_required).run(templates_used=templates_used)
     violations.raise_if_any()
     resolved.descriptors.CopyFrom(schema.used_files())
     resolved.version = version_of(resolved)
@@ -118,7 +120,7 @@ def version_of(resolved: pb.SagaDefinition) -> str:
     return digest.hexdigest()[:16]
 
 
-def _schema_for(definition: pb.SagaDefinition, sets: Sequence[FileDescriptorSet]) -> Schema:
+def _schema_for(definition: pb.SagaDefinition, sets: Sequence[FileDescriptorSet], violations: ViolationList) -> Schema:
     """Merge the definition's own files (the first set) with the participants' files that it uses.
 
     Participants that the definition does not use stay out of the merge, so they cannot change its version.
@@ -145,6 +147,10 @@ def _schema_for(definition: pb.SagaDefinition, sets: Sequence[FileDescriptorSet]
             with suppress(DescriptorError):  # `Schema` reports it where the definition uses the name.
                 sources.append([by_name[each] for each in closure([found[1].name], by_name)])
                 provided.update(symbol for file in sources[-1] for symbol, _ in symbols_of(file))
+    for name in clashing_classes(sets[0], sources):
+        violations.add(
+            "descriptors", f"the participants have different classes named {name}; rename one, or its module"
+        )
     merged = FileDescriptorSet(file=TypeIndex(sets[0].file, *sources).files.values() if sources else ())
     return Schema(sets[0], merged, *sets[1:])
 
@@ -152,8 +158,10 @@ def _schema_for(definition: pb.SagaDefinition, sets: Sequence[FileDescriptorSet]
 class _Resolution:
     """Runs the checks of one definition in dependency order."""
 
-    def __init__(self, definition: pb.SagaDefinition, schema: Schema, violations: ViolationList) -> None:
-        self._definition = definition
+    def __init__(
+        self, definition: pb.SagaDefinition, schema: Schema, violations: ViolationList, *, is_declared: bool
+    ) -> None:
+        self._definition, self._is_declared = definition, is_declared
         self._schema = schema
         self._violations = violations
         self._calls = CallResolver(schema, violations)
@@ -254,6 +262,8 @@ class _Resolution:
         self._check(call, scope, path)
         if target is not None and len(self._violations) == known:
             check_required(call.request, target, path, self._violations)
+            if self._is_declared:  # The literals of a client's step are not part of its template.
+                check_python_fields(call.request, target, path, self._violations)
         canonicalize_request(call)
 
     def _resolve(
@@ -310,6 +320,7 @@ class _Resolution:
             check_template(definition.output, target, scope, "output", self._violations)
             if len(self._violations) == known:
                 check_required(definition.output, target, "output", self._violations)
+                check_python_fields(definition.output, target, "output", self._violations)
             sort_bindings(definition.output)
 
     def _message(self, full_name: str, path: str) -> Descriptor | None:

@@ -7,12 +7,18 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, EncodeError
 
+from amends._payload_marks import attach, marks_of
+from amends._payload_reading import has_value
+from amends._payload_rules import field_name, field_rule, form_of, is_repeated
+from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.bindings.moves import clearer
+from amends_coordinator.definitions.bindings.python_targets import forwarded_binding, takes_json
 from amends_coordinator.definitions.bindings.sources import mentioned_fields, source_shape
 from amends_coordinator.definitions.bindings.targets import Target
-from amends_coordinator.definitions.errors import quote
+from amends_coordinator.definitions.errors import PayloadError, quote
+from amends_coordinator.definitions.payloads.completion import check_field
 from amends_coordinator.definitions.protobuf.descriptors import message_class
-from amends_coordinator.definitions.protobuf.fields import PathError, empty_scalar, mismatch
+from amends_coordinator.definitions.protobuf.fields import SCALARS, PathError, Shape, empty_scalar, mismatch
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,6 +31,7 @@ if TYPE_CHECKING:
 
 
 TYPE_URL_PREFIX = "type.googleapis.com/"
+_JSON_SCALARS = [Shape(form="single", name=name) for name in SCALARS.values() if name != "bytes"]
 
 
 @dataclass(slots=True)
@@ -84,10 +91,40 @@ def check_template(
             clash = targets.oneof_clash(found, source)
         if clash:
             violations.add(f"{place}.target", f"{quote(binding.target)}: {clash}")
-        misfit = mismatch(shape, found.shape) if shape else None
+        misfit = mismatch(shape, found.shape) if shape and not (shape in _JSON_SCALARS and takes_json(found)) else None
         if misfit:
             where = f"{place}.{binding.WhichOneof('source')}"
             violations.add(where, f"{quote(binding.target)}: {misfit}; bind a field of the target's type")
+    if template.forwards_message:
+        whole = forwarded_binding(template)
+        shape = None if whole is None else source_shape(whole, scope, path, violations)[0]
+        if shape != Shape(form="single", name=target.full_name):
+            violations.add(f"{path}.forwards_message", f"the bindings must copy the fields of one {target.full_name}")
+
+
+def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: str, violations: ViolationList) -> None:
+    """Report each literal that a Python class would refuse, and each field that it needs and nothing fills."""
+    if not form_of(target):
+        return
+    literals, (filled, _) = (
+        message_class(target).FromString(template.literals.value),
+        mentioned_fields(template, target),
+    )
+    attach(literals, template.literal_marks)
+    marks, bound = marks_of(literals), {each.target.partition("[")[0] for each in template.bindings}
+    for each in target.fields:
+        rule = field_rule(each) or PayloadField()
+        if each.name not in filled and not (rule.nullable or is_repeated(each) or rule.default_kind):
+            violations.add(path, f"{field_name(each)} is required, and nothing fills it; bind it, or give it a literal")
+        elif each.name not in filled | bound and rule.default_kind == PayloadField.DEFAULT_COMPUTED:
+            violations.add(path, f"{field_name(each)} would get a new default on each attempt; bind it")
+        elif each.name not in bound and has_value(literals, each):
+            try:
+                check_field(
+                    literals, each, rule, path, constrained=marks is None or each.number not in marks.default_fields
+                )
+            except PayloadError as error:
+                violations.add(f"{path}.literals", str(error))
 
 
 def canonicalize_request(call: pb.Call) -> None:

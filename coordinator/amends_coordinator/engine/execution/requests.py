@@ -163,6 +163,8 @@ def call_request(
     if (ratio := settings.trace_ratio) is not None:
         parent_based = settings.trace_parent_based
         traceparent = attempt_traceparent(saga, *intent.key, effect.attempt, ratio=ratio, parent_based=parent_based)
+    definition = definition.for_saga(saga)
+    request, marks = definition.request_to_send(step, direction, intent.request)
     return CallRequest(
         saga_id=saga.id,
         step=step,
@@ -172,7 +174,7 @@ def call_request(
         participant=intent.participant,
         key=idempotency_key(saga.id, step, direction),
         attempt=effect.attempt,
-        request=intent.request,
+        request=request,
         timeout_us=timeout_us,
         deadline_time=deadline if saga_deadline is None else min(deadline, saga_deadline),
         step_time=action.created_time,
@@ -181,8 +183,8 @@ def call_request(
         traceparent=traceparent,
         tracestate=saga.tracestate,
         baggage=saga.baggage,
-        metadata=saga.metadata,
-        parses=definition.for_saga(saga).parser(step, direction),
+        metadata=saga.metadata + marks,
+        parses=definition.parser(step, direction),
         saga_deadline_time=saga_deadline,
         barrier=barrier_terms(plan, intent, action, barrier_added=barrier_added),
         patience_us=patience_us(saga, intent),

@@ -218,7 +218,7 @@ class OperatorService:
         elif not definition.parser(letter.step, Direction.ACTION)(response.value):
             checks.fault("response", f"is not a valid {wanted}")
         checks.raise_if_any()
-        return response.value
+        return definition.canonical_response(letter.step, response.value)
 
     async def _saga(self, saga_id: SagaId) -> StoredSaga:
         stored = await self._ledger.load(saga_id)

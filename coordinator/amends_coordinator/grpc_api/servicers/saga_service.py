@@ -12,6 +12,7 @@ from amends_coordinator.auth.policy import require_plan
 from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_NAME
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
+from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
 from amends_coordinator.grpc_api.mapping import (
@@ -20,7 +21,7 @@ from amends_coordinator.grpc_api.mapping import (
     saga_with_rows,
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
-from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES, payload_response
+from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES, LIMIT_KEY, payload_response
 from amends_coordinator.grpc_api.servicers.listing import ParticipantFilter, definition_page, saga_page, saga_query
 from amends_coordinator.grpc_api.servicers.operator_service import command_actor
 from amends_coordinator.grpc_api.trace_context import trace_context
@@ -117,7 +118,8 @@ class SagaService:
         return await definition_page(self._ledger, size=size, before=before)
 
     async def StartSaga(self, request: pb.StartSagaRequest, context: Context) -> pb.StartSagaResponse:
-        return await self._starts.start(request, trace_context(context.invocation_metadata()))
+        trace = trace_context(context.invocation_metadata())
+        return await self._starts.start(request, trace, from_sdk=_is_sdk(context))
 
     async def GetSaga(self, request: pb.GetSagaRequest, _: Context) -> pb.GetSagaResponse:
         checks = Checks()
@@ -187,7 +189,14 @@ class SagaService:
         if stored is None:
             raise SagaNotFoundError(saga_id)
         definition = await self._definitions.of(stored)
-        payload = definition.canonical_signal(request.step, type_name(request.payload), request.payload.value)
+        earlier = stored.saga.intent(StepName(request.step), ACTION)
+        payload = definition.canonical_signal(
+            request.step,
+            type_name(request.payload),
+            request.payload.value,
+            stored=None if earlier is None else earlier.response,
+            from_sdk=_is_sdk(context),
+        )
         stored = await self._commands.signal(saga_id, actor, step=StepName(request.step), payload=payload)
         if stored is None:
             raise SagaNotFoundError(saga_id)
@@ -210,3 +219,8 @@ class SagaService:
         )
         require_plan(current_caller.get().principal, self._definitions.compiled(candidate).plan)
         return candidate
+
+
+def _is_sdk(context: Context) -> bool:
+    """Every SDK release that has dataclass payloads states its receive limit."""
+    return any(key == LIMIT_KEY for key, _ in context.invocation_metadata() or ())

@@ -44,13 +44,15 @@ class StartHandler:
         self._payload_limit_bytes = payload_limit_bytes
         self._propagators = propagators
 
-    async def start(self, request: pb.StartSagaRequest, trace: TraceContext) -> pb.StartSagaResponse:
+    async def start(
+        self, request: pb.StartSagaRequest, trace: TraceContext, *, from_sdk: bool = True
+    ) -> pb.StartSagaResponse:
         """Start a saga, or return an existing one with the same definition name and input. Safe to cancel."""
         caller = current_caller.get()
         require_start(caller.principal, request.definition_name)
         wait_s = self._check(request)
         with caller.usage.pending_starts:
-            started, definition = await self._store(request, trace.restricted_to(self._propagators))
+            started, definition = await self._store(request, trace.restricted_to(self._propagators), from_sdk=from_sdk)
         stored = started.stored
         response = pb.StartSagaResponse(started=started.started)
         if wait_s is None:
@@ -62,12 +64,14 @@ class StartHandler:
         write_with_dead_letters(response.saga, stored, definition)
         return response
 
-    async def _store(self, request: pb.StartSagaRequest, trace: TraceContext) -> tuple[Started, CompiledDefinition]:
+    async def _store(
+        self, request: pb.StartSagaRequest, trace: TraceContext, *, from_sdk: bool
+    ) -> tuple[Started, CompiledDefinition]:
         payload = request.input
         definition = await self._definitions.get(request.definition_name, request.definition_version)
         compiled = self._definitions.compiled(definition)
         try:
-            canonical = compiled.canonical_input(type_name(payload), payload.value)
+            canonical = compiled.canonical_input(type_name(payload), payload.value, from_sdk=from_sdk)
             compiled.chosen_participants(canonical)
         except PayloadError:
             # This may repeat the start of a saga whose definition version had a different input type.
@@ -111,7 +115,8 @@ class StartHandler:
             raise SagaIdInUseError(stored.saga.id, "definition")
         compiled = await self._definitions.of(stored)
         try:
-            equal = _is_input_of(stored, compiled.canonical_input(type_name(request.input), request.input.value))
+            canonical = compiled.canonical_input(type_name(request.input), request.input.value, is_new=False)
+            equal = _is_input_of(stored, compiled, compiled.comparable_input(canonical))
         except PayloadError:
             equal = False
         if not equal:
@@ -121,8 +126,8 @@ class StartHandler:
         return Started(started=False, stored=stored), compiled
 
 
-def _is_input_of(stored: StoredSaga, canonical: bytes) -> bool:
+def _is_input_of(stored: StoredSaga, definition: CompiledDefinition, comparable: bytes) -> bool:
     """Compare inputs, by hash if retention has purged the saga."""
     if stored.purged is None:
-        return canonical == stored.saga.input
-    return is_hash_of(canonical, value=stored.purged.value, recipe=stored.purged.recipe)
+        return comparable == definition.comparable_input(stored.saga.input)
+    return is_hash_of(comparable, value=stored.purged.value, recipe=stored.purged.recipe)

@@ -2,26 +2,53 @@
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
 import inspect
-from functools import wraps
-from typing import TYPE_CHECKING, Any
+import logging
+import threading
+from collections.abc import AsyncGenerator, Awaitable, Generator
+from concurrent import futures
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import grpc
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message_factory import GetMessageClass
 
-from amends._definition.payloads import from_message, to_message
-from amends.errors import UnreadablePayloadError
-from amends.participant.errors import Rejected
+from amends._definition.functions import FunctionStep
+from amends._definition.methods import Call
+from amends._definition.payloads import Reading, codec_of, from_message, to_message
+from amends._definition.unused_calls import unused_calls
+from amends._payload_marks import (
+    HEADER,
+    attach,
+    has_undeclared_field,
+    marks_of,
+    python_messages,
+    table_in_header,
+    with_accepted_request,
+)
+from amends.errors import UnreadablePayloadError, WrongMessageError
+from amends.participant.context import current_step
+from amends.participant.errors import NotInStep, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from google.protobuf.message import Message
 
-    from amends._definition.functions import FunctionStep, Service
+    from amends._definition.functions import Service
+    from amends.participant._dispatch.handler_contexts import HandlerContext
+    from amends.participant.context import StepContext
 
     Behaviour = Callable[[Any, Any], Any]
+
+log = logging.getLogger("amends.participant")
+
+ACCEPTED_LIMIT_BYTES = 64 << 10
+"""A larger request is validated again instead, so that it cannot push a response past the payload limit."""
+REMEMBERED_REQUESTS = 256
 
 
 def service_handler(service: Service) -> grpc.GenericRpcHandler:
@@ -40,44 +67,159 @@ def service_handler(service: Service) -> grpc.GenericRpcHandler:
 
 
 def _behaviours(step: FunctionStep[Any, Any]) -> Iterator[tuple[str, Behaviour]]:
-    def request(message: Message) -> tuple[object]:
-        return (_decode(step.request, message),)
-
-    def request_and_response(both: Any) -> tuple[object, object]:
-        known = both.HasField("action_response")
-        return *request(both.action_request), _decode(step.response, both.action_response) if known else None
-
-    def response(result: object) -> Message:
-        return to_message(step.response, result, f"the result of {step.name}")
-
-    def found(result: object) -> Message:
-        if result is None:
-            raise Rejected(f"{step.name} has not run", reason="NOT_FOUND", code=grpc.StatusCode.NOT_FOUND)
-        return response(result)
-
-    yield step.rpc, _adapt(step.function, request, response)
+    calls = _Calls(step)
+    yield step.rpc, _adapt(step.function, calls.action)
     if step.compensation_function:
-        yield step.compensation_rpc, _adapt(step.compensation_function, request_and_response, lambda _: Empty())
+        yield step.compensation_rpc, _adapt(step.compensation_function, calls.compensation)
     if step.lookup_function:
-        yield step.lookup_rpc, _adapt(step.lookup_function, request, found)
+        yield step.lookup_rpc, _adapt(step.lookup_function, calls.lookup)
 
 
-def _adapt(
-    function: Callable[..., Any], decode: Callable[[Message], tuple[object, ...]], encode: Callable[[object], Message]
-) -> Behaviour:
-    async def run_async(message: Message, _context: object) -> Message:
-        return encode(await function(*decode(message)))
+class _Invocation(NamedTuple):
+    arguments: tuple[object, ...]
+    respond: Callable[[object], Message]
+
+
+class _Calls:
+    """Converts the requests and results of one step's functions.
+
+    A request that was built from bindings or JSON is validated here. The result goes back to the coordinator with the
+    response, so that later steps and the compensation get the value that the action saw. The latest results are also
+    kept in memory, for the calls that follow a lost response.
+    """
+
+    def __init__(self, step: FunctionStep[Any, Any]) -> None:
+        self._step, self._codec = step, codec_of(step.request)
+        self._accepted: dict[tuple[str, str, bytes], bytes] = {}
+        self._lock = threading.Lock()
+
+    def action(self, message: Message) -> _Invocation:
+        request, accepted = self._request(message, Reading.ACTION)
+        return _Invocation((request,), partial(self._response, accepted))
+
+    def lookup(self, message: Message) -> _Invocation:
+        request, accepted = self._request(message, Reading.UNDO)
+
+        def respond(result: object) -> Message:
+            if result is None:
+                raise Rejected(f"{self._step.name} has not run", reason="NOT_FOUND", code=grpc.StatusCode.NOT_FOUND)
+            return self._response(accepted, result)
+
+        return _Invocation((request,), respond)
+
+    def compensation(self, both: Any) -> _Invocation:
+        request, _ = self._request(both.action_request, Reading.UNDO)
+        known = both.HasField("action_response")
+        response = _decode(self._step.response, both.action_response, Reading.UNDO) if known else None
+        return _Invocation((request, response), _no_response)
+
+    def _response(self, accepted: bytes | None, result: object) -> Message:
+        response = to_message(self._step.response, result, f"the result of {self._step.name}")
+        return response if accepted is None else with_accepted_request(response, accepted)
+
+    def _request(self, message: Message, reading: Reading) -> tuple[object, bytes | None]:
+        """Return the request, and its bytes if validation has added anything to the message."""
+        step = _current_step()
+        if step is None or self._codec is None or not self._codec.validates:
+            return _decode(self._step.request, message, reading), None
+        received = message.SerializeToString(deterministic=True)
+        key = step.ledger, step.action_key or step.key, hashlib.sha256(received).digest()
+        if (accepted := self._accepted.get(key)) is not None:
+            return _decode(self._step.request, message.FromString(accepted), Reading.UNDO), accepted
+        request = _decode(self._step.request, message, reading)
+        # Encoding would drop the fields of a newer class, which later steps may read.
+        if any(has_undeclared_field(each, marks_of(each)) for _, each in python_messages(message)):
+            return request, None
+        try:
+            accepted = self._codec.encode(request).SerializeToString(deterministic=True)
+        except WrongMessageError:  # A validator has returned another type. The function still gets its result.
+            return request, None
+        if accepted == received or len(accepted) > ACCEPTED_LIMIT_BYTES:
+            return request, None
+        with self._lock:
+            self._accepted[key] = accepted
+            if len(self._accepted) > REMEMBERED_REQUESTS:
+                del self._accepted[next(iter(self._accepted))]
+        return request, accepted
+
+
+def _adapt(function: Callable[..., Any], prepare: Callable[[Message], _Invocation]) -> Behaviour:
+    async def run_async(message: Message, context: HandlerContext) -> Message | None:
+        arguments, respond = prepare(_with_marks(message))
+        with unused_calls() as unused:
+            result = await function(*arguments)
+        return _finish(function, result, respond, unused, context)
 
     @wraps(function)
-    def run_sync(message: Message, _context: object) -> object:
-        result = function(*decode(message))
-        return result if inspect.isawaitable(result) else encode(result)  # The dispatcher reports an awaitable.
+    def run_sync(message: Message, context: HandlerContext) -> object:
+        arguments, respond = prepare(_with_marks(message))
+        with unused_calls() as unused:
+            result = function(*arguments)
+        # The dispatcher reports an awaitable.
+        return result if inspect.isawaitable(result) else _finish(function, result, respond, unused, context)
 
     return run_async if any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))) else run_sync
 
 
-def _decode(payload_type: type[object], message: Message) -> object:
+def _finish(
+    function: Callable[..., Any],
+    result: object,
+    respond: Callable[[object], Message],
+    unused: list[tuple[object, str]],
+    context: HandlerContext,
+) -> Message | None:
+    """Encode a result. A mistake is an unknown outcome whose message says what to correct."""
     try:
-        return from_message(payload_type, message)
+        if problem := _unfinished_work(result, unused):
+            raise WrongMessageError(problem)
+        return respond(result)
+    except WrongMessageError as error:  # Its text names fields and types, but never a value.
+        text = f"{function.__name__} did not return a valid result: {error}"
+    log.error("%s", text)
+    context.set_code(grpc.StatusCode.INTERNAL)
+    context.set_details(text)
+    return None
+
+
+def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
+    if unused:
+        return f"calling the step {unused[0][1]} only describes a call for a saga; run {unused[0][1]}.function(...)"
+    if isinstance(result, Call | FunctionStep):
+        return "it returned a step or a step's call, which runs nothing; call the step's `function`"
+    if inspect.iscoroutine(result):
+        result.close()
+        return f"it returned the coroutine {result.__qualname__}() without awaiting it"
+    if isinstance(result, BaseException):
+        return f"it returned {type(result).__name__} instead of raising it"
+    if isinstance(result, asyncio.Future | futures.Future):
+        task = cast("asyncio.Future[object]", result)
+        is_finished = task.done() and not task.cancelled() and task.exception() is None
+        return "" if is_finished else "it returned a task or future that has not succeeded; wait for its result"
+    if isinstance(result, Awaitable | Generator | AsyncGenerator | map | partial) or inspect.isroutine(result):
+        return f"it returned a {type(cast('object', result)).__name__}, whose work has not run"
+    return ""
+
+
+def _no_response(_result: object) -> Message:
+    return Empty()
+
+
+def _current_step() -> StepContext | None:
+    try:
+        return current_step()
+    except NotInStep:
+        return None
+
+
+def _with_marks(message: Message) -> Message:
+    step = _current_step()
+    if step is not None and (header := step.header(HEADER)):
+        attach(message, table_in_header(header))
+    return message
+
+
+def _decode(payload_type: type[object], message: Message, reading: Reading) -> object:
+    try:
+        return from_message(payload_type, message, reading)
     except UnreadablePayloadError as error:
         raise Rejected(str(error), reason="UNREADABLE_PAYLOAD", code=grpc.StatusCode.INVALID_ARGUMENT) from error

@@ -57,7 +57,7 @@ class Recording(Fragment):
     """
 
     def __init__(self, name: str) -> None:
-        super().__init__(Scope(name))
+        super().__init__(Scope(name, runs_once=True))
         self.built: dict[str, AnyStep] = {}
         self.points: dict[tuple[str, str], None] = {}
         self.effects: set[str] = set()

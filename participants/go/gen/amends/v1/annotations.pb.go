@@ -158,6 +158,259 @@ func (Guarantee) EnumDescriptor() ([]byte, []int) {
 	return file_amends_v1_annotations_proto_rawDescGZIP(), []int{1}
 }
 
+// The kind of Python type that a derived message carries.
+type PayloadForm int32
+
+const (
+	// Never sent; the message has no Python class.
+	PayloadForm_PAYLOAD_FORM_UNSPECIFIED PayloadForm = 0
+	// A dataclass.
+	PayloadForm_PAYLOAD_FORM_DATACLASS PayloadForm = 1
+	// A Pydantic model.
+	PayloadForm_PAYLOAD_FORM_MODEL PayloadForm = 2
+	// A collection or an optional value inside another collection. Its only field is `value`.
+	PayloadForm_PAYLOAD_FORM_BOX PayloadForm = 3
+	// A tuple of fixed length, with one field per position.
+	PayloadForm_PAYLOAD_FORM_TUPLE PayloadForm = 4
+	// A union. Exactly one field is set.
+	PayloadForm_PAYLOAD_FORM_UNION PayloadForm = 5
+)
+
+// Enum value maps for PayloadForm.
+var (
+	PayloadForm_name = map[int32]string{
+		0: "PAYLOAD_FORM_UNSPECIFIED",
+		1: "PAYLOAD_FORM_DATACLASS",
+		2: "PAYLOAD_FORM_MODEL",
+		3: "PAYLOAD_FORM_BOX",
+		4: "PAYLOAD_FORM_TUPLE",
+		5: "PAYLOAD_FORM_UNION",
+	}
+	PayloadForm_value = map[string]int32{
+		"PAYLOAD_FORM_UNSPECIFIED": 0,
+		"PAYLOAD_FORM_DATACLASS":   1,
+		"PAYLOAD_FORM_MODEL":       2,
+		"PAYLOAD_FORM_BOX":         3,
+		"PAYLOAD_FORM_TUPLE":       4,
+		"PAYLOAD_FORM_UNION":       5,
+	}
+)
+
+func (x PayloadForm) Enum() *PayloadForm {
+	p := new(PayloadForm)
+	*p = x
+	return p
+}
+
+func (x PayloadForm) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (PayloadForm) Descriptor() protoreflect.EnumDescriptor {
+	return file_amends_v1_annotations_proto_enumTypes[2].Descriptor()
+}
+
+func (PayloadForm) Type() protoreflect.EnumType {
+	return &file_amends_v1_annotations_proto_enumTypes[2]
+}
+
+func (x PayloadForm) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use PayloadForm.Descriptor instead.
+func (PayloadForm) EnumDescriptor() ([]byte, []int) {
+	return file_amends_v1_annotations_proto_rawDescGZIP(), []int{2}
+}
+
+// What an omitted field becomes.
+type PayloadField_Default int32
+
+const (
+	// Nothing: the field is required.
+	PayloadField_DEFAULT_UNSPECIFIED PayloadField_Default = 0
+	// `None`.
+	PayloadField_DEFAULT_NULL PayloadField_Default = 1
+	// An empty collection.
+	PayloadField_DEFAULT_EMPTY PayloadField_Default = 2
+	// The value in `default_value`.
+	PayloadField_DEFAULT_VALUE PayloadField_Default = 3
+	// A fixed value that only Python knows, for example that of a redacted field.
+	PayloadField_DEFAULT_PRIVATE PayloadField_Default = 4
+	// A value that may differ each time that Python computes it, such as a new UUID.
+	PayloadField_DEFAULT_COMPUTED PayloadField_Default = 5
+)
+
+// Enum value maps for PayloadField_Default.
+var (
+	PayloadField_Default_name = map[int32]string{
+		0: "DEFAULT_UNSPECIFIED",
+		1: "DEFAULT_NULL",
+		2: "DEFAULT_EMPTY",
+		3: "DEFAULT_VALUE",
+		4: "DEFAULT_PRIVATE",
+		5: "DEFAULT_COMPUTED",
+	}
+	PayloadField_Default_value = map[string]int32{
+		"DEFAULT_UNSPECIFIED": 0,
+		"DEFAULT_NULL":        1,
+		"DEFAULT_EMPTY":       2,
+		"DEFAULT_VALUE":       3,
+		"DEFAULT_PRIVATE":     4,
+		"DEFAULT_COMPUTED":    5,
+	}
+)
+
+func (x PayloadField_Default) Enum() *PayloadField_Default {
+	p := new(PayloadField_Default)
+	*p = x
+	return p
+}
+
+func (x PayloadField_Default) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (PayloadField_Default) Descriptor() protoreflect.EnumDescriptor {
+	return file_amends_v1_annotations_proto_enumTypes[3].Descriptor()
+}
+
+func (PayloadField_Default) Type() protoreflect.EnumType {
+	return &file_amends_v1_annotations_proto_enumTypes[3]
+}
+
+func (x PayloadField_Default) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use PayloadField_Default.Descriptor instead.
+func (PayloadField_Default) EnumDescriptor() ([]byte, []int) {
+	return file_amends_v1_annotations_proto_rawDescGZIP(), []int{2, 0}
+}
+
+// What the class's Python validators do with the field.
+type PayloadField_Validator int32
+
+const (
+	// No validator reads it.
+	PayloadField_VALIDATOR_UNSPECIFIED PayloadField_Validator = 0
+	// A validator may refuse the value.
+	PayloadField_VALIDATOR_CHECKS PayloadField_Validator = 1
+	// A validator may replace the value.
+	PayloadField_VALIDATOR_CHANGES PayloadField_Validator = 2
+)
+
+// Enum value maps for PayloadField_Validator.
+var (
+	PayloadField_Validator_name = map[int32]string{
+		0: "VALIDATOR_UNSPECIFIED",
+		1: "VALIDATOR_CHECKS",
+		2: "VALIDATOR_CHANGES",
+	}
+	PayloadField_Validator_value = map[string]int32{
+		"VALIDATOR_UNSPECIFIED": 0,
+		"VALIDATOR_CHECKS":      1,
+		"VALIDATOR_CHANGES":     2,
+	}
+)
+
+func (x PayloadField_Validator) Enum() *PayloadField_Validator {
+	p := new(PayloadField_Validator)
+	*p = x
+	return p
+}
+
+func (x PayloadField_Validator) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (PayloadField_Validator) Descriptor() protoreflect.EnumDescriptor {
+	return file_amends_v1_annotations_proto_enumTypes[4].Descriptor()
+}
+
+func (PayloadField_Validator) Type() protoreflect.EnumType {
+	return &file_amends_v1_annotations_proto_enumTypes[4]
+}
+
+func (x PayloadField_Validator) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use PayloadField_Validator.Descriptor instead.
+func (PayloadField_Validator) EnumDescriptor() ([]byte, []int) {
+	return file_amends_v1_annotations_proto_rawDescGZIP(), []int{2, 1}
+}
+
+// The Python type behind a string or a `google.protobuf.Value`.
+type PayloadValue_Format int32
+
+const (
+	// The protobuf type says it all.
+	PayloadValue_FORMAT_UNSPECIFIED PayloadValue_Format = 0
+	// A `Decimal`, such as "12.50".
+	PayloadValue_FORMAT_DECIMAL PayloadValue_Format = 1
+	// A `UUID`.
+	PayloadValue_FORMAT_UUID PayloadValue_Format = 2
+	// A `date`, such as "2026-03-04".
+	PayloadValue_FORMAT_DATE PayloadValue_Format = 3
+	// A `time`, such as "10:30:00".
+	PayloadValue_FORMAT_TIME PayloadValue_Format = 4
+	// A member of an `Enum` that is not a string itself.
+	PayloadValue_FORMAT_ENUM PayloadValue_Format = 5
+	// JSON. `{"$int": "..."}` holds an integer beyond 2^53, and `{"$float": "..."}` a whole or infinite float.
+	// `{"$dict": {...}}` holds an object whose only key is one of these three.
+	PayloadValue_FORMAT_JSON PayloadValue_Format = 6
+)
+
+// Enum value maps for PayloadValue_Format.
+var (
+	PayloadValue_Format_name = map[int32]string{
+		0: "FORMAT_UNSPECIFIED",
+		1: "FORMAT_DECIMAL",
+		2: "FORMAT_UUID",
+		3: "FORMAT_DATE",
+		4: "FORMAT_TIME",
+		5: "FORMAT_ENUM",
+		6: "FORMAT_JSON",
+	}
+	PayloadValue_Format_value = map[string]int32{
+		"FORMAT_UNSPECIFIED": 0,
+		"FORMAT_DECIMAL":     1,
+		"FORMAT_UUID":        2,
+		"FORMAT_DATE":        3,
+		"FORMAT_TIME":        4,
+		"FORMAT_ENUM":        5,
+		"FORMAT_JSON":        6,
+	}
+)
+
+func (x PayloadValue_Format) Enum() *PayloadValue_Format {
+	p := new(PayloadValue_Format)
+	*p = x
+	return p
+}
+
+func (x PayloadValue_Format) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (PayloadValue_Format) Descriptor() protoreflect.EnumDescriptor {
+	return file_amends_v1_annotations_proto_enumTypes[5].Descriptor()
+}
+
+func (PayloadValue_Format) Type() protoreflect.EnumType {
+	return &file_amends_v1_annotations_proto_enumTypes[5]
+}
+
+func (x PayloadValue_Format) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use PayloadValue_Format.Descriptor instead.
+func (PayloadValue_Format) EnumDescriptor() ([]byte, []int) {
+	return file_amends_v1_annotations_proto_rawDescGZIP(), []int{3, 0}
+}
+
 // Defaults for steps that call a method. `compensation`, `lookup` and the rejection codes apply when the method is an
 // action. `nothing_to_undo_codes` applies when it is a compensation. The other fields always apply.
 type StepOptions struct {
@@ -329,6 +582,224 @@ func (x *StatusCodes) GetCodes() []StatusCode {
 	return nil
 }
 
+// What a Python class declares about a field. The coordinator completes and checks inputs and signals by these rules.
+type PayloadField struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The field may be `None`.
+	Nullable bool `protobuf:"varint,1,opt,name=nullable,proto3" json:"nullable,omitempty"`
+	// What an omitted field becomes.
+	DefaultKind PayloadField_Default `protobuf:"varint,2,opt,name=default_kind,json=defaultKind,proto3,enum=amends.v1.PayloadField_Default" json:"default_kind,omitempty"`
+	// With `DEFAULT_VALUE`: a serialized message of the field's own class in which only this field is set.
+	DefaultValue []byte `protobuf:"bytes,3,opt,name=default_value,json=defaultValue,proto3" json:"default_value,omitempty"`
+	// The rule for the value, or for each element of a list or each value of a map. Optional.
+	Value *PayloadValue `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`
+	// The rule for each key of a map. Optional.
+	Key *PayloadValue `protobuf:"bytes,5,opt,name=key,proto3" json:"key,omitempty"`
+	// The list is a set.
+	Unique bool `protobuf:"varint,6,opt,name=unique,proto3" json:"unique,omitempty"`
+	// The smallest number of elements.
+	MinItemCount int32 `protobuf:"varint,7,opt,name=min_item_count,json=minItemCount,proto3" json:"min_item_count,omitempty"`
+	// The largest number of elements. Unset: unlimited.
+	MaxItemCount *int32 `protobuf:"varint,8,opt,name=max_item_count,json=maxItemCount,proto3,oneof" json:"max_item_count,omitempty"`
+	// What the class's Python validators do with the field.
+	Validator PayloadField_Validator `protobuf:"varint,9,opt,name=validator,proto3,enum=amends.v1.PayloadField_Validator" json:"validator,omitempty"`
+	// Those validators also see the default.
+	ValidatesDefault bool `protobuf:"varint,10,opt,name=validates_default,json=validatesDefault,proto3" json:"validates_default,omitempty"`
+	// The first payload format had no such field type, so a payload without marks that lacks the field has omitted it.
+	NeedsMarks bool `protobuf:"varint,11,opt,name=needs_marks,json=needsMarks,proto3" json:"needs_marks,omitempty"`
+	// The Pydantic type, such as "EmailStr", that is the field's only validator. Optional.
+	ValidatorType string `protobuf:"bytes,12,opt,name=validator_type,json=validatorType,proto3" json:"validator_type,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PayloadField) Reset() {
+	*x = PayloadField{}
+	mi := &file_amends_v1_annotations_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PayloadField) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PayloadField) ProtoMessage() {}
+
+func (x *PayloadField) ProtoReflect() protoreflect.Message {
+	mi := &file_amends_v1_annotations_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PayloadField.ProtoReflect.Descriptor instead.
+func (*PayloadField) Descriptor() ([]byte, []int) {
+	return file_amends_v1_annotations_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *PayloadField) GetNullable() bool {
+	if x != nil {
+		return x.Nullable
+	}
+	return false
+}
+
+func (x *PayloadField) GetDefaultKind() PayloadField_Default {
+	if x != nil {
+		return x.DefaultKind
+	}
+	return PayloadField_DEFAULT_UNSPECIFIED
+}
+
+func (x *PayloadField) GetDefaultValue() []byte {
+	if x != nil {
+		return x.DefaultValue
+	}
+	return nil
+}
+
+func (x *PayloadField) GetValue() *PayloadValue {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *PayloadField) GetKey() *PayloadValue {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *PayloadField) GetUnique() bool {
+	if x != nil {
+		return x.Unique
+	}
+	return false
+}
+
+func (x *PayloadField) GetMinItemCount() int32 {
+	if x != nil {
+		return x.MinItemCount
+	}
+	return 0
+}
+
+func (x *PayloadField) GetMaxItemCount() int32 {
+	if x != nil && x.MaxItemCount != nil {
+		return *x.MaxItemCount
+	}
+	return 0
+}
+
+func (x *PayloadField) GetValidator() PayloadField_Validator {
+	if x != nil {
+		return x.Validator
+	}
+	return PayloadField_VALIDATOR_UNSPECIFIED
+}
+
+func (x *PayloadField) GetValidatesDefault() bool {
+	if x != nil {
+		return x.ValidatesDefault
+	}
+	return false
+}
+
+func (x *PayloadField) GetNeedsMarks() bool {
+	if x != nil {
+		return x.NeedsMarks
+	}
+	return false
+}
+
+func (x *PayloadField) GetValidatorType() string {
+	if x != nil {
+		return x.ValidatorType
+	}
+	return ""
+}
+
+// The values that a field accepts.
+type PayloadValue struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The Python type behind the value.
+	Format PayloadValue_Format `protobuf:"varint,1,opt,name=format,proto3,enum=amends.v1.PayloadValue_Format" json:"format,omitempty"`
+	// The only values allowed, as Python prints them. Empty: any.
+	Choices []string `protobuf:"bytes,2,rep,name=choices,proto3" json:"choices,omitempty"`
+	// The choices that are false in Python.
+	FalseChoices []string `protobuf:"bytes,3,rep,name=false_choices,json=falseChoices,proto3" json:"false_choices,omitempty"`
+	// Pydantic's constraints as a JSON object, such as `{"gt": 0}`. Optional.
+	Constraints   string `protobuf:"bytes,4,opt,name=constraints,proto3" json:"constraints,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PayloadValue) Reset() {
+	*x = PayloadValue{}
+	mi := &file_amends_v1_annotations_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PayloadValue) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PayloadValue) ProtoMessage() {}
+
+func (x *PayloadValue) ProtoReflect() protoreflect.Message {
+	mi := &file_amends_v1_annotations_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PayloadValue.ProtoReflect.Descriptor instead.
+func (*PayloadValue) Descriptor() ([]byte, []int) {
+	return file_amends_v1_annotations_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *PayloadValue) GetFormat() PayloadValue_Format {
+	if x != nil {
+		return x.Format
+	}
+	return PayloadValue_FORMAT_UNSPECIFIED
+}
+
+func (x *PayloadValue) GetChoices() []string {
+	if x != nil {
+		return x.Choices
+	}
+	return nil
+}
+
+func (x *PayloadValue) GetFalseChoices() []string {
+	if x != nil {
+		return x.FalseChoices
+	}
+	return nil
+}
+
+func (x *PayloadValue) GetConstraints() string {
+	if x != nil {
+		return x.Constraints
+	}
+	return ""
+}
+
 var file_amends_v1_annotations_proto_extTypes = []protoimpl.ExtensionInfo{
 	{
 		ExtendedType:  (*descriptorpb.MethodOptions)(nil),
@@ -336,6 +807,22 @@ var file_amends_v1_annotations_proto_extTypes = []protoimpl.ExtensionInfo{
 		Field:         50505,
 		Name:          "amends.v1.step",
 		Tag:           "bytes,50505,opt,name=step",
+		Filename:      "amends/v1/annotations.proto",
+	},
+	{
+		ExtendedType:  (*descriptorpb.MessageOptions)(nil),
+		ExtensionType: (*PayloadForm)(nil),
+		Field:         50505,
+		Name:          "amends.v1.payload_form",
+		Tag:           "varint,50505,opt,name=payload_form,enum=amends.v1.PayloadForm",
+		Filename:      "amends/v1/annotations.proto",
+	},
+	{
+		ExtendedType:  (*descriptorpb.FieldOptions)(nil),
+		ExtensionType: (*PayloadField)(nil),
+		Field:         50505,
+		Name:          "amends.v1.payload_field",
+		Tag:           "bytes,50505,opt,name=payload_field",
 		Filename:      "amends/v1/annotations.proto",
 	},
 }
@@ -346,6 +833,22 @@ var (
 	//
 	// optional amends.v1.StepOptions step = 50505;
 	E_Step = &file_amends_v1_annotations_proto_extTypes[0]
+)
+
+// Extension fields to descriptorpb.MessageOptions.
+var (
+	// The kind of Python type that the message carries.
+	//
+	// optional amends.v1.PayloadForm payload_form = 50505;
+	E_PayloadForm = &file_amends_v1_annotations_proto_extTypes[1]
+)
+
+// Extension fields to descriptorpb.FieldOptions.
+var (
+	// What the Python class declares about the field.
+	//
+	// optional amends.v1.PayloadField payload_field = 50505;
+	E_PayloadField = &file_amends_v1_annotations_proto_extTypes[2]
 )
 
 var File_amends_v1_annotations_proto protoreflect.FileDescriptor
@@ -364,7 +867,47 @@ const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\x15nothing_to_undo_codes\x18\b \x01(\v2\x16.amends.v1.StatusCodesR\x12nothingToUndoCodes\x12H\n" +
 	"\x12idempotency_window\x18\t \x01(\v2\x19.google.protobuf.DurationR\x11idempotencyWindow\":\n" +
 	"\vStatusCodes\x12+\n" +
-	"\x05codes\x18\x01 \x03(\x0e2\x15.amends.v1.StatusCodeR\x05codes*\xfd\x01\n" +
+	"\x05codes\x18\x01 \x03(\x0e2\x15.amends.v1.StatusCodeR\x05codes\"\xfc\x05\n" +
+	"\fPayloadField\x12\x1a\n" +
+	"\bnullable\x18\x01 \x01(\bR\bnullable\x12B\n" +
+	"\fdefault_kind\x18\x02 \x01(\x0e2\x1f.amends.v1.PayloadField.DefaultR\vdefaultKind\x12#\n" +
+	"\rdefault_value\x18\x03 \x01(\fR\fdefaultValue\x12-\n" +
+	"\x05value\x18\x04 \x01(\v2\x17.amends.v1.PayloadValueR\x05value\x12)\n" +
+	"\x03key\x18\x05 \x01(\v2\x17.amends.v1.PayloadValueR\x03key\x12\x16\n" +
+	"\x06unique\x18\x06 \x01(\bR\x06unique\x12$\n" +
+	"\x0emin_item_count\x18\a \x01(\x05R\fminItemCount\x12)\n" +
+	"\x0emax_item_count\x18\b \x01(\x05H\x00R\fmaxItemCount\x88\x01\x01\x12?\n" +
+	"\tvalidator\x18\t \x01(\x0e2!.amends.v1.PayloadField.ValidatorR\tvalidator\x12+\n" +
+	"\x11validates_default\x18\n" +
+	" \x01(\bR\x10validatesDefault\x12\x1f\n" +
+	"\vneeds_marks\x18\v \x01(\bR\n" +
+	"needsMarks\x12%\n" +
+	"\x0evalidator_type\x18\f \x01(\tR\rvalidatorType\"\x85\x01\n" +
+	"\aDefault\x12\x17\n" +
+	"\x13DEFAULT_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fDEFAULT_NULL\x10\x01\x12\x11\n" +
+	"\rDEFAULT_EMPTY\x10\x02\x12\x11\n" +
+	"\rDEFAULT_VALUE\x10\x03\x12\x13\n" +
+	"\x0fDEFAULT_PRIVATE\x10\x04\x12\x14\n" +
+	"\x10DEFAULT_COMPUTED\x10\x05\"S\n" +
+	"\tValidator\x12\x19\n" +
+	"\x15VALIDATOR_UNSPECIFIED\x10\x00\x12\x14\n" +
+	"\x10VALIDATOR_CHECKS\x10\x01\x12\x15\n" +
+	"\x11VALIDATOR_CHANGES\x10\x02B\x11\n" +
+	"\x0f_max_item_count\"\xb3\x02\n" +
+	"\fPayloadValue\x126\n" +
+	"\x06format\x18\x01 \x01(\x0e2\x1e.amends.v1.PayloadValue.FormatR\x06format\x12\x18\n" +
+	"\achoices\x18\x02 \x03(\tR\achoices\x12#\n" +
+	"\rfalse_choices\x18\x03 \x03(\tR\ffalseChoices\x12 \n" +
+	"\vconstraints\x18\x04 \x01(\tR\vconstraints\"\x89\x01\n" +
+	"\x06Format\x12\x16\n" +
+	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eFORMAT_DECIMAL\x10\x01\x12\x0f\n" +
+	"\vFORMAT_UUID\x10\x02\x12\x0f\n" +
+	"\vFORMAT_DATE\x10\x03\x12\x0f\n" +
+	"\vFORMAT_TIME\x10\x04\x12\x0f\n" +
+	"\vFORMAT_ENUM\x10\x05\x12\x0f\n" +
+	"\vFORMAT_JSON\x10\x06*\xfd\x01\n" +
 	"\n" +
 	"StatusCode\x12\x1b\n" +
 	"\x17STATUS_CODE_UNSPECIFIED\x10\x00\x12 \n" +
@@ -380,8 +923,17 @@ const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\x15GUARANTEE_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eGUARANTEE_NONE\x10\x01\x12\x11\n" +
 	"\rGUARANTEE_KEY\x10\x02\x12\x15\n" +
-	"\x11GUARANTEE_BARRIER\x10\x03:O\n" +
-	"\x04step\x12\x1e.google.protobuf.MethodOptions\x18Ɋ\x03 \x01(\v2\x16.amends.v1.StepOptionsR\x04step\x88\x01\x01b\x06proto3"
+	"\x11GUARANTEE_BARRIER\x10\x03*\xa5\x01\n" +
+	"\vPayloadForm\x12\x1c\n" +
+	"\x18PAYLOAD_FORM_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16PAYLOAD_FORM_DATACLASS\x10\x01\x12\x16\n" +
+	"\x12PAYLOAD_FORM_MODEL\x10\x02\x12\x14\n" +
+	"\x10PAYLOAD_FORM_BOX\x10\x03\x12\x16\n" +
+	"\x12PAYLOAD_FORM_TUPLE\x10\x04\x12\x16\n" +
+	"\x12PAYLOAD_FORM_UNION\x10\x05:O\n" +
+	"\x04step\x12\x1e.google.protobuf.MethodOptions\x18Ɋ\x03 \x01(\v2\x16.amends.v1.StepOptionsR\x04step\x88\x01\x01:_\n" +
+	"\fpayload_form\x12\x1f.google.protobuf.MessageOptions\x18Ɋ\x03 \x01(\x0e2\x16.amends.v1.PayloadFormR\vpayloadForm\x88\x01\x01:`\n" +
+	"\rpayload_field\x12\x1d.google.protobuf.FieldOptions\x18Ɋ\x03 \x01(\v2\x17.amends.v1.PayloadFieldR\fpayloadField\x88\x01\x01b\x06proto3"
 
 var (
 	file_amends_v1_annotations_proto_rawDescOnce sync.Once
@@ -395,32 +947,49 @@ func file_amends_v1_annotations_proto_rawDescGZIP() []byte {
 	return file_amends_v1_annotations_proto_rawDescData
 }
 
-var file_amends_v1_annotations_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_amends_v1_annotations_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_amends_v1_annotations_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
+var file_amends_v1_annotations_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_amends_v1_annotations_proto_goTypes = []any{
-	(StatusCode)(0),                    // 0: amends.v1.StatusCode
-	(Guarantee)(0),                     // 1: amends.v1.Guarantee
-	(*StepOptions)(nil),                // 2: amends.v1.StepOptions
-	(*StatusCodes)(nil),                // 3: amends.v1.StatusCodes
-	(*durationpb.Duration)(nil),        // 4: google.protobuf.Duration
-	(*descriptorpb.MethodOptions)(nil), // 5: google.protobuf.MethodOptions
+	(StatusCode)(0),                     // 0: amends.v1.StatusCode
+	(Guarantee)(0),                      // 1: amends.v1.Guarantee
+	(PayloadForm)(0),                    // 2: amends.v1.PayloadForm
+	(PayloadField_Default)(0),           // 3: amends.v1.PayloadField.Default
+	(PayloadField_Validator)(0),         // 4: amends.v1.PayloadField.Validator
+	(PayloadValue_Format)(0),            // 5: amends.v1.PayloadValue.Format
+	(*StepOptions)(nil),                 // 6: amends.v1.StepOptions
+	(*StatusCodes)(nil),                 // 7: amends.v1.StatusCodes
+	(*PayloadField)(nil),                // 8: amends.v1.PayloadField
+	(*PayloadValue)(nil),                // 9: amends.v1.PayloadValue
+	(*durationpb.Duration)(nil),         // 10: google.protobuf.Duration
+	(*descriptorpb.MethodOptions)(nil),  // 11: google.protobuf.MethodOptions
+	(*descriptorpb.MessageOptions)(nil), // 12: google.protobuf.MessageOptions
+	(*descriptorpb.FieldOptions)(nil),   // 13: google.protobuf.FieldOptions
 }
 var file_amends_v1_annotations_proto_depIdxs = []int32{
-	4,  // 0: amends.v1.StepOptions.timeout:type_name -> google.protobuf.Duration
+	10, // 0: amends.v1.StepOptions.timeout:type_name -> google.protobuf.Duration
 	1,  // 1: amends.v1.StepOptions.guarantee:type_name -> amends.v1.Guarantee
 	0,  // 2: amends.v1.StepOptions.added_rejected_codes:type_name -> amends.v1.StatusCode
 	0,  // 3: amends.v1.StepOptions.removed_rejected_codes:type_name -> amends.v1.StatusCode
 	0,  // 4: amends.v1.StepOptions.already_done_codes:type_name -> amends.v1.StatusCode
-	3,  // 5: amends.v1.StepOptions.nothing_to_undo_codes:type_name -> amends.v1.StatusCodes
-	4,  // 6: amends.v1.StepOptions.idempotency_window:type_name -> google.protobuf.Duration
+	7,  // 5: amends.v1.StepOptions.nothing_to_undo_codes:type_name -> amends.v1.StatusCodes
+	10, // 6: amends.v1.StepOptions.idempotency_window:type_name -> google.protobuf.Duration
 	0,  // 7: amends.v1.StatusCodes.codes:type_name -> amends.v1.StatusCode
-	5,  // 8: amends.v1.step:extendee -> google.protobuf.MethodOptions
-	2,  // 9: amends.v1.step:type_name -> amends.v1.StepOptions
-	10, // [10:10] is the sub-list for method output_type
-	10, // [10:10] is the sub-list for method input_type
-	9,  // [9:10] is the sub-list for extension type_name
-	8,  // [8:9] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	3,  // 8: amends.v1.PayloadField.default_kind:type_name -> amends.v1.PayloadField.Default
+	9,  // 9: amends.v1.PayloadField.value:type_name -> amends.v1.PayloadValue
+	9,  // 10: amends.v1.PayloadField.key:type_name -> amends.v1.PayloadValue
+	4,  // 11: amends.v1.PayloadField.validator:type_name -> amends.v1.PayloadField.Validator
+	5,  // 12: amends.v1.PayloadValue.format:type_name -> amends.v1.PayloadValue.Format
+	11, // 13: amends.v1.step:extendee -> google.protobuf.MethodOptions
+	12, // 14: amends.v1.payload_form:extendee -> google.protobuf.MessageOptions
+	13, // 15: amends.v1.payload_field:extendee -> google.protobuf.FieldOptions
+	6,  // 16: amends.v1.step:type_name -> amends.v1.StepOptions
+	2,  // 17: amends.v1.payload_form:type_name -> amends.v1.PayloadForm
+	8,  // 18: amends.v1.payload_field:type_name -> amends.v1.PayloadField
+	19, // [19:19] is the sub-list for method output_type
+	19, // [19:19] is the sub-list for method input_type
+	16, // [16:19] is the sub-list for extension type_name
+	13, // [13:16] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_amends_v1_annotations_proto_init() }
@@ -428,14 +997,15 @@ func file_amends_v1_annotations_proto_init() {
 	if File_amends_v1_annotations_proto != nil {
 		return
 	}
+	file_amends_v1_annotations_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_amends_v1_annotations_proto_rawDesc), len(file_amends_v1_annotations_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   2,
-			NumExtensions: 1,
+			NumEnums:      6,
+			NumMessages:   4,
+			NumExtensions: 3,
 			NumServices:   0,
 		},
 		GoTypes:           file_amends_v1_annotations_proto_goTypes,

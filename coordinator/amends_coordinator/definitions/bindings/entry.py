@@ -1,0 +1,208 @@
+"""Refuses an input or signal that a step could not get as plain Python would give it.
+
+The coordinator cannot compute a default or run a validator. That matters only where the definition reads the field, so
+these checks compare what `complete` left undone with the definition's bindings and conditions.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from amends._payload_reading import read_path
+from amends._payload_rules import DATACLASS, class_rules, field_name, field_rule, form_of, is_repeated, value_field
+from amends.v1.annotations_pb2 import PayloadField
+from amends_coordinator.definitions.bindings.builders import source_of
+from amends_coordinator.definitions.bindings.flow import as_binding
+from amends_coordinator.definitions.bindings.python_targets import (
+    forwarded_binding,
+    is_python_target,
+    may_be_none,
+    none_problem,
+    takes_json,
+    takes_none,
+)
+from amends_coordinator.definitions.bindings.targets import Target
+from amends_coordinator.definitions.errors import PayloadError
+from amends_coordinator.definitions.payloads.completion import Need
+from amends_coordinator.definitions.payloads.constraints import check_item_count, checked_value
+from amends_coordinator.definitions.protobuf.fields import find_path
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+    from google.protobuf.message import Message
+
+    from amends.v1 import saga_definition_pb2 as pb
+    from amends_coordinator.definitions.payloads.completion import Gap
+    from amends_coordinator.definitions.protobuf.schema import Schema
+
+
+@dataclass(frozen=True, slots=True)
+class _Read:
+    """One use of a field. `step` is empty for the output.
+
+    Attributes:
+        certain: The read happens in every saga that commits, and its failure would stop the saga.
+        by_action: The step's action gets the value, and its validators then run.
+        is_test: The coordinator itself uses the value, in a condition or as the list of a fan-out.
+    """
+
+    path: tuple[FieldDescriptor, ...]
+    step: str
+    target: Target | None = None
+    certain: bool = False
+    by_action: bool = False
+    is_test: bool = False
+
+
+class EntryChecks:
+    """The checks of a definition's input or, with a `step`, of that step's signal."""
+
+    def __init__(self, definition: pb.SagaDefinition, schema: Schema, root: Descriptor, step: str = "") -> None:
+        self._schema, self._root, self._step = schema, root, step
+        self._reads = list(self._find_reads(definition)) if class_rules(root) else []
+        self._risky = [each for each in self._reads if each.certain and _may_not_fit(each)]
+        self._ancestors: dict[str, set[str]] = {"": {each.name for each in definition.steps}}
+        for each in definition.steps:
+            self._ancestors[each.name] = set(each.after).union(*(self._ancestors[name] for name in each.after))
+
+    def check(self, message: Message, gaps: Sequence[Gap], place: str) -> None:
+        """Raise `PayloadError` for the first field that the saga could not pass on."""
+        for gap in {(each.need, each.path): each for each in reversed(gaps)}.values():
+            for read in self._reads:
+                if problem := self._problem(gap, read):
+                    raise PayloadError(problem, path=gap.place)
+        for read in self._risky if form_of(self._root) else self._reads:
+            try:
+                _check_fit(message, read)
+            except ValueError as error:
+                path = ".".join([place, *(each.name for each in read.path)])
+                raise PayloadError(f"{_reader(read)}: {error}", path=path) from error
+
+    def _problem(self, gap: Gap, read: _Read) -> str:
+        field, reads_field = gap.path[-1], read.path[: len(gap.path)] == gap.path
+        if gap.need is not Need.RUN_VALIDATOR:
+            reads_whole = (
+                gap.need is Need.COMPUTE_DEFAULT and gap.path[: len(read.path)] == read.path and not read.is_test
+            )
+            return (
+                f"{field_name(field)} is missing, and only Python can {gap.need.value}; send it"
+                if reads_field or reads_whole
+                else ""
+            )
+        if not reads_field or self._is_validated_elsewhere(gap, read):
+            return ""
+        return (
+            f"{_reader(read)} reads {field_name(field)}, but only Python can {gap.need.value}. Send the payload from "
+            "Python, or pass it whole to a step that returns it, and read that step's response"
+        )
+
+    def _is_validated_elsewhere(self, gap: Gap, read: _Read) -> bool:
+        rule = field_rule(gap.path[-1]) or PayloadField()
+        wanted = field_rule(read.target.fields[-1]) if read.target else None
+        if rule.validator_type and wanted is not None and wanted.validator_type == rule.validator_type:
+            return True
+        if rule.validator == PayloadField.VALIDATOR_CHANGES:
+            return False
+        if form_of(gap.path[-1].containing_type) == DATACLASS:
+            return True  # Released programs start such sagas from JSON. `amends check` warns about them.
+        earlier = self._ancestors.get(read.step, set())
+        return any(
+            each.certain
+            and each.by_action
+            and len(each.path) < len(gap.path)
+            and gap.path[: len(each.path)] == each.path
+            and (each.step in earlier or (each.step == read.step and not read.is_test))
+            for each in self._reads
+        )
+
+    def _find_reads(self, definition: pb.SagaDefinition) -> Iterator[_Read]:
+        for step in (*definition.steps, *definition.on_compensated):
+            certain = not (step.HasField("when") or step.best_effort) and step in definition.steps
+            items = self._path(as_binding(step.for_each), None)
+            tested = [self._path(as_binding(step.when), None)]
+            if step.participant_input and not self._step:
+                tested.append(find_path(self._root, step.participant_input))
+            if step.name == self._step and step.signal.HasField("rejected_if"):
+                tested.append(find_path(self._root, step.signal.rejected_if.response))
+            yield from (_Read(path, step.name, is_test=True) for path in (items, *tested) if path is not None)
+            for call, acts in ((step.action, True), (step.compensation, False), (step.lookup, False)):
+                if call.method:
+                    request = self._schema.method(call.method).input_type
+                    for path, target in self._bindings(call.request, request, items):
+                        yield _Read(path, step.name, target, certain and acts, acts)
+        if definition.output_type:
+            for path, target in self._bindings(definition.output, self._schema.message(definition.output_type), None):
+                yield _Read(path, "", target, certain=True)
+
+    def _bindings(
+        self, template: pb.MessageTemplate, request: Descriptor, items: tuple[FieldDescriptor, ...] | None
+    ) -> Iterator[tuple[tuple[FieldDescriptor, ...], Target | None]]:
+        whole = forwarded_binding(template)
+        for binding in [whole] if whole else template.bindings:
+            if (path := self._path(binding, items)) is not None:
+                yield path, None if whole else Target(request, binding.target)
+
+    def _path(
+        self, binding: pb.Binding, items: tuple[FieldDescriptor, ...] | None
+    ) -> tuple[FieldDescriptor, ...] | None:
+        if binding.HasField("item"):
+            kind = items[-1].message_type if items else None
+            return items if items is None or kind is None else (*items, *find_path(kind, binding.item))
+        source = source_of(binding)
+        wanted = ("step_response", self._step) if self._step else ("input", "")
+        return find_path(self._root, source[2]) if source is not None and source[:2] == wanted else None
+
+
+def _reader(read: _Read) -> str:
+    return f"step {read.step}" if read.step else "the output"
+
+
+def _may_not_fit(read: _Read) -> bool:
+    target = read.target
+    if not read.path:
+        return False
+    if target is None:
+        return any(rule.nullable for each in read.path if (rule := field_rule(each)))
+    if not is_python_target(target) or takes_json(target):
+        return False
+    source, wanted = field_rule(read.path[-1]) or PayloadField(), field_rule(target.fields[-1]) or PayloadField()
+    is_stricter = bool(wanted.value.ListFields()) and wanted.value != source.value
+    counts = wanted.min_item_count or wanted.HasField("max_item_count")
+    return is_stricter or bool(counts) or (may_be_none(read.path, target) and not takes_none(target))
+
+
+def _check_fit(message: Any, read: _Read, start: int = 0) -> None:
+    """Check the value of one binding against its target. For a fan-out, check that of each item."""
+    path, target = read.path, read.target
+    lists = [index for index in range(start, len(path) - 1) if is_repeated(path[index])]
+    if lists:
+        for item in read_path(message, path[start : lists[0] + 1]) or ():
+            _check_fit(item, read, lists[0] + 1)
+        return
+    value = read_path(message, path[start:])
+    if not path or field_rule(path[0]) is None:
+        return  # A definition without rules can only find a renamed field.
+    is_item = is_repeated(path[-1]) and (target is None or target.shape.form == "single")
+    if value is None:
+        if target is None and not is_item:
+            raise ValueError(f"{field_name(path[-1])} has no value, but it is the step's request")
+        if target is not None and not is_item and may_be_none(path[start:], target) and not takes_none(target):
+            raise ValueError(none_problem(path, target))
+        return
+    if target is not None:
+        _check_value(value, path, target)
+
+
+def _check_value(value: Any, path: Sequence[FieldDescriptor], target: Target) -> None:
+    field, rule = target.fields[-1], field_rule(target.fields[-1]) or PayloadField()
+    values = [value] if not is_repeated(path[-1]) else value if value_field(path[-1]) is path[-1] else value.values()
+    try:
+        if target.shape.form != "single" and not rule.unique:
+            check_item_count(len(value), rule)
+        for each in values:
+            checked_value(each, value_field(field), rule.value)
+    except ValueError as error:
+        raise ValueError(f"{field_name(path[-1])} does not fit {field_name(field)}: {error}") from error

@@ -1,0 +1,161 @@
+"""Binds values into a message that has a Python class, so that the class gets what plain Python would give it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from google.protobuf.message import Message
+
+from amends._payload_json import write_json
+from amends._payload_marks import add_marks, attach, implied_marks, marks_of, python_messages
+from amends._payload_reading import UnreadableFieldError, has_value, read_path
+from amends._payload_rules import BOX, UNION, field_name, field_rule, form_of, is_repeated, value_field
+from amends.v1 import saga_definition_pb2 as pb
+from amends.v1.annotations_pb2 import PayloadField, PayloadValue
+from amends.v1.payload_marks_pb2 import PayloadMarks
+from amends_coordinator.definitions.protobuf.descriptors import message_class
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from google.protobuf.descriptor import FieldDescriptor
+
+    from amends_coordinator.definitions.bindings.moves import Move, Value, Write
+    from amends_coordinator.definitions.bindings.targets import Target
+
+
+def is_python_target(target: Target) -> bool:
+    """Return whether a binding fills a field that has a rule."""
+    return field_rule(target.fields[-1]) is not None
+
+
+def takes_json(target: Target) -> bool:
+    """Return whether a binding fills one JSON value, which also accepts a string, a number or a bool."""
+    rule = field_rule(target.fields[-1])
+    is_single = target.shape.form == "single" and target.shape.name == "google.protobuf.Value"
+    return is_single and rule is not None and rule.value.format == PayloadValue.FORMAT_JSON
+
+
+def takes_none(target: Target) -> bool:
+    """Return whether a Python target accepts None."""
+    last = target.segments[_depth(target) - 1]
+    rule = field_rule(last.field)
+    return takes_json(target) or (last.key is None and rule is not None and rule.nullable)
+
+
+def may_be_none(source: Sequence[FieldDescriptor], target: Target) -> bool:
+    """Return whether a source can give a Python target None. An unset protobuf parent still has empty lists."""
+    nullable = any(rule.nullable for each in source if (rule := field_rule(each)))
+    unset = any(each.has_presence and field_rule(each) is None for each in source)
+    return nullable or (unset and target.shape.form == "single" and not source[-1].has_default_value)
+
+
+def forwarded_binding(template: pb.MessageTemplate) -> pb.Binding | None:
+    """Return the binding of the whole message that a template forwards, if its bindings all copy from that message."""
+    wholes: set[bytes] = set()
+    for binding in template.bindings if template.forwards_message else ():
+        whole = pb.Binding()
+        whole.CopyFrom(binding)
+        whole.ClearField("target")
+        kind = binding.WhichOneof("source")
+        if kind not in ("input", "item", "step_request", "step_response"):
+            return None
+        holder, name = (whole, kind) if kind in ("input", "item") else (getattr(whole, kind), "path")
+        parent, _, last = getattr(holder, name).rpartition(".")
+        setattr(holder, name, parent)
+        wholes.add(whole.SerializeToString(deterministic=True) if last == binding.target else b"")
+    return pb.Binding.FromString(wholes.pop()) if len(wholes) == 1 and b"" not in wholes else None
+
+
+def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable[Target]) -> None:
+    """Prepare the message that bindings overwrite.
+
+    A bound field starts as None, empty or its default. It stays so if the step that fills it did not run.
+    """
+    attach(literals, template.literal_marks)
+    cleared = {each.target for each in template.bindings if each.HasField("default_value")}
+    fields: list[tuple[Any, FieldDescriptor]] = []
+    marks_are_implied = marks_of(literals) is None
+    for target in targets:
+        if is_python_target(target) and (last := target.segments[_depth(target) - 1]).key is None:
+            holder: Any = literals
+            for segment in target.segments[: _depth(target) - 1]:
+                holder = segment.enter(holder)
+                holder.SetInParent()
+            holder.ClearField(last.field.name)
+            fields.append((holder, last.field))
+    for _, inner in python_messages(literals):
+        if form_of(inner.DESCRIPTOR) not in (0, UNION) and marks_of(inner) is None:
+            add_marks(inner, implied_marks(inner))
+    described = literals.DESCRIPTOR.fields
+    fields += ((literals, each) for each in described if each.name in cleared and marks_are_implied)
+    for holder, field in fields:
+        rule = field_rule(field) or PayloadField()
+        if rule.nullable:
+            add_marks(holder, PayloadMarks(null_fields=[field.number]))
+        elif is_repeated(field):
+            add_marks(holder, PayloadMarks(empty_fields=[field.number]))
+        elif rule.default_kind == PayloadField.DEFAULT_VALUE and form_of(field.message_type) != UNION:
+            holder.MergeFromString(rule.default_value)
+
+
+def python_writer(target: Target) -> Write:
+    """Return a function that overwrites a Python target with any value but None."""
+    write, field = target.writer(), target.fields[-1]
+    if takes_json(target):
+        new = message_class(value_field(field).message_type)  # type: ignore[arg-type]  # a JSON value is a message
+
+        def write_value(built: Message, value: Value) -> None:
+            if not isinstance(value, Message):
+                value, scalar = new(), value
+                write_json(value, scalar)
+            write(built, value)
+
+        return write_value
+    if target.shape.form == "single":
+        return write
+
+    def write_collection(built: Message, value: Value) -> None:
+        write(built, value)
+        if not has_value(holder := target.holder(built), field):
+            add_marks(holder, PayloadMarks(empty_fields=[field.number]))
+
+    return write_collection
+
+
+def python_move(source: Sequence[FieldDescriptor], target: Target, *, needs_validation: bool) -> Move:
+    """Return a function that copies `source` to a Python target, or raises `UnreadableFieldError`."""
+    write, is_json = python_writer(target), takes_json(target)
+    is_refused = may_be_none(source, target) and not takes_none(target)
+    declares_default = bool(source) and source[-1].has_default_value
+
+    def copy(origin: Message, built: Message) -> None:
+        value = read_path(origin, source, needs_validation=needs_validation)
+        if value is None and declares_default:
+            value = source[-1].default_value
+        if value is not None or is_json:
+            write(built, value)
+        elif is_refused:
+            raise UnreadableFieldError(none_problem(source, target))
+
+    return copy
+
+
+def none_problem(source: Sequence[FieldDescriptor], target: Target) -> str:
+    """Describe a None that a target does not accept."""
+    filled = field_name(target.fields[_depth(target) - 1])
+    return f"{field_name(source[-1])} has no value, but it fills {filled}, which does not accept None"
+
+
+def _depth(target: Target) -> int:
+    """Return how many segments lead to the field that holds None. That of a union's member is the union itself."""
+    depth = len(target.segments)
+    while depth > 1 and target.segments[depth - 1].key is None and _is_in_union(target.fields[:depth]):
+        depth -= 1
+    return depth
+
+
+def _is_in_union(fields: Sequence[FieldDescriptor]) -> bool:
+    """A member that is a collection is in a box, inside the union."""
+    owners = [form_of(each.containing_type) for each in fields[-2:]]
+    return owners[-1] == UNION or (owners[0] == UNION and fields[-1].name == "value" and owners[-1] == BOX)

@@ -1,0 +1,195 @@
+"""Completes and checks a payload that enters a saga, as the constructor of its Python class would."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from enum import Enum
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+
+from amends._payload_marks import has_undeclared_field, marks_of, set_marks, values_of
+from amends._payload_reading import has_value
+from amends._payload_rules import (
+    DATACLASS,
+    UNION,
+    Absence,
+    absence,
+    class_rules,
+    field_name,
+    form_of,
+    is_ambiguous,
+    is_repeated,
+    value_field,
+)
+from amends.v1.annotations_pb2 import PayloadField, PayloadValue
+from amends.v1.payload_marks_pb2 import PayloadMarks
+from amends_coordinator.definitions.errors import PayloadError
+from amends_coordinator.definitions.payloads.constraints import check_item_count, checked_value
+from amends_coordinator.definitions.payloads.wire import comparable
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import FieldDescriptor
+    from google.protobuf.message import Message
+
+Path: TypeAlias = "tuple[FieldDescriptor, ...]"
+
+
+class Need(Enum):
+    """What only Python could do for a field."""
+
+    COMPUTE_DEFAULT = "compute its default"
+    SUPPLY_DEFAULT = "supply its default"
+    RUN_VALIDATOR = "run its validator"
+
+
+class Gap(NamedTuple):
+    """A field that the coordinator could not finish. `place` is its path with the indexes of lists."""
+
+    need: Need
+    path: Path
+    place: str
+
+
+def complete(message: Message, place: str, *, from_sdk: bool = True) -> list[Gap]:
+    """Fill in defaults, check every field and put each value in its stored form.
+
+    Args:
+        message: The payload, which is changed in place. Any message without a Python class stays as it is.
+        place: The payload's name in errors.
+        from_sdk: The sender is an SDK. If it sent no marks, it predates them, and it has run the validators.
+
+    Raises:
+        PayloadError: A field is missing or invalid.
+    """
+    completion = _Completion(from_sdk=from_sdk and marks_of(message) is None)
+    if form_of(message.DESCRIPTOR):  # type: ignore[arg-type]  # the stubs declare a union of two implementations
+        completion.visit(message, (), place)
+    return completion.gaps
+
+
+def check_field(
+    message: Any, field: FieldDescriptor, rule: PayloadField, place: str, *, constrained: bool = True
+) -> None:
+    """Check and normalise the values of one field, without entering messages. Raises `PayloadError`."""
+    one, stored = value_field(field), getattr(message, field.name)
+    at = place
+    try:
+        if one is not field:
+            entries = [(key, _key(key, field, rule, constrained=constrained)) for key in sorted(stored)]
+            if any(key != stored_key for key, stored_key in entries):
+                raise ValueError("a key is not written as Python writes it")
+        for index, key in enumerate(sorted(stored) if one is not field else range(len(values_of(message, field)))):
+            at = f"{place}[{index}]" if one is field and is_repeated(field) else place
+            value = checked_value(
+                stored[key] if is_repeated(field) else stored, one, rule.value, constrained=constrained
+            )
+            if one.message_type is None and is_repeated(field):
+                stored[key] = value
+            elif one.message_type is None:
+                setattr(message, field.name, value)
+    except ValueError as error:
+        raise PayloadError(f"{field_name(field)}: {error}", path=at) from error
+
+
+class _Completion:
+    def __init__(self, *, from_sdk: bool) -> None:
+        self._validated = from_sdk
+        self.gaps: list[Gap] = []
+
+    def visit(self, message: Any, path: Path, place: str) -> None:
+        rules, sent = class_rules(message.DESCRIPTOR), marks_of(message)
+        assert rules is not None
+        if rules.form == UNION and len(message.ListFields()) != 1:
+            raise PayloadError(f"expected one of {', '.join(rules.fields)}", path=place)
+        marks = PayloadMarks(
+            validated=bool(sent and sent.validated), sets_attributes=bool(sent and sent.sets_attributes)
+        )
+        for field in message.DESCRIPTOR.fields:
+            rule, inner, at = rules.fields[field.name], (*path, field), f"{place}.{field.name}"
+            is_default = sent is not None and field.number in sent.default_fields
+            if has_value(message, field):
+                self._check(message, field, rule, inner, at, is_default=is_default)
+            elif rules.form != UNION:
+                is_default |= self._fill(message, sent, marks, inner, at)
+            if is_default:
+                marks.default_fields.append(field.number)
+            is_validated = marks.validated or (self._validated and rules.form == DATACLASS)
+            if rule.validator and not is_validated and (rule.validates_default or not is_default):
+                self.gaps.append(Gap(Need.RUN_VALIDATOR, inner, at))
+            if is_repeated(field) and not is_default and field.number not in marks.null_fields:
+                try:
+                    check_item_count(len(getattr(message, field.name)), rule)
+                except ValueError as error:
+                    raise PayloadError(f"{field_name(field)}: {error}", path=at) from error
+        if rules.form != UNION:
+            declared = message.DESCRIPTOR.fields_by_number  # A newer class's None must reach a reader that knows it.
+            marks.null_fields.extend(each for each in (sent.null_fields if sent else ()) if each not in declared)
+            marks.empty_fields.extend(each for each in (sent.empty_fields if sent else ()) if each not in declared)
+            set_marks(message, marks)
+
+    def _check(
+        self, message: Any, field: FieldDescriptor, rule: PayloadField, path: Path, place: str, *, is_default: bool
+    ) -> None:
+        check_field(message, field, rule, place, constrained=not is_default)
+        if form_of(value_field(field).message_type):
+            is_list = is_repeated(field) and value_field(field) is field
+            for index, inner in enumerate(values_of(message, field)):
+                self.visit(inner, path, f"{place}[{index}]" if is_list else place)
+        if rule.unique and is_repeated(field) and value_field(field) is field:
+            _make_unique(message, field, rule)
+
+    def _fill(self, message: Any, sent: PayloadMarks | None, marks: PayloadMarks, path: Path, place: str) -> bool:
+        """Record why a field has no value, and return whether it takes its default."""
+        field, name = path[-1], field_name(path[-1])
+        rules = class_rules(message.DESCRIPTOR)
+        assert rules is not None
+        rule = rules.fields[field.name]
+        why = absence(field, rule, sent)
+        if (why is Absence.OMITTED or sent is None) and has_undeclared_field(message, sent):
+            problem = f"{name} is missing, and the payload has a field that the definition does not know"
+            raise PayloadError(
+                f"{problem}; if the field was renamed or retyped, use the definition's class", path=place
+            )
+        if sent is None and is_ambiguous(field, rule) and (rules.form != DATACLASS or rule.needs_marks):
+            problem = (
+                f"{name} is unset, which protobuf cannot tell from null or an empty list, and its default is neither"
+            )
+            raise PayloadError(f"{problem}; send a value, or use the SDK or the amends command", path=place)
+        if why is Absence.NULL and not rule.nullable:
+            raise PayloadError(f"{name} must not be null", path=place)
+        kind = rule.default_kind if why is Absence.OMITTED else None
+        if why is Absence.NULL or kind == PayloadField.DEFAULT_NULL:
+            marks.null_fields.append(field.number)
+        elif why is Absence.EMPTY or kind == PayloadField.DEFAULT_EMPTY:
+            marks.empty_fields.append(field.number)
+        elif kind == PayloadField.DEFAULT_VALUE:
+            message.MergeFromString(rule.default_value)
+        elif kind:
+            need = Need.COMPUTE_DEFAULT if kind == PayloadField.DEFAULT_COMPUTED else Need.SUPPLY_DEFAULT
+            self.gaps.append(Gap(need, path, place))
+        else:
+            raise PayloadError(f"{name} is required", path=place)
+        return kind is not None or (
+            sent is None
+            and rule.default_kind in (PayloadField.DEFAULT_NULL, PayloadField.DEFAULT_EMPTY)
+            and not is_ambiguous(field, rule)
+        )
+
+
+def _key(key: object, field: FieldDescriptor, rule: PayloadField, *, constrained: bool) -> object:
+    assert field.message_type is not None
+    return checked_value(key, field.message_type.fields_by_name["key"], rule.key, constrained=constrained)
+
+
+def _make_unique(message: Any, field: FieldDescriptor, rule: PayloadField) -> None:
+    """A fan-out over a set must run each member once. Members are sorted, so that equal sets have equal bytes."""
+    members = getattr(message, field.name)
+    if field.message_type is None:
+        is_decimal = rule.value.format == PayloadValue.FORMAT_DECIMAL  # 1.0 equals 1.00
+        first = {Decimal(each) if is_decimal and "NaN" not in each else each: each for each in reversed(members)}
+        members[:] = sorted(first.values())
+        return
+    serialized = [each.SerializeToString(deterministic=True) for each in members]
+    distinct = {comparable(field.message_type, data): data for data in serialized}
+    message.ClearField(field.name)
+    for _, data in sorted(distinct.items()):
+        getattr(message, field.name).add().ParseFromString(data)

@@ -1,0 +1,87 @@
+"""Checks one value against its field's format, choices and Pydantic constraints."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, date
+from decimal import Decimal
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
+from pydantic_core import SchemaError, SchemaValidator, ValidationError
+
+from amends._payload_json import read_json
+from amends._payload_rules import FORMATS, parsed
+from amends.v1.annotations_pb2 import PayloadValue
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from amends.v1.annotations_pb2 import PayloadField
+
+_FORMAT_SCHEMAS: Mapping[int, str] = {
+    PayloadValue.FORMAT_DECIMAL: "decimal",
+    PayloadValue.FORMAT_UUID: "uuid",
+    PayloadValue.FORMAT_DATE: "date",
+}
+_TYPE_SCHEMAS = {
+    FieldDescriptor.TYPE_STRING: "str",
+    FieldDescriptor.TYPE_BYTES: "bytes",
+    FieldDescriptor.TYPE_INT64: "int",
+    FieldDescriptor.TYPE_DOUBLE: "float",
+}
+_NUMBERS = ("gt", "ge", "lt", "le", "multiple_of")
+
+
+def checked_value(value: Any, field: FieldDescriptor, rule: PayloadValue, *, constrained: bool = True) -> Any:
+    """Return a value in the form that Python stores, or raise a `ValueError` that does not quote it.
+
+    Pydantic does not check a default, so pass `constrained=False` for one.
+    """
+    if field.message_type is not None:
+        _check_message(value, field.message_type.full_name, rule)
+        return value
+    found = parsed(value, rule)
+    if rule.constraints and constrained:
+        try:
+            found = _validator(
+                _FORMAT_SCHEMAS.get(rule.format) or _TYPE_SCHEMAS[field.type], rule.constraints
+            ).validate_python(found)
+        except ValidationError as error:
+            raise ValueError(error.errors()[0]["msg"]) from None
+        except (SchemaError, LookupError, TypeError, ArithmeticError) as error:
+            raise ValueError("the field's constraints are invalid") from error
+    return str(found) if rule.format in FORMATS and field.type == field.TYPE_STRING else found
+
+
+def check_item_count(count: int, rule: PayloadField) -> None:
+    """Raise `ValueError` if a collection has too few or too many items."""
+    if count < rule.min_item_count:
+        raise ValueError(f"expected at least {rule.min_item_count} items, got {count}")
+    if rule.HasField("max_item_count") and count > rule.max_item_count:
+        raise ValueError(f"expected at most {rule.max_item_count} items, got {count}")
+
+
+def _check_message(value: Any, type_name: str, rule: PayloadValue) -> None:
+    try:
+        if type_name == "google.protobuf.Value" and rule.format == PayloadValue.FORMAT_JSON:
+            read_json(value)
+        elif type_name == Timestamp.DESCRIPTOR.full_name:
+            Timestamp.FromString(value.SerializeToString()).ToDatetime(UTC)
+        elif type_name == Duration.DESCRIPTOR.full_name:
+            Duration.FromString(value.SerializeToString()).ToTimedelta()
+    except (OverflowError, AttributeError) as error:
+        raise ValueError(f"the value is not a valid {type_name}") from error
+
+
+@lru_cache(maxsize=1024)
+def _validator(kind: str, constraints: str) -> SchemaValidator:
+    """Pydantic's regular expressions take linear time, so a descriptor cannot stall the coordinator with one."""
+    schema: Any = {**json.loads(constraints), "type": kind, "regex_engine": "rust-regex"}
+    for name in schema.keys() & _NUMBERS:
+        if kind in ("decimal", "date"):
+            schema[name] = (Decimal if kind == "decimal" else date.fromisoformat)(str(schema[name]))
+    return SchemaValidator(schema)

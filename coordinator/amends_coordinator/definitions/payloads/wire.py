@@ -1,0 +1,71 @@
+"""Prepares stored payloads for readers outside the coordinator, and for comparison."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from google.protobuf.message import DecodeError
+
+from amends._payload_marks import (
+    HEADER,
+    HEADER_LIMIT_BYTES,
+    detach,
+    header_of,
+    marks_of,
+    may_have_marks,
+    python_messages,
+    set_marks,
+    split_accepted_request,
+)
+from amends._payload_reading import has_value
+from amends._payload_rules import field_rule
+from amends.v1.payload_marks_pb2 import MarksTable, PayloadMarks
+from amends_coordinator.definitions.protobuf.descriptors import message_class
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import Descriptor
+
+    from amends_coordinator.core.model.ids import Metadata
+
+
+def detached(value: bytes, kind: Descriptor) -> tuple[bytes, MarksTable | None]:
+    """Return a payload without anything that the SDK added to it, and its marks. Damaged bytes stay as they are."""
+    try:
+        value, _ = split_accepted_request(value, kind)
+        if not may_have_marks(value):
+            return value, None
+        message = message_class(kind).FromString(value)
+    except DecodeError:
+        return value, None
+    table = detach(message)
+    return (message.SerializePartialToString(deterministic=True), table) if table.runs else (value, None)
+
+
+def request_to_send(request: bytes, kind: Descriptor) -> tuple[bytes, Metadata]:
+    """Return a request's bytes and the header with its marks. Every attempt gets the same result (S2)."""
+    value, table = detached(request, kind)
+    header = "" if table is None else header_of(table)
+    return (value, ((HEADER, header),)) if 0 < len(header) <= HEADER_LIMIT_BYTES else (request, ())
+
+
+def comparable(kind: Descriptor, value: bytes) -> bytes:
+    """Return bytes that are equal for equal values, whichever SDK release or tool sent them.
+
+    The only marks that remain are those that tell an empty collection from None.
+    """
+    if not may_have_marks(value):
+        return value
+    try:
+        message = message_class(kind).FromString(value)
+    except DecodeError:
+        return value
+    for _, inner in python_messages(message):
+        if (marks := marks_of(inner)) is not None:
+            fields = (each for each in inner.DESCRIPTOR.fields if each.number in marks.empty_fields)
+            empty = [
+                each.number
+                for each in fields
+                if (rule := field_rule(each)) and rule.nullable and not has_value(inner, each)
+            ]
+            set_marks(inner, PayloadMarks(empty_fields=empty) if empty else None)
+    return message.SerializePartialToString(deterministic=True)

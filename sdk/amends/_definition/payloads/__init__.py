@@ -1,0 +1,62 @@
+"""Converts payloads (protobuf messages, dataclasses, Pydantic models or None) to and from protobuf messages.
+
+Ledgers and barriers keep payloads across deployments, so an edited class must never misread an old one. A field's
+number is therefore a hash of its name and type, not its position:
+
+* Reordering or inserting fields changes no other field's number.
+* A renamed or retyped field gets a new number. An old payload then lacks that field and has an unknown one, and
+  decoding refuses that combination.
+
+The check needs no record of earlier versions, so it also holds between a client and a participant that differ.
+
+The derived descriptors carry each field's default, format and constraints (`amends._payload_rules`), and each value
+carries marks (`amends._payload_marks`). With both, the coordinator reads a field as Python would.
+"""
+
+from __future__ import annotations
+
+from types import NoneType
+from typing import Any, TypeVar, cast
+
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import Message
+
+from amends._definition.payloads.codec import Reading
+from amends._definition.payloads.derive import codec_of
+from amends.errors import DefinitionError, WrongMessageError
+
+__all__ = ["Reading", "codec_of", "from_message", "message_class", "to_message"]
+
+T = TypeVar("T")
+
+
+def message_class(payload_type: object, what: str = "the payload type") -> type[Message]:
+    """Return the protobuf class that carries a payload type, or raise `DefinitionError`."""
+    if payload_type is NoneType:
+        return Empty
+    if isinstance(payload_type, type) and issubclass(payload_type, Message) and payload_type is not Message:
+        return payload_type
+    if (codec := codec_of(cast("Any", payload_type))) is None:
+        raise DefinitionError(
+            f"{what} is {payload_type!r}: pass a generated message class, a dataclass or a Pydantic v2 model"
+        )
+    return codec.message
+
+
+def to_message(payload_type: type, value: object, what: str = "the payload") -> Message:
+    """Convert a value of `payload_type`, or raise `WrongMessageError`."""
+    # Compare names, not classes: the same type from another descriptor pool is valid.
+    expected = message_class(payload_type).DESCRIPTOR.full_name
+    if isinstance(value, Message) and value.DESCRIPTOR.full_name == expected:
+        return value
+    if isinstance(value, payload_type):
+        codec = codec_of(payload_type)
+        return codec.encode(value) if codec else Empty()
+    actual = value.DESCRIPTOR.full_name if isinstance(value, Message) else type(value).__name__
+    raise WrongMessageError(f"{what} must be a {expected} instance, got {actual}")
+
+
+def from_message(payload_type: type[T], message: Message, reading: Reading = Reading.RESULT) -> T:
+    """Convert an instance of `message_class(payload_type)`, or raise `UnreadablePayloadError`."""
+    codec = codec_of(payload_type)
+    return cast("T", codec.decode(message, reading) if codec else None if payload_type is NoneType else message)

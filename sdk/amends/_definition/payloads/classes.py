@@ -1,0 +1,241 @@
+"""Describes the Python types that have fields: how to read an object's fields, and how to build one from them."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from dataclasses import MISSING
+from functools import cached_property
+from types import FunctionType, NoneType, UnionType
+from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
+
+from amends._definition.payloads.code_analysis import Effects, effects_of
+from amends._payload_rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
+from amends.errors import DefinitionError
+from amends.v1.annotations_pb2 import PayloadField, PayloadForm
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping, Sequence
+
+CHECKS, CHANGES = PayloadField.VALIDATOR_CHECKS, PayloadField.VALIDATOR_CHANGES
+Values = dict[str, Any]
+
+
+@dataclasses.dataclass(slots=True, kw_only=True)
+class Declared:
+    """A field as its class declares it.
+
+    Attributes:
+        factory: Makes the default. With `factory_reads_fields`, it takes the values of the earlier fields.
+        alias: The name that the class's constructor and JSON use.
+        varies: A validator gives the field a new id or the current time.
+    """
+
+    name: str
+    hint: Any
+    default: object = dataclasses.field(default_factory=lambda: MISSING)
+    factory: Callable[..., object] | None = None
+    factory_reads_fields: bool = False
+    redacted: bool = False
+    alias: str = ""
+    validator: PayloadField.Validator.ValueType = PayloadField.VALIDATOR_UNSPECIFIED
+    validator_type: str = ""
+    validates_default: bool = False
+    varies: bool = False
+
+    @property
+    def has_default(self) -> bool:
+        return self.default is not MISSING or self.factory is not None
+
+    def default_value(self, earlier: Values) -> object:
+        if self.factory is None:
+            return self.default
+        return self.factory(earlier) if self.factory_reads_fields else self.factory()
+
+    def add_validator(self, validator: PayloadField.Validator.ValueType, library_type: str = "") -> None:
+        if validator:
+            self.validator_type = library_type if not self.validator else ""
+            self.validator = max(self.validator, validator)
+
+
+class PayloadClass:
+    """A type with fields.
+
+    Attributes:
+        config: Pydantic's configuration, or None if the class ignores constraints in annotations.
+        has_hooks: Building an object runs the user's code, even if that code reads no field.
+    """
+
+    form: PayloadForm.ValueType
+    config: Mapping[str, Any] | None = None
+    has_hooks = False
+
+    def __init__(self, cls: type[object], fields: Sequence[Declared]) -> None:
+        self.cls, self.fields = cls, fields
+
+    def values(self, instance: Any) -> Values:
+        """Return an object's fields, or raise `TypeError` or `ValueError` if they are not all that it holds."""
+        if type(instance) is not self.cls:
+            problem = f"expected {self.cls.__name__}, got {type(instance).__name__}"
+            if isinstance(instance, self.cls):
+                problem += f", a subclass that would arrive as a {self.cls.__name__}: declare a union of the classes"
+            raise TypeError(problem)
+        return {each.name: getattr(instance, each.name) for each in self.fields}
+
+    def default_fields(self, instance: Any) -> Collection[str]:
+        """Return the fields that the constructor was not given, if the object records them."""
+        return ()
+
+    def attributes(self, instance: Any) -> list[str]:
+        """Return the attributes that the class's hooks have set and that are not fields."""
+        return []
+
+    def validate(self, values: Values) -> object:
+        """Build an object as the user's code would. Fields that `values` lacks get their defaults."""
+        return self.cls(**values)
+
+    def restore(self, values: Values, given: Collection[str]) -> object:
+        """Build an object from all its fields, without running a validator."""
+        return self.validate(values)
+
+    def describe(self, error: Exception) -> str:
+        """Describe a validator's exception."""
+        detail = error if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"
+        return f"invalid {self.cls.__name__}: {detail}"
+
+    def add_hook(self, hook: object, *, opaque: bool = False) -> None:
+        """Record what a validator of the whole object does with each field."""
+        names = frozenset(each.name for each in self.fields)
+        mutable = [each.name for each in self.fields if _is_mutable(each.hint)]
+        effects = effects_of(hook, self.cls, names, mutable) | (Effects(names, names) if opaque else Effects())
+        self.has_hooks = True
+        for each in self.fields:
+            if each.name in effects.read:
+                each.add_validator(CHANGES if each.name in effects.changed else CHECKS)
+                each.validates_default = True
+                each.varies = each.varies or each.name in effects.varying
+
+
+class Dataclass(PayloadClass):
+    """A class from the standard library's `dataclass`."""
+
+    form = DATACLASS
+
+    def __init__(self, cls: type, fields: Sequence[Declared] | None = None) -> None:
+        super().__init__(cls, _dataclass_fields(cls) if fields is None else fields)
+        hooks = [getattr(cls, "__post_init__", None)]
+        hooks += (getattr(cls, name) for name in ("__init__", "__setattr__") if _is_handwritten(getattr(cls, name)))
+        for hook in filter(None, hooks):
+            self.add_hook(hook)
+
+    def attributes(self, instance: Any) -> list[str]:
+        found = getattr(instance, "__dict__", {}).keys() - {each.name for each in self.fields} if self.has_hooks else ()
+        return sorted(name for name in found if not isinstance(getattr(self.cls, name, None), cached_property))
+
+    def restore(self, values: Values, given: Collection[str]) -> object:
+        if not self.has_hooks and self.config is None:
+            return self.validate(values)
+        instance = object.__new__(self.cls)
+        for name, value in values.items():
+            object.__setattr__(instance, name, value)
+        return instance
+
+
+class Box(PayloadClass):
+    """Holds a collection or an optional value where protobuf allows only a single one."""
+
+    form = BOX
+
+    def __init__(self, hint: Any) -> None:
+        super().__init__(object, [Declared(name="value", hint=hint, alias=BOX_KEY)])
+
+    def values(self, instance: Any) -> Values:
+        return {"value": instance}
+
+    def validate(self, values: Values) -> object:
+        return values["value"]
+
+
+class FixedTuple(PayloadClass):
+    """A tuple with one type per position."""
+
+    form = TUPLE
+
+    def __init__(self, hints: Sequence[Any]) -> None:
+        super().__init__(tuple, [Declared(name=f"item_{index}", hint=hint) for index, hint in enumerate(hints)])
+
+    def values(self, instance: Any) -> Values:
+        if not issubclass(instance.__class__, tuple | list) or len(instance) != len(self.fields):
+            raise TypeError(f"expected a tuple of {len(self.fields)} items")
+        return {each.name: item for each, item in zip(self.fields, instance, strict=True)}
+
+    def validate(self, values: Values) -> object:
+        return tuple(values[each.name] for each in self.fields)
+
+
+class Choice(PayloadClass):
+    """A union. It has one field per member, and a value's class selects the field."""
+
+    form = UNION
+
+    def __init__(self, members: Mapping[str, tuple[Any, tuple[type, ...]]]) -> None:
+        super().__init__(object, [Declared(name=name, hint=hint) for name, (hint, _) in members.items()])
+        self._accepted = {name: accepted for name, (_, accepted) in members.items()}
+
+    def values(self, instance: Any) -> Values:
+        exact = (name for name, accepted in self._accepted.items() if type(instance) is accepted[0])
+        loose = (name for name, accepted in self._accepted.items() if isinstance(instance, accepted))
+        if (name := next(exact, None) or next(loose, None)) is None:
+            expected = " or ".join(accepted[0].__name__ for accepted in self._accepted.values())
+            raise TypeError(f"expected {expected}, got {type(instance).__name__}")
+        return {name: instance}
+
+    def validate(self, values: Values) -> object:
+        return next(iter(values.values()))
+
+
+def type_hints(owner: Any) -> dict[str, Any]:
+    """Resolve the annotations of a class or function."""
+    try:
+        return get_type_hints(owner)
+    except (NameError, TypeError, AttributeError) as error:
+        raise DefinitionError(
+            f"cannot resolve the annotations of {owner.__qualname__}: {error}. Define or import each type at module "
+            "level, before its use and outside `if TYPE_CHECKING:`"
+        ) from error
+
+
+def without_none(hint: Any) -> Any:
+    """Return T for `T | None`, and any other type unchanged."""
+    others = [each for each in get_args(hint) if each is not NoneType]
+    return others[0] if get_origin(hint) in (Union, UnionType) and len(others) == 1 else hint
+
+
+def _dataclass_fields(cls: type) -> list[Declared]:
+    fields, hints = dataclasses.fields(cls), type_hints(cls)
+    if odd := sorted({each.name for each in fields} ^ inspect.signature(cls).parameters.keys()):
+        raise DefinitionError(f"{cls.__name__}.{odd[0]} must be both a field and an __init__ argument")
+    return [
+        Declared(
+            name=each.name,
+            hint=hints[each.name],
+            default=each.default,
+            factory=None if each.default_factory is MISSING else each.default_factory,
+            redacted=not each.repr,
+        )
+        for each in fields
+    ]
+
+
+def _is_handwritten(method: object) -> bool:
+    """Return False for the methods that `dataclass` and Pydantic add."""
+    if not isinstance(method, FunctionType) or method.__globals__.get("__name__", "").startswith("pydantic."):
+        return False
+    return not method.__code__.co_qualname.startswith("__create_fn__.")
+
+
+def _is_mutable(hint: Any) -> bool:
+    kind, arguments = get_origin(hint) or hint, get_args(hint)
+    if kind in (list, dict, set, Any) or dataclasses.is_dataclass(kind) or hasattr(kind, "__pydantic_fields__"):
+        return True
+    return any(_is_mutable(each) for each in arguments if isinstance(each, type) or get_origin(each))

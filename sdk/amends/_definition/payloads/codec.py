@@ -1,0 +1,267 @@
+"""Converts between an object and its derived message."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field
+from enum import Enum
+from functools import cached_property
+from types import NoneType
+from typing import TYPE_CHECKING, Any
+
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto
+from google.protobuf.message import DecodeError, Message
+
+from amends._definition.payloads.classes import CHANGES, Declared, PayloadClass, Values
+from amends._payload_marks import add_marks, has_undeclared_field, marks_of
+from amends._payload_rules import DATACLASS, FIELD_NUMBERS, MODEL, UNION, Absence, absence
+from amends.errors import UnreadablePayloadError, WrongMessageError
+from amends.v1.annotations_pb2 import PayloadField, PayloadValue
+from amends.v1.payload_marks_pb2 import PayloadMarks
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from amends._definition.payloads.value_types import ValueType
+
+VALUE_ERRORS = (TypeError, ValueError, ArithmeticError, DecodeError)
+_VALIDATOR_ERRORS = (TypeError, ValueError, ArithmeticError, AssertionError, LookupError, AttributeError)
+"""What a validator raises because of a value. Any other exception may be temporary, so the call is retried."""
+SETS = (set, frozenset)
+
+
+class Reading(Enum):
+    """Who reads a payload."""
+
+    ACTION = "action"
+    """A step's function, which gets only valid values."""
+    UNDO = "undo"
+    """A compensation or lookup. Its action may have accepted a value that a validator would now refuse."""
+    RESULT = "result"
+    """A client."""
+
+
+@dataclass(slots=True)
+class FieldCodec:
+    """Converts one field. `container` is list, tuple, set, frozenset, dict or None, and `key` is a dict's key type."""
+
+    declared: Declared
+    item: ValueType | Codec
+    container: type | None = None
+    key: ValueType | None = None
+    rule: PayloadField = field(default_factory=PayloadField)
+
+    @property
+    def signature(self) -> str:
+        """The field's type. Stored payloads depend on this text, so it must never change."""
+        shape = f"map {self.key.tag}" if self.key else "set" if self.container in SETS else "list"
+        return f"{shape if self.container else 'one'}:{self.item.tag}"
+
+    @property
+    def number(self) -> int:
+        """The field number. Stored payloads depend on this formula, so it must never change."""
+        digest = hashlib.sha256(f"{self.declared.name}:{self.signature}".encode()).digest()
+        return FIELD_NUMBERS[int.from_bytes(digest[:8]) % len(FIELD_NUMBERS)]
+
+    @property
+    def required(self) -> bool:
+        """Whether the field has no value to fall back on if the step that fills it did not run."""
+        return not (self.container or self.rule.nullable or self.declared.has_default)
+
+    def encode(self, value: Any) -> Any:
+        """Return the argument for the message's constructor, or raise one of `VALUE_ERRORS`."""
+        if self.rule.nullable and value.__class__ is NoneType:
+            return None
+        if self.container is None:
+            return self.item.checked(value)
+        accepted: tuple[type, ...] = (dict,) if self.key else SETS if self.container in SETS else (list, tuple)
+        if not issubclass(value.__class__, accepted):
+            raise TypeError(f"expected {self.container.__name__}, got {type(value).__name__}")
+        if self.key:
+            return {self.key.checked(key): self.item.checked(item) for key, item in value.items()}
+        items = [self.item.checked(item) for item in value]
+        return sorted(items, key=_sort_key) if self.container in SETS else items
+
+    def decode(self, stored: Any, reading: Reading) -> object:
+        item = self.item
+
+        def one(value: Any) -> object:
+            return item.decode(value, reading) if isinstance(item, Codec) else item.decode(value)
+
+        if self.key:
+            return {self.key.decode(key): one(stored[key]) for key in sorted(stored)}
+        return self.container(map(one, stored)) if self.container else one(stored)
+
+
+class Codec:
+    """Converts a type that has fields. As the type of another field, it has the attributes of a `ValueType`.
+
+    Attributes:
+        message: The derived class. `derive` sets it once the fields are known.
+    """
+
+    proto_type = FieldDescriptorProto.TYPE_MESSAGE
+    rule = PayloadValue()
+    secret = False
+    message: type[Message]
+
+    def __init__(self, kind: PayloadClass, fields: Mapping[str, FieldCodec], tag: str) -> None:
+        self.kind, self.fields, self.tag, self.accepted = kind, fields, tag, (kind.cls,)
+        self.is_class = kind.form in (DATACLASS, MODEL)
+        self.needs_marks = not self.is_class
+        self._numbers = {name: each.number for name, each in fields.items()}
+        self._has_validators = kind.has_hooks or any(each.declared.validator for each in fields.values())
+        self.changed_fields = [name for name, each in fields.items() if each.declared.validator == CHANGES]
+
+    @cached_property
+    def validates(self) -> bool:
+        """Whether building a value, or a value inside it, may run a validator or change a field."""
+        inner = (each.item for each in self.fields.values() if isinstance(each.item, Codec))
+        return self.kind.has_hooks or self.kind.config is not None or any(each.validates for each in inner)
+
+    @cached_property
+    def holds_secrets(self) -> bool:
+        return any(
+            each.declared.redacted or each.item.secret or (isinstance(each.item, Codec) and each.item.holds_secrets)
+            for each in self.fields.values()
+        )
+
+    def checked(self, instance: object) -> Message:
+        """Encode an object, or raise one of `VALUE_ERRORS`."""
+        values = self.kind.values(instance)
+        message, marks = self.encode_fields(values)
+        marks.default_fields.extend(sorted(self._numbers[name] for name in self.kind.default_fields(instance)))
+        marks.validated = self.is_class and (self.kind.has_hooks or self.kind.config is not None)
+        if attributes := self.kind.attributes(instance):
+            marks.sets_attributes = True
+            self._require_repeatable(message, marks, attributes[0])
+        if self.kind.form != UNION:
+            add_marks(message, marks)
+        return message
+
+    def encode(self, instance: object) -> Message:
+        """Encode a whole payload, or raise `WrongMessageError`."""
+        try:
+            return self.checked(instance)
+        except WrongMessageError:
+            raise
+        except VALUE_ERRORS as error:
+            raise WrongMessageError(f"{self.kind.cls.__name__}: {error}") from error
+
+    def encode_fields(self, values: Values) -> tuple[Message, PayloadMarks]:
+        """Encode some fields, and return the marks apart. Raises `WrongMessageError`."""
+        message, marks = self.message(), PayloadMarks()
+        for name in sorted(values):
+            try:
+                self.put(message, marks, name, self.fields[name].encode(values[name]))
+            except VALUE_ERRORS as error:
+                raise WrongMessageError(f"{self._prefix(name)}{error}") from error
+        return message, marks
+
+    def put(self, message: Message, marks: PayloadMarks, name: str, encoded: Any) -> None:
+        """Write an encoded value, or record that it is None or empty."""
+        if encoded is None:
+            marks.null_fields.append(self._numbers[name])
+        elif self.fields[name].container and not encoded:
+            marks.empty_fields.append(self._numbers[name])
+        else:
+            message.MergeFrom(self.message(**{name: encoded}))
+
+    def decode(self, message: Message, reading: Reading) -> object:
+        """Build an object, or raise `UnreadablePayloadError`. Validators run unless they already have."""
+        marks = marks_of(message)
+        if marks is not None and marks.error:
+            raise UnreadablePayloadError(marks.error)
+        values = self._decode_fields(message, marks, reading)
+        if self.kind.form == UNION:
+            if len(values) != 1:
+                raise UnreadablePayloadError(f"expected one of {', '.join(self.fields)}")
+            return self.kind.validate(values)
+        defaults = [name for name in values if marks is not None and self._numbers[name] in marks.default_fields]
+        given = values.keys() - defaults
+        for name in defaults:  # Pydantic does not validate a default, and reports it as unset.
+            if self._has_own_default(message, name, values[name]):
+                del values[name]
+        # Constraints alone are safe to check again, and the sender's class may have had looser ones.
+        repeats = marks is None or marks.sets_attributes or (reading is Reading.ACTION and not self._has_validators)
+        if marks is not None and marks.validated and not repeats:
+            return self._restore(values, given)
+        try:
+            return self.kind.validate(values)
+        except _VALIDATOR_ERRORS as error:
+            if reading is not Reading.UNDO or (self.changed_fields and not (marks and marks.validated)):
+                raise UnreadablePayloadError(self.kind.describe(error)) from error
+        return self._restore(self._decode_fields(message, marks, reading), given)
+
+    def _decode_fields(self, message: Any, marks: PayloadMarks | None, reading: Reading) -> Values:
+        stored = {each.name: value for each, value in message.ListFields()}
+        values: Values = {}
+        lacking: list[str] = []
+        for name, each in self.fields.items():
+            why = None if name in stored else absence(message.DESCRIPTOR.fields_by_name[name], each.rule, marks)
+            if why is Absence.OMITTED or (why is not None and marks is None):
+                lacking.append(name)
+            try:
+                if why is Absence.NULL and not each.rule.nullable:
+                    raise ValueError("the value is None, which the field's type does not allow")
+                if why is not Absence.OMITTED:
+                    values[name] = None if why is Absence.NULL else each.decode(stored.get(name, ()), reading)
+            except VALUE_ERRORS as error:
+                raise UnreadablePayloadError(f"{self._prefix(name)}{error}") from error
+        if self.kind.form != UNION:
+            self._check_lacking(message, marks, lacking, values, needs_stable=reading is Reading.ACTION)
+        return values
+
+    def _check_lacking(
+        self, message: Message, marks: PayloadMarks | None, lacking: list[str], values: Values, *, needs_stable: bool
+    ) -> None:
+        owner = self.kind.cls.__name__
+        if lacking and has_undeclared_field(message, marks):
+            raise UnreadablePayloadError(
+                f"the payload lacks {', '.join(f'{owner}.{name}' for name in lacking)} and has a field that {owner} "
+                "does not declare. If a field was renamed, retyped or removed, restore it until older sagas have "
+                "ended; if one was added, update this process"
+            )
+        for name in lacking:
+            default = self.fields[name].rule.default_kind
+            if name not in values and not default:
+                raise UnreadablePayloadError(f"the payload lacks {owner}.{name}: send it, or give the field a default")
+            if name not in values and default == PayloadField.DEFAULT_COMPUTED and needs_stable and marks is not None:
+                raise UnreadablePayloadError(
+                    f"the payload lacks {owner}.{name}, whose default would differ on each attempt: send it"
+                )
+
+    def _has_own_default(self, message: Any, name: str, value: object) -> bool:
+        rule = self.fields[name].rule
+        if rule.default_kind == PayloadField.DEFAULT_VALUE:
+            return bool(getattr(self.message.FromString(rule.default_value), name) == getattr(message, name))
+        if rule.default_kind == PayloadField.DEFAULT_EMPTY:
+            return value is not None and not value
+        return value is None and rule.default_kind == PayloadField.DEFAULT_NULL
+
+    def _restore(self, values: Values, given: Collection[str]) -> object:
+        whole: Values = {}
+        for each in self.kind.fields:
+            whole[each.name] = values[each.name] if each.name in values else each.default_value(whole)
+        return self.kind.restore(whole, given)
+
+    def _require_repeatable(self, message: Message, marks: PayloadMarks, attribute: str) -> None:
+        """Only the hooks can set the attribute again, so running them twice must change no field."""
+        if not self.changed_fields:
+            return
+        again, _ = self.encode_fields(
+            self.kind.values(self.kind.validate(self._decode_fields(message, marks, Reading.RESULT)))
+        )
+        for name in self.changed_fields:
+            if getattr(again, name) != getattr(message, name):
+                raise WrongMessageError(
+                    f"{self._prefix(attribute)}only __post_init__ can restore this attribute, but running it again "
+                    f"changes {name}: make {attribute} a field or a property"
+                )
+
+    def _prefix(self, name: str) -> str:
+        return f"{self.kind.cls.__name__}.{name}: " if self.is_class else ""
+
+
+def _sort_key(value: Any) -> Any:
+    return value.SerializeToString(deterministic=True) if isinstance(value, Message) else value

@@ -1,0 +1,351 @@
+"""Derives a codec and a protobuf message from a class's annotations."""
+
+from __future__ import annotations
+
+import collections.abc
+import dataclasses
+import hashlib
+import json
+import re
+import sys
+from dataclasses import replace
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Final, Union, cast, get_args, get_origin
+
+from google.protobuf import message_factory
+from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto
+
+from amends._definition.descriptors import descriptor_of
+from amends._definition.payloads.classes import CHANGES, CHECKS, Box, Choice, Dataclass, FixedTuple
+from amends._definition.payloads.code_analysis import is_constant
+from amends._definition.payloads.codec import SETS, Codec, FieldCodec
+from amends._definition.payloads.value_types import JSON, SUPPORTED, ValueType, value_type
+from amends._definition.proto_files import camel_case, new_file, register
+from amends._payload_rules import DATACLASS, UNION
+from amends.errors import DefinitionError
+from amends.v1 import annotations_pb2
+from amends.v1.annotations_pb2 import PayloadField, PayloadValue
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from google.protobuf.message import Message
+
+    from amends._definition.payloads.classes import Declared, PayloadClass
+
+WRAPPERS = "amends.types"
+"""The package of the messages that hold unions, fixed tuples and nested collections."""
+MAX_NESTING = 20
+_KEY_TYPES = (FieldDescriptorProto.TYPE_STRING, FieldDescriptorProto.TYPE_INT64, FieldDescriptorProto.TYPE_BOOL)
+_CONTAINERS: Mapping[object, type] = {
+    **{each: each for each in (list, tuple, set, frozenset, dict)},
+    collections.abc.Mapping: dict,
+    collections.abc.MutableMapping: dict,
+    collections.abc.MutableSequence: list,
+    collections.abc.Set: set,
+}
+
+_codecs: dict[type, Codec] = {}
+
+
+def codec_of(cls: object, parents: tuple[type, ...] = ()) -> Codec | None:
+    """Return the codec of a dataclass or a Pydantic model, or None for anything else."""
+    if not isinstance(cls, type) or not _has_fields(kind := cast("type[object]", cls)):
+        return None
+    if kind in parents:
+        raise DefinitionError(f"{kind.__name__} contains itself: use a protobuf message or JSON for recursive data")
+    return _codecs.get(kind) or _codecs.setdefault(kind, _class_codec(kind, (*parents, kind)))
+
+
+def _has_fields(cls: object) -> bool:
+    return dataclasses.is_dataclass(cls) or hasattr(cls, "__pydantic_fields__")
+
+
+def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
+    kind: PayloadClass
+    if hasattr(cls, "__pydantic_fields__"):
+        from amends._definition.payloads.pydantic_classes import describe_class
+
+        kind = describe_class(cls)
+    else:
+        kind = Dataclass(cls)
+    declared = sorted(kind.fields, key=lambda each: each.name)
+    codec = Codec(kind, {each.name: _Resolver(kind, each, parents).resolve() for each in declared}, "dataclass")
+    if defaulted := [each for each in codec.fields.values() if each.declared.has_default]:
+        # The descriptor holds the encoded defaults, so a copy without them must come first.
+        codec.message = _wrapper_class(codec, "Defaults")
+        for each in defaulted:
+            _describe_default(codec, each, parents)
+    what = "dataclass" if kind.form == DATACLASS else "model"
+    codec.message = _message_class(codec, _full_name(cls), f"{what} {cls.__name__}")
+    return codec
+
+
+class _Resolver:
+    """Resolves the annotation of one field, and records on the field the validators that it holds."""
+
+    def __init__(self, owner: PayloadClass, declared: Declared, parents: tuple[type, ...]) -> None:
+        self._owner, self._declared, self._parents = owner, declared, parents
+        self._config = owner.config
+        self._depth = 0
+
+    def resolve(self) -> FieldCodec:
+        declared = self._declared
+        found = self._field(declared)
+        if declared.validator == CHANGES:  # The validator may make a value fit its constraints, or the reverse.
+            self._config = None
+            found = self._field(declared)
+        rule = found.rule
+        rule.validator, rule.validator_type = declared.validator, declared.validator_type
+        rule.validates_default = declared.validates_default
+        is_first_format = not (found.container in SETS or (found.container and rule.nullable))
+        has_new_key = found.key is not None and found.key.tag not in ("str", "int")
+        rule.needs_marks = found.item.needs_marks or has_new_key or not is_first_format
+        return found
+
+    def _field(self, declared: Declared) -> FieldCodec:
+        hint, metadata, nullable = self._unwrap(declared.hint)
+        container, arguments = _container(hint)
+        if container is None:
+            found = FieldCodec(declared, self._single(hint, metadata))
+        else:
+            key = self._key(arguments[0]) if container is dict else None
+            found = FieldCodec(declared, self._element(arguments[-1]), container, key)
+            found.rule.unique = container in SETS
+            lengths = self._constraints(metadata)
+            found.rule.min_item_count = lengths.pop("min_length", 0)
+            if "max_length" in lengths:
+                found.rule.max_item_count = lengths.pop("max_length")
+            self._declared.add_validator(CHECKS if lengths else PayloadField.VALIDATOR_UNSPECIFIED)
+        found.rule.nullable = nullable and (container is not None or found.item is not JSON)
+        for name, part in (("value", found.item), ("key", found.key)):
+            if part is not None and part.rule.ListFields():
+                getattr(found.rule, name).CopyFrom(part.rule)
+        return found
+
+    def _unwrap(self, hint: Any) -> tuple[Any, tuple[object, ...], bool]:
+        """Return a type without its aliases and `None`, with its metadata and whether it allows None."""
+        metadata: tuple[object, ...] = ()
+        nullable = False
+        while not _is_pydantic_type(hint):
+            origin, arguments = get_origin(hint), get_args(hint)
+            if origin is Annotated:
+                hint, metadata = arguments[0], (*arguments[1:], *metadata)
+            elif origin is Final:
+                hint = arguments[0]
+            elif origin in (Union, UnionType) and NoneType in arguments:
+                hint, nullable = Union[tuple(each for each in arguments if each is not NoneType)], True  # noqa: UP007 - built at run time
+            elif origin is None and (hasattr(hint, "__supertype__") or hasattr(hint, "__value__")):  # NewType or `type`
+                hint = getattr(hint, "__supertype__", None) or hint.__value__
+            else:
+                break
+        return hint, metadata, nullable
+
+    def _element(self, hint: Any) -> ValueType | Codec:
+        """Resolve a type in a place where protobuf allows neither a collection nor None."""
+        bare, metadata, nullable = self._unwrap(hint)
+        if _container(bare)[0] is None and (not nullable or bare is Any):
+            return self._single(bare, metadata)
+        return self._wrapper(Box(hint), "Box")
+
+    def _key(self, hint: Any) -> ValueType:
+        key = self._element(hint)
+        if not isinstance(key, ValueType) or key.proto_type not in _KEY_TYPES or key.secret:
+            raise self._unsupported("the keys of a dict must be strings, integers, UUIDs, dates or enum members")
+        return key
+
+    def _single(self, hint: Any, metadata: tuple[object, ...]) -> ValueType | Codec:
+        constraints, origin = self._constraints(metadata), get_origin(hint)
+        found: ValueType | Codec | None
+        if origin in (Union, UnionType):
+            found = self._union(get_args(hint))
+        elif origin is tuple and get_args(hint):
+            found = self._wrapper(FixedTuple(get_args(hint)), "Tuple")
+        else:
+            found = JSON if hint is Any else codec_of(hint, self._parents) or self._value(hint)
+        if self._config is None:
+            return found
+        if isinstance(found, Codec):
+            self._declared.add_validator(CHECKS if constraints else PayloadField.VALIDATOR_UNSPECIFIED)
+            return found
+        from amends._definition.payloads.pydantic_classes import value_constraints
+
+        if not (checked := value_constraints(found, constraints, self._config, self._declared)):
+            return found
+        rule = PayloadValue(constraints=json.dumps(checked, sort_keys=True))
+        rule.MergeFrom(found.rule)
+        return replace(found, rule=rule)
+
+    def _value(self, hint: Any) -> ValueType:
+        if _is_pydantic_type(hint):
+            from amends._definition.payloads.pydantic_classes import pydantic_type
+
+            # A plain dataclass runs no validator, so none is recorded for it.
+            found = pydantic_type(hint, self._declared if self._config is not None else replace(self._declared))
+        else:
+            found = value_type(hint, enum_values=bool((self._owner.config or {}).get("use_enum_values")))
+        if found is None:
+            raise self._unsupported(f"use {SUPPORTED}")
+        return found
+
+    def _union(self, hints: tuple[Any, ...]) -> Codec:
+        members: dict[str, tuple[Any, tuple[type, ...]]] = {}
+        for hint in self._flatten(hints):
+            bare = self._unwrap(hint)[0]
+            container, element = _container(bare)[0], self._element(hint)
+            accepted = element.accepted if container is None else (container,)
+            name = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|\W+", "_", accepted[0].__name__, flags=re.ASCII).strip("_").lower()
+            if accepted[0] is object or name in members:
+                raise self._unsupported("the members of a union must be different classes")
+            members[name] = hint, accepted
+        return self._wrapper(Choice(dict(sorted(members.items()))), "Or".join(map(camel_case, sorted(members))))
+
+    def _flatten(self, hints: tuple[Any, ...]) -> list[Any]:
+        flat: list[Any] = []
+        for hint in hints:
+            bare, metadata, nullable = self._unwrap(hint)
+            if nullable:
+                raise self._unsupported("write `| None` once, after the union")
+            is_union = get_origin(bare) in (Union, UnionType)
+            self._constraints(metadata if is_union else ())
+            flat += self._flatten(get_args(bare)) if is_union else [hint]
+        return flat
+
+    def _wrapper(self, kind: PayloadClass, name: str) -> Codec:
+        self._depth += 1
+        if self._depth > MAX_NESTING:
+            raise self._unsupported("the type contains itself")
+        if kind.form == UNION:
+            fields = {each.name: _member(each, self._element(each.hint)) for each in kind.fields}
+        else:
+            fields = {each.name: self._field(each) for each in kind.fields}
+        self._depth -= 1
+        tag = "union" if kind.form == UNION else f"{name}({', '.join(each.signature for each in fields.values())})"
+        codec = Codec(kind, fields, tag)
+        codec.message = _wrapper_class(codec, name)
+        return codec
+
+    def _constraints(self, metadata: tuple[object, ...]) -> dict[str, Any]:
+        if self._config is None:
+            return {}
+        from amends._definition.payloads.pydantic_classes import constraints_in
+
+        return constraints_in(metadata, self._declared)
+
+    def _unsupported(self, advice: str) -> DefinitionError:
+        declared = self._declared
+        return DefinitionError(
+            f"{self._owner.cls.__name__}.{declared.name} has the unsupported type {declared.hint!r}: {advice}"
+        )
+
+
+def _member(declared: Declared, item: ValueType | Codec) -> FieldCodec:
+    return FieldCodec(declared, item, rule=PayloadField(value=item.rule if item.rule.ListFields() else None))
+
+
+def _container(hint: Any) -> tuple[type | None, tuple[Any, ...]]:
+    """Return a collection's class and the types of its key and value. A bare collection holds JSON."""
+    origin, arguments = get_origin(hint) or hint, get_args(hint)
+    container = _CONTAINERS.get(origin) if isinstance(origin, type) else None
+    if container is tuple:
+        return (tuple, arguments[:1] or (Any,)) if arguments[1:] == (...,) or hint is tuple else (None, ())
+    return container, arguments or ((str, Any) if container is dict else (Any,))
+
+
+def _is_pydantic_type(hint: Any) -> bool:
+    return get_origin(hint) is None and getattr(hint, "__module__", "").startswith("pydantic.")
+
+
+def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]) -> None:
+    declared, rule = field.declared, field.rule
+    if not declared.has_default:
+        return
+    factory = declared.factory
+    if declared.varies or (factory is not None and not is_constant(factory, lambda cls: _is_constant(cls, parents))):
+        rule.default_kind = PayloadField.DEFAULT_COMPUTED
+        return
+    rule.default_kind = PayloadField.DEFAULT_PRIVATE
+    if declared.factory_reads_fields:
+        return
+    try:
+        default = declared.default_value({})
+        message, marks = codec.encode_fields({declared.name: default})
+    except Exception:  # noqa: BLE001 - a factory may raise anything, and a default need not have its field's type
+        return
+    is_secret = declared.redacted or field.item.secret or (isinstance(field.item, Codec) and field.item.holds_secrets)
+    if marks.ListFields():
+        rule.default_kind = PayloadField.DEFAULT_NULL if marks.null_fields else PayloadField.DEFAULT_EMPTY
+    elif not (is_secret and default):
+        rule.default_kind, rule.default_value = rule.DEFAULT_VALUE, message.SerializeToString(deterministic=True)
+
+
+def _is_constant(cls: type, parents: tuple[type, ...]) -> bool:
+    if _is_pydantic_type(cls):
+        return True
+    try:
+        codec = codec_of(cls, parents)
+    except DefinitionError:
+        return False
+    return codec is not None and not any(
+        each.declared.varies or each.rule.default_kind == PayloadField.DEFAULT_COMPUTED
+        for each in codec.fields.values()
+    )
+
+
+def _full_name(cls: type) -> str:
+    """Return "module.Class", with the same result whether the module is imported, run or loaded by path."""
+    module, package = sys.modules.get(cls.__module__), cls.__module__
+    if (path := getattr(module, "__file__", None)) is not None:
+        spec = getattr(module, "__spec__", None)
+        package = spec.name if spec and spec.parent else Path(path).stem
+    parts = (*package.split("."), cls.__qualname__.replace(".<locals>", ""))
+    return ".".join(re.sub(r"\W|^(?=\d)", "_", part, flags=re.ASCII) for part in parts)
+
+
+def _wrapper_class(codec: Codec, name: str) -> type[Message]:
+    """Name a message after its content, so that equal annotations can be bound to each other."""
+    content = _descriptor(codec, f"{WRAPPERS}.{name}").SerializeToString(deterministic=True)
+    return _message_class(codec, f"{WRAPPERS}.{name}_{hashlib.sha256(content).hexdigest()[:10]}", name)
+
+
+def _message_class(codec: Codec, full_name: str, what: str) -> type[Message]:
+    imports = [descriptor_of(each.item.message).file for each in codec.fields.values() if each.item.message]
+    file = new_file(full_name, [*imports, annotations_pb2.DESCRIPTOR])
+    file.message_type.append(_descriptor(codec, full_name))
+    return message_factory.GetMessageClass(register(file, what).message_types_by_name[file.message_type[0].name])
+
+
+def _descriptor(codec: Codec, full_name: str) -> DescriptorProto:
+    message = DescriptorProto(name=full_name.rpartition(".")[2])
+    message.options.Extensions[annotations_pb2.payload_form] = codec.kind.form
+    if codec.kind.form == UNION:
+        message.oneof_decl.add(name="one_of")
+    for name, field in codec.fields.items():
+        added = _add_value(message, name, field.number, field.item)
+        if field.declared.alias not in ("", name):
+            added.json_name = field.declared.alias
+        if field.declared.redacted or field.item.secret:
+            added.options.debug_redact = True
+        if field.rule.ListFields():
+            added.options.Extensions[annotations_pb2.payload_field].CopyFrom(field.rule)
+        if field.key:
+            entry = message.nested_type.add(name=f"{camel_case(name)}Entry")
+            entry.options.map_entry = True
+            _add_value(entry, "key", 1, field.key)
+            _add_value(entry, "value", 2, field.item)
+            added.type, added.type_name = added.TYPE_MESSAGE, f".{full_name}.{entry.name}"
+        if field.container:
+            added.label = added.LABEL_REPEATED
+        elif codec.kind.form == UNION:
+            added.oneof_index = 0
+        elif field.item.message is None:  # Explicit presence distinguishes 0 and "" from a missing field.
+            added.proto3_optional, added.oneof_index = True, len(message.oneof_decl)
+            message.oneof_decl.add(name=f"X{name}" if name.startswith("_") else f"_{name}")  # as protoc names it
+    return message
+
+
+def _add_value(message: DescriptorProto, name: str, number: int, value: ValueType | Codec) -> FieldDescriptorProto:
+    type_name = f".{value.message.DESCRIPTOR.full_name}" if value.message else None
+    label = FieldDescriptorProto.LABEL_OPTIONAL
+    return message.field.add(name=name, number=number, label=label, type=value.proto_type, type_name=type_name)

@@ -1,0 +1,267 @@
+"""Describes Pydantic's models, dataclasses and types. It is imported only when a payload uses one of them."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+from copy import deepcopy
+from dataclasses import MISSING, replace
+from datetime import date, datetime
+from decimal import Decimal
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any
+
+import annotated_types
+import pydantic
+from pydantic.fields import FieldInfo
+from pydantic_core import PydanticUndefined
+
+from amends._definition.payloads.classes import CHANGES, CHECKS, Dataclass, Declared, PayloadClass, Values
+from amends._definition.payloads.code_analysis import only_checks, varies
+from amends._definition.payloads.value_types import BUILTIN, JSON, ValueType
+from amends._payload_rules import MODEL
+from amends.errors import DefinitionError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Mapping
+
+_BOUNDS = ("gt", "ge", "lt", "le")
+LENGTHS = ("min_length", "max_length")
+TRANSFORMS = ("strip_whitespace", "to_lower", "to_upper")
+_CONSTRAINTS = {
+    "str": (*LENGTHS, *TRANSFORMS, "pattern"),
+    "bytes": LENGTHS,
+    "int": (*_BOUNDS, "multiple_of"),
+    "float": (*_BOUNDS, "multiple_of", "allow_inf_nan"),
+    "decimal": (*_BOUNDS, "multiple_of", "allow_inf_nan", "max_digits", "decimal_places"),
+    "date": _BOUNDS,
+    "uuid": ("version",),
+}
+"""What the coordinator can check, by the tag of a value's type. Any other constraint counts as a Python validator."""
+_HARMLESS_OPTIONS = frozenset({"strict", "fail_fast", "union_mode", "coerce_numbers_to_str"})
+_HARMLESS_METADATA = (
+    pydantic.Discriminator,
+    pydantic.Tag,
+    pydantic.PlainSerializer,
+    pydantic.WrapSerializer,
+    pydantic.WithJsonSchema,
+)
+_DATES: Mapping[object, type] = {
+    pydantic.PastDate: date,
+    pydantic.FutureDate: date,
+    pydantic.PastDatetime: datetime,
+    pydantic.FutureDatetime: datetime,
+}
+
+
+class _Pydantic(PayloadClass):
+    """What models and dataclasses share."""
+
+    def validate(self, values: Values) -> object:
+        return self.cls(**{each.alias or each.name: values[each.name] for each in self.fields if each.name in values})
+
+    def describe(self, error: Exception) -> str:
+        """Pydantic's own text quotes the input, which may be secret."""
+        if not isinstance(error, pydantic.ValidationError):
+            return super().describe(error)
+        names = {each.alias: each.name for each in self.fields if each.alias}
+        problems: list[str] = []
+        for each in error.errors():
+            field = "".join(f".{names.get(str(part), part)}" for part in each["loc"][:1])
+            problems.append(f"invalid {self.cls.__name__}{field}: {each['msg']}")
+        return "; ".join(problems)
+
+    def _add_validators(self) -> None:
+        decorators = getattr(self.cls, "__pydantic_decorators__")  # noqa: B009 - `type` does not declare it
+        for each in (*decorators.field_validators.values(), *decorators.validators.values()):
+            self.has_hooks = True
+            for field in self.fields:
+                if {field.name, "*"} & set(each.info.fields):
+                    field.validates_default |= getattr(each.info, "always", False)
+                    _add_function(field, each.func, is_after=each.info.mode == "after")
+        for each in decorators.model_validators.values():
+            self.add_hook(each.func, opaque=each.info.mode != "after" or not only_checks(each.func))
+        for each in decorators.root_validators.values():
+            self.add_hook(each.func, opaque=True)
+
+
+class Model(_Pydantic):
+    """A subclass of `pydantic.BaseModel`."""
+
+    form = MODEL
+
+    def __init__(self, cls: type[pydantic.BaseModel]) -> None:
+        if issubclass(cls, pydantic.RootModel):
+            raise DefinitionError(f"{cls.__name__} is a RootModel: use its root type, in a field of a model")
+        for name in cls.__private_attributes__:
+            raise DefinitionError(f"{cls.__name__}.{name} is a private attribute, which would be lost: make it a field")
+        try:
+            cls.model_rebuild()
+        except (pydantic.PydanticUserError, pydantic.PydanticUndefinedAnnotation) as error:
+            raise DefinitionError(f"cannot resolve the annotations of {cls.__name__}: {error.message}") from error
+        self.config = cls.model_config
+        super().__init__(cls, list(_fields(cls, cls.model_fields, cls.model_config)))
+        self._add_validators()
+        if cls.__pydantic_post_init__:
+            self.add_hook(cls.model_post_init)
+        if cls.__pydantic_custom_init__:
+            self.add_hook(cls.__init__, opaque=True)
+
+    def values(self, instance: Any) -> Values:
+        if type(instance) is not self.cls:
+            return super().values(instance)
+        for name in getattr(instance, "model_extra", None) or ():
+            raise ValueError(f"{name!r} is not a declared field, so it would be lost")
+        for each in self.fields:
+            if each.name not in vars(instance):
+                raise ValueError(f"{each.name} has no value")
+        return {each.name: vars(instance)[each.name] for each in self.fields}
+
+    def default_fields(self, instance: Any) -> Collection[str]:
+        return [each.name for each in self.fields if each.name not in instance.model_fields_set]
+
+    def restore(self, values: Values, given: Collection[str]) -> object:
+        """Restore the object as pickle does. `model_construct` would run `model_post_init`."""
+        instance: Any = object.__new__(self.cls)
+        extra: Values | None = {} if (self.config or {}).get("extra") == "allow" else None
+        state = {"__dict__": values, "__pydantic_fields_set__": set(given), "__pydantic_private__": None}
+        instance.__setstate__({**state, "__pydantic_extra__": extra})
+        return instance
+
+
+class ValidatedDataclass(_Pydantic, Dataclass):
+    """A class from `pydantic.dataclasses.dataclass`."""
+
+    def __init__(self, cls: Any) -> None:
+        pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
+        for name, each in cls.__pydantic_fields__.items():
+            if each.init is False or each.init_var:
+                raise DefinitionError(f"{cls.__name__}.{name} must be both a field and an __init__ argument")
+        self.config = config = cls.__pydantic_config__
+        super().__init__(cls, list(_fields(cls, cls.__pydantic_fields__, config)))
+        self._add_validators()
+
+
+def describe_class(cls: Any) -> PayloadClass:
+    """Describe a class that has `__pydantic_fields__`."""
+    if issubclass(cls, pydantic.BaseModel):
+        return Model(cls)
+    return ValidatedDataclass(cls) if pydantic.dataclasses.is_pydantic_dataclass(cls) else Dataclass(cls)
+
+
+def pydantic_type(hint: Any, field: Declared) -> ValueType | None:
+    """Return how to store one of Pydantic's own types, and record its validator."""
+    if hint is pydantic.JsonValue:
+        return JSON
+    if hint is pydantic.AwareDatetime:
+        return BUILTIN[datetime]
+    if hint in (pydantic.SecretStr, pydantic.SecretBytes):
+        plain = BUILTIN[str if hint is pydantic.SecretStr else bytes]
+
+        def reveal(value: Any) -> object:
+            return plain.checked(value.get_secret_value() if isinstance(value, hint) else value)
+
+        return replace(plain, accepted=(hint, *plain.accepted), encode=reveal, decode=hint, secret=True)
+    if hint in _DATES:
+        field.add_validator(CHECKS, hint.__name__)
+        return BUILTIN[_DATES[hint]]
+    if hint is pydantic.EmailStr:
+        field.add_validator(CHANGES, "EmailStr")
+        return BUILTIN[str]
+    if isinstance(hint, type) and issubclass(hint, pydantic.AnyUrl):
+        field.add_validator(CHANGES, hint.__name__)
+        return replace(BUILTIN[str], accepted=(hint, str), encode=str, decode=partial(_url, hint))
+    return None
+
+
+def constraints_in(metadata: Iterable[object], field: Declared) -> dict[str, Any]:
+    """Return the constraints in an annotation, and record its validators."""
+    found: dict[str, Any] = {}
+    for each in metadata:
+        if isinstance(each, FieldInfo):
+            found |= constraints_in(each.metadata, field)
+        elif isinstance(each, pydantic.types.UuidVersion):
+            found["version"] = each.uuid_version
+        elif isinstance(each, annotated_types.BaseMetadata | pydantic.AllowInfNan):
+            names = (item.name for item in dataclasses.fields(each)) if dataclasses.is_dataclass(each) else vars(each)
+            found |= {name: value for name in names if (value := getattr(each, name)) is not None}
+        elif isinstance(each, annotated_types.GroupedMetadata):
+            found |= constraints_in(each, field)
+        elif isinstance(each, annotated_types.Predicate | annotated_types.Not):
+            field.add_validator(CHECKS)
+        elif isinstance(each, pydantic.AfterValidator):
+            _add_function(field, each.func, is_after=True)
+        elif hasattr(each, "__get_pydantic_core_schema__") and not isinstance(each, _HARMLESS_METADATA):
+            _add_function(field, getattr(each, "func", None), is_after=False)
+    return {name: value for name, value in found.items() if name not in _HARMLESS_OPTIONS}
+
+
+def value_constraints(value: ValueType, given: Mapping[str, Any], config: Mapping[str, Any], field: Declared) -> Values:
+    """Return the constraints of one value that the coordinator can check, and record the others as a validator."""
+    tag, found = "" if value.rule.choices or value.message else value.tag, dict(given)
+    if tag == "str":
+        found = {name: config[key] for name in (*LENGTHS, *TRANSFORMS) if config.get(key := f"str_{name}")} | found
+    if tag in ("float", "decimal"):
+        found.setdefault("allow_inf_nan", config.get("allow_inf_nan", tag == "float"))
+        if tag == "float" and found["allow_inf_nan"]:
+            del found["allow_inf_nan"]
+    needs_python = isinstance(found.get("pattern"), re.Pattern) or config.get("regex_engine") == "python-re"
+    known = set(_CONSTRAINTS.get(tag, ())) - ({"pattern"} if needs_python else set[str]())
+    if found.keys() - known:
+        field.add_validator(CHECKS)
+    return {
+        name: str(item) if isinstance(item, Decimal | date) else item for name, item in found.items() if name in known
+    }
+
+
+def _fields(cls: type, fields: Mapping[str, FieldInfo], config: Mapping[str, Any]) -> Iterator[Declared]:
+    for name, info in fields.items():
+        factory: Any = info.default_factory
+        if info.default is not PydanticUndefined and factory is None and type(info.default).__hash__ is None:
+            default, factory = MISSING, partial(deepcopy, info.default)  # as Pydantic copies it
+        else:
+            default = MISSING if info.default is PydanticUndefined else info.default
+        yield Declared(
+            name=name,
+            hint=Annotated[(info.annotation, *info.metadata)] if info.metadata else info.annotation,
+            default=default,
+            factory=factory,
+            factory_reads_fields=info.default_factory is not None and _takes_argument(factory),
+            redacted=not info.repr,
+            alias=_alias(f"{cls.__name__}.{name}", info, config),
+            validates_default=bool(config.get("validate_default") or info.validate_default),
+        )
+
+
+def _takes_argument(factory: Any) -> bool:
+    try:
+        parameters = list(inspect.signature(factory).parameters.values())
+    except (TypeError, ValueError):
+        return False
+    first = parameters[0] if len(parameters) == 1 else None
+    return first is not None and first.default is first.empty and first.kind <= first.POSITIONAL_OR_KEYWORD
+
+
+def _alias(name: str, info: FieldInfo, config: Mapping[str, Any]) -> str:
+    alias = info.validation_alias
+    if alias is None or config.get("validate_by_alias") is False:
+        return ""
+    choices = alias.choices if isinstance(alias, pydantic.AliasChoices) else [alias]
+    found = next((each for each in choices if isinstance(each, str)), "")
+    if not (found or config.get("populate_by_name") or config.get("validate_by_name")):
+        raise DefinitionError(f"{name} has only an AliasPath: set populate_by_name=True in the model's configuration")
+    return found
+
+
+def _add_function(field: Declared, function: object, *, is_after: bool) -> None:
+    changes = not (is_after and only_checks(function))
+    field.add_validator(CHANGES if changes else CHECKS)
+    field.varies = field.varies or (changes and field.validates_default and varies(function))
+
+
+def _url(kind: type, text: str) -> object:
+    try:
+        return kind(text)
+    except ValueError:
+        raise ValueError(f"expected a valid {kind.__name__}") from None

@@ -1,0 +1,201 @@
+"""The protobuf form of the single values that a payload's field can hold."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, Flag
+from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
+from uuid import UUID
+
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.message import Message
+from google.protobuf.struct_pb2 import Value
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from amends._payload_json import read_json, write_json
+from amends._payload_rules import parsed
+from amends.v1.annotations_pb2 import PayloadValue
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+
+def _unchanged(value: object) -> object:
+    return value
+
+
+@dataclass(frozen=True, slots=True)
+class ValueType:
+    """How one Python type is stored.
+
+    Attributes:
+        tag: Determines field numbers, so it must never change.
+        needs_marks: The first payload format had no such type.
+        secret: The value is redacted.
+    """
+
+    tag: str
+    accepted: tuple[type, ...]
+    proto_type: Field.Type.ValueType
+    encode: Callable[[Any], Any] = _unchanged
+    decode: Callable[[Any], Any] = _unchanged
+    message: type[Message] | None = None
+    rule: PayloadValue = field(default_factory=PayloadValue)
+    needs_marks: bool = False
+    secret: bool = False
+
+    def checked(self, value: object) -> Any:
+        """Encode a value, or raise `TypeError` or `ValueError`."""
+        # A datetime is a date, but storing it as one would drop its time.
+        if not isinstance(value, self.accepted) or (self.tag == "date" and isinstance(value, datetime)):
+            raise TypeError(f"expected {self.accepted[0].__name__}, got {type(value).__name__}")
+        return self.encode(value)
+
+
+def _text(value: str) -> str:
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        raise ValueError("the text has a lone surrogate, which UTF-8 cannot hold") from None
+    return value
+
+
+def _integer(value: int) -> int:
+    if not -(2**63) <= value < 2**63:
+        raise ValueError("the integer needs more than 64 bits: use a Decimal")
+    return int(value)
+
+
+def _double(value: float) -> float:
+    if isinstance(value, int) and float(value) != value:
+        raise ValueError("a float would round this integer")
+    return float(value)
+
+
+def _timestamp(value: datetime) -> Timestamp:
+    if value.utcoffset() is None:
+        raise ValueError("the datetime has no time zone")
+    message = Timestamp()
+    message.FromDatetime(value.astimezone(UTC))
+    return message
+
+
+def _duration(value: timedelta) -> Duration:
+    message = Duration()
+    message.FromTimedelta(value)
+    return message
+
+
+def _time(value: time) -> str:
+    if value.tzinfo is not None and value.utcoffset() is None:
+        raise ValueError("the time's zone has no fixed offset")
+    return value.isoformat()
+
+
+def _json(value: object) -> Value:
+    message = Value()
+    write_json(message, value)
+    return message
+
+
+def _formatted(kind: type, encode: Callable[[Any], str], form: PayloadValue.Format.ValueType) -> ValueType:
+    rule = PayloadValue(format=form)
+    return ValueType(
+        kind.__name__.lower(), (kind,), Field.TYPE_STRING, encode, lambda text: parsed(text, rule), rule=rule
+    )
+
+
+BUILTIN = {
+    each.accepted[0]: each
+    for each in (
+        ValueType("str", (str,), Field.TYPE_STRING, _text),
+        ValueType("int", (int,), Field.TYPE_INT64, _integer),
+        ValueType("float", (float, int), Field.TYPE_DOUBLE, _double),
+        ValueType("bool", (bool,), Field.TYPE_BOOL),
+        ValueType("bytes", (bytes, bytearray), Field.TYPE_BYTES, bytes),
+        _formatted(Decimal, str, PayloadValue.FORMAT_DECIMAL),
+        _formatted(UUID, str, PayloadValue.FORMAT_UUID),
+        _formatted(date, date.isoformat, PayloadValue.FORMAT_DATE),
+        replace(_formatted(time, _time, PayloadValue.FORMAT_TIME), needs_marks=True),
+        ValueType("datetime", (datetime,), Field.TYPE_MESSAGE, _timestamp, lambda at: at.ToDatetime(UTC), Timestamp),
+        ValueType("timedelta", (timedelta,), Field.TYPE_MESSAGE, _duration, Duration.ToTimedelta, Duration),
+    )
+}
+JSON = ValueType(
+    "json",
+    (object,),
+    Field.TYPE_MESSAGE,
+    _json,
+    read_json,
+    Value,
+    PayloadValue(format=PayloadValue.FORMAT_JSON),
+    needs_marks=True,
+)
+
+SUPPORTED = (
+    f"{', '.join(each.__name__ for each in BUILTIN)}, Any for JSON, an Enum, a Literal, a dataclass, a Pydantic model "
+    "or a protobuf message, either alone or in a union, list, tuple, set or dict"
+)
+
+
+def value_type(hint: Any, *, enum_values: bool = False) -> ValueType | None:
+    """Return how to store a type that has no fields of its own, or None if it is unsupported.
+
+    With `enum_values`, a field holds a member's value instead of the member.
+    """
+    if get_origin(hint) is Literal:
+        return _literal(get_args(hint))
+    if not isinstance(hint, type):
+        return None
+    if hint in BUILTIN:
+        return BUILTIN[hint]
+    if issubclass(hint, Enum) and not issubclass(hint, Flag):
+        return _choice((object,) if enum_values else (hint,), hint, enum_values=enum_values)
+    if issubclass(hint, Message) and hint is not Message:
+        return ValueType(hint.DESCRIPTOR.full_name, (hint,), Field.TYPE_MESSAGE, message=hint)
+    return None
+
+
+def stored_text(member: object) -> str:
+    """Return the text of a choice: an enum member's value if that is a string, else its name."""
+    if isinstance(member, Enum):
+        return member.value if isinstance(member.value, str) else member.name
+    return str(member)
+
+
+def _literal(members: tuple[object, ...]) -> ValueType | None:
+    kind, *others = {type(each) for each in members}
+    if others or not (kind in (str, int, bool) or issubclass(kind, Enum)):
+        return None
+    found = _choice((kind,), members)
+    if found is None or kind is str:
+        return found
+    if issubclass(kind, Enum):
+        return replace(found, needs_marks=True)
+
+    def check(value: int) -> object:
+        return parsed(kind(value), found.rule)
+
+    return replace(BUILTIN[kind], encode=check, decode=check, rule=found.rule, needs_marks=True)
+
+
+def _choice(accepted: tuple[type, ...], choices: Iterable[Any], *, enum_values: bool = False) -> ValueType | None:
+    """Store members as text, so that reordering them changes no meaning."""
+    listed = list(choices)
+    members = {stored_text(each): each.value if enum_values else each for each in listed}
+    if len(members) < len(listed):
+        return None
+    rule = PayloadValue(choices=sorted(members), false_choices=sorted(text for text in members if not members[text]))
+    if not all(isinstance(each, str) for each in members.values()):
+        rule.format = PayloadValue.FORMAT_ENUM
+
+    def encode(value: object) -> str:
+        for member in listed:
+            if value == member or (enum_values and value == member.value):
+                return stored_text(member)
+        raise ValueError(f"expected one of {', '.join(rule.choices)}")
+
+    return ValueType("str", accepted, Field.TYPE_STRING, encode, lambda text: members[parsed(text, rule)], rule=rule)

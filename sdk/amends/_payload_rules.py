@@ -1,0 +1,189 @@
+"""Reads what a derived descriptor says about its Python class. The SDK and the coordinator share these rules."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import date, time
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from google.protobuf.descriptor import FieldDescriptor
+
+from amends.v1 import annotations_pb2
+from amends.v1.annotations_pb2 import PayloadField, PayloadValue
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping, Sequence
+
+    from google.protobuf.descriptor import Descriptor
+
+    from amends.v1.payload_marks_pb2 import PayloadMarks
+
+FIELD_NUMBERS = range(20_000, 2**29)
+"""The numbers of derived fields: all valid ones above protobuf's reserved range."""
+
+DATACLASS, MODEL = annotations_pb2.PAYLOAD_FORM_DATACLASS, annotations_pb2.PAYLOAD_FORM_MODEL
+BOX, TUPLE = annotations_pb2.PAYLOAD_FORM_BOX, annotations_pb2.PAYLOAD_FORM_TUPLE
+UNION = annotations_pb2.PAYLOAD_FORM_UNION
+BOX_KEY = "$value"
+"""The JSON name of a box's field, which no dict that a box holds is likely to have as its only key."""
+
+FORMATS: Mapping[int, tuple[Callable[[str], Any], str]] = {
+    PayloadValue.FORMAT_DECIMAL: (Decimal, 'a decimal number such as "12.50"'),
+    PayloadValue.FORMAT_UUID: (UUID, "a UUID"),
+    PayloadValue.FORMAT_DATE: (date.fromisoformat, 'a date such as "2026-03-04"'),
+    PayloadValue.FORMAT_TIME: (time.fromisoformat, 'a time such as "10:30:00"'),
+}
+"""The parser of each string format, and its description. `str` of a parsed value is its stored form."""
+
+
+class Absence(Enum):
+    """Why a field has no value on the wire."""
+
+    NULL = "null"
+    EMPTY = "empty"
+    OMITTED = "omitted"
+
+
+@dataclass(frozen=True, slots=True)
+class ClassRules:
+    """The rules of one derived message. `form` is 0 and `fields` say nothing if an SDK without rules derived it."""
+
+    form: int
+    fields: Mapping[str, PayloadField]
+
+
+@lru_cache(maxsize=2048)
+def class_rules(message: Descriptor) -> ClassRules | None:
+    """Return the rules of a message that was derived from a Python class, or None for any other message."""
+    form = message.GetOptions().Extensions[annotations_pb2.payload_form]
+    if not (form or is_derived(message.full_name, message.file.name, [each.number for each in message.fields])):
+        return None
+    options = {each.name: each.GetOptions().Extensions[annotations_pb2.payload_field] for each in message.fields}
+    return ClassRules(form, options)
+
+
+def is_derived(full_name: str, file_name: str, numbers: Collection[int]) -> bool:
+    """Recognise a message of any SDK release by its file name and its hashed field numbers."""
+    return file_name == f"{full_name.replace('.', '/')}.proto" and all(each in FIELD_NUMBERS for each in numbers)
+
+
+def form_of(message: Descriptor | None) -> int:
+    """Return a message's `PayloadForm`, which is 0 if it has no rules."""
+    rules = None if message is None else class_rules(message)
+    return rules.form if rules else 0
+
+
+def field_rule(field: FieldDescriptor) -> PayloadField | None:
+    """Return a field's rule, or None if its message has none."""
+    rules = None if field.containing_type is None else class_rules(field.containing_type)
+    return rules.fields[field.name] if rules and rules.form else None
+
+
+def field_name(field: FieldDescriptor) -> str:
+    """Return "Class.field"."""
+    return ".".join(field.full_name.split(".")[-2:])
+
+
+def is_repeated(field: FieldDescriptor) -> bool:
+    """Return whether a field is a list or a map. Older protobuf releases have only `label`."""
+    newer = getattr(field, "is_repeated", None)
+    return bool(getattr(field, "label", None) == FieldDescriptor.LABEL_REPEATED if newer is None else newer)
+
+
+def value_field(field: FieldDescriptor) -> FieldDescriptor:
+    """Return the field that describes one value. For a map, that is the value field of its entries."""
+    entry = field.message_type
+    return entry.fields_by_name["value"] if entry is not None and entry.GetOptions().map_entry else field
+
+
+def absence(field: FieldDescriptor, rule: PayloadField, marks: PayloadMarks | None) -> Absence:
+    """Return what it means that a field is unset or has no elements."""
+    if marks is not None:
+        if field.number in marks.empty_fields:
+            return Absence.EMPTY
+        return Absence.NULL if field.number in marks.null_fields else Absence.OMITTED
+    return Absence.OMITTED if rule.needs_marks and is_ambiguous(field, rule) else plain_absence(field, rule)
+
+
+def plain_absence(field: FieldDescriptor, rule: PayloadField) -> Absence:
+    """Return what an unset field means in the first payload format, which has no marks."""
+    return Absence.NULL if rule.nullable else Absence.EMPTY if is_repeated(field) else Absence.OMITTED
+
+
+def is_ambiguous(field: FieldDescriptor, rule: PayloadField) -> bool:
+    """Return whether only marks can tell the field's default from None or an empty collection."""
+    same = {Absence.NULL: PayloadField.DEFAULT_NULL, Absence.EMPTY: PayloadField.DEFAULT_EMPTY}
+    return bool(rule.default_kind) and rule.default_kind != same.get(plain_absence(field, rule), rule.default_kind)
+
+
+def parsed(value: object, rule: PayloadValue) -> Any:
+    """Convert a stored scalar by its format, or raise a `ValueError` that does not quote it."""
+    if rule.choices and str(value) not in rule.choices:
+        raise ValueError(f"expected one of {', '.join(rule.choices)}")
+    if rule.format not in FORMATS:
+        return value
+    parse, expected = FORMATS[rule.format]
+    try:
+        return parse(str(value))
+    except (ValueError, ArithmeticError):
+        raise ValueError(f"expected {expected}") from None
+
+
+def accepted_values(values: Sequence[str], rule: PayloadValue) -> set[str]:
+    """Return the stored forms of the values that a field can have."""
+    found: set[str] = set()
+    for value in values:
+        try:
+            found.add(str(parsed(value, rule)))
+        except ValueError:
+            continue
+    return found
+
+
+def pointless_test(
+    path: Sequence[FieldDescriptor], *, values: Sequence[str], negated: bool, may_be_missing: bool, rejects: bool
+) -> str:
+    """Describe a condition on a Python field that never holds or rejects every response. Return "" for any other.
+
+    Args:
+        path: The fields that lead to the tested one.
+        values: The values of `is_one_of`. Empty for `is_set` and bool fields.
+        negated: The test is inverted.
+        may_be_missing: The step that the condition reads may have no response.
+        rejects: The condition is a `rejected_if`.
+    """
+    rules = [found for each in path if (found := field_rule(each)) is not None]
+    if not path or len(rules) < len(path):
+        return ""
+    name, rule = field_name(path[-1]), rules[-1].value
+    accepted = accepted_values(values, rule)
+    if values and not accepted:
+        expected = f"one of {', '.join(rule.choices)}" if rule.choices else FORMATS[rule.format][1]
+        result, why = False, f"{name} is always {expected}"
+    elif (
+        may_be_missing
+        or any(each.nullable for each in rules)
+        or any(form_of(each.message_type) == UNION for each in path[:-1])
+    ):
+        return ""
+    elif values and rule.choices and accepted == set(rule.choices):
+        result, why = True, f"{name} has no other value"
+    elif not values and _is_always_true(path[-1], rule):
+        result, why = True, f"{name} is always set, because it is not declared `| None`"
+    else:
+        return ""
+    if result == negated:
+        return f"the condition can never hold: {why}"
+    return f"the condition would reject every response: {why}" if rejects else ""
+
+
+def _is_always_true(field: FieldDescriptor, rule: PayloadValue) -> bool:
+    if is_repeated(field) or rule.false_choices or rule.format == PayloadValue.FORMAT_JSON:
+        return False
+    if field.message_type is not None:
+        return field.message_type.full_name != "google.protobuf.Duration" and form_of(field.message_type) != UNION
+    return bool(rule.choices) or (rule.format in FORMATS and rule.format != PayloadValue.FORMAT_DECIMAL)

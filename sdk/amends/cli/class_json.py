@@ -1,0 +1,192 @@
+"""Converts between the JSON that people write for a Python class and the ProtoJSON of its derived message.
+
+ProtoJSON reads `null` and `[]` as an omitted field, and has no unions, tuples or nested collections. Here the first two
+become marks, and the others are put into the messages that hold them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+from typing import Any as Json
+
+from amends._payload_json import escaped
+from amends._payload_marks import add_marks, marks_of
+from amends._payload_reading import has_value
+from amends._payload_rules import (
+    BOX,
+    BOX_KEY,
+    TUPLE,
+    UNION,
+    Absence,
+    absence,
+    field_rule,
+    form_of,
+    is_repeated,
+    parsed,
+    value_field,
+)
+from amends.cli.json_input import InvalidFieldError, WrittenFloat, check_json
+from amends.v1.annotations_pb2 import PayloadField, PayloadValue
+from amends.v1.payload_marks_pb2 import PayloadMarks
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+
+_NUMBER_TYPES: dict[object, tuple[str, ...]] = {
+    int: ("int", "float", "decimal"),
+    WrittenFloat: ("float", "decimal"),
+    float: ("float", "decimal"),
+}
+"""The members of a union that a JSON number may select, best first."""
+
+
+def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
+    """Return the ProtoJSON for a value of a Python class, or raise `InvalidFieldError`."""
+    form, shape = form_of(kind), value.__class__
+    if form == UNION:
+        return _union(value, kind, path)
+    if form == BOX and not (shape is dict and list(value) == [BOX_KEY]):
+        is_empty_box = value == {} and is_repeated(kind.fields[0]) and value_field(kind.fields[0]) is kind.fields[0]
+        value = {BOX_KEY: [] if is_empty_box else value}
+    elif form == TUPLE and shape is list:
+        if len(value) != len(kind.fields):
+            raise InvalidFieldError(path, f"expected {len(kind.fields)} items, got {len(value)}")
+        value = {f"item_{index}": item for index, item in enumerate(value)}
+    elif not form or shape is not dict:
+        return value
+    fields = _by_key(kind)
+    return {key: _field(item, fields[key], f"{path}.{key}") if key in fields else item for key, item in value.items()}
+
+
+def mark_nulls(value: Json, message: Json) -> None:
+    """Record which fields of a parsed message its ProtoJSON gave as null or empty. All others were omitted."""
+    form = form_of(message.DESCRIPTOR)
+    if not form:
+        return
+    marks, fields = PayloadMarks(), _by_key(message.DESCRIPTOR)
+    for key, item in value.items():
+        if (field := fields.get(key)) is None:
+            continue
+        if not has_value(message, field):
+            (marks.null_fields if item is None else marks.empty_fields).append(field.number)
+        for holder, place, inner in _inner_messages(value, key, message, field):
+            mark_nulls(holder[place], inner)
+    if form != UNION:
+        add_marks(message, marks)
+
+
+def natural_json(value: Json, message: Json) -> Json:
+    """Return the JSON that `proto_json` reads as this message, given the message's ProtoJSON."""
+    form = form_of(message.DESCRIPTOR)
+    marks = marks_of(message)
+    for field in message.DESCRIPTOR.fields if form else ():
+        for holder, place, inner in _inner_messages(value, field.json_name, message, field):
+            holder[place] = natural_json(holder[place], inner)
+        if form != UNION and not has_value(message, field):
+            _add_absent(value, field, marks)
+    if form == BOX:
+        return value.get(BOX_KEY)
+    return [value.get(field.json_name) for field in message.DESCRIPTOR.fields] if form == TUPLE else value
+
+
+def _add_absent(value: Json, field: FieldDescriptor, marks: PayloadMarks | None) -> None:
+    """Show None or an empty collection, unless leaving the field out means the same."""
+    rule = field_rule(field) or PayloadField()
+    why = absence(field, rule, marks)
+    if why is Absence.NULL and rule.default_kind != PayloadField.DEFAULT_NULL:
+        value[field.json_name] = None
+    elif why is Absence.EMPTY and rule.default_kind != PayloadField.DEFAULT_EMPTY:
+        value[field.json_name] = [] if value_field(field) is field else {}
+
+
+def _inner_messages(value: Json, key: str, message: Json, field: FieldDescriptor) -> Iterator[tuple[Json, Json, Json]]:
+    """Yield each message of a Python class in a field, after the container and the key or index of its JSON."""
+    if not (form_of(value_field(field).message_type) and has_value(message, field)):
+        return
+    stored = getattr(message, field.name)
+    if not is_repeated(field):
+        yield value, key, stored
+    elif value_field(field) is field:
+        yield from ((value[key], index, inner) for index, inner in enumerate(stored))
+    else:
+        kind: Json = next(iter(stored)).__class__
+        for text in list(value[key]):
+            yield value[key], text, stored[text == "true" if kind is bool else kind(text)]
+
+
+def _field(value: Json, field: FieldDescriptor, path: str) -> Json:
+    one, rule = value_field(field), (field_rule(field) or PayloadField()).value
+    if not is_repeated(field):
+        return None if value is None else _value(value, one, rule, path)
+    if one is field and value.__class__ is list:
+        return [_value(item, one, rule, f"{path}[{index}]") for index, item in enumerate(value)]
+    if one is not field and value.__class__ is dict:
+        return {key: _value(item, one, rule, f"{path}[{key}]") for key, item in value.items()}
+    return value
+
+
+def _value(value: Json, field: FieldDescriptor, rule: PayloadValue, path: str) -> Json:
+    if rule.format == PayloadValue.FORMAT_JSON:
+        try:
+            return escaped(value, tags_allowed=True)
+        except ValueError as error:
+            raise InvalidFieldError(path, str(error)) from error
+    if rule.format == PayloadValue.FORMAT_DECIMAL and value.__class__ in (int, WrittenFloat):
+        return value.text if isinstance(value, WrittenFloat) else str(value)
+    return value if field.message_type is None else proto_json(value, field.message_type, path)
+
+
+def _union(value: Json, kind: Descriptor, path: str) -> Json:
+    """Select the member that the JSON names, or else the only one that it fits."""
+    members, shape = kind.fields_by_name, value.__class__
+    if shape is dict and len(value) == 1 and (named := _by_key(kind).get(next(iter(value)))) is not None:
+        found = _as_member(next(iter(value.values())), named, path)
+        if not isinstance(found, InvalidFieldError):
+            return found
+    number = next((name for name in _NUMBER_TYPES.get(shape, ()) if name in members), None)
+    candidates = [number] if number else [name for name in members if name not in ("int", "float")] or list(members)
+    tried = {name: _as_member(value, members[name], path) for name in candidates}
+    fitting = [name for name, found in tried.items() if not isinstance(found, InvalidFieldError)]
+    if len(fitting) == 1:
+        return tried[fitting[0]]
+    if fitting:
+        raise InvalidFieldError(path, f'the value fits {" and ".join(fitting)}; write it as {{"{fitting[0]}": ...}}')
+    problems = "; ".join(f"as {name}, {error.args[0].lstrip('.')}: {error.args[1]}" for name, error in tried.items())
+    raise InvalidFieldError(path, f"the value fits no member of the union ({problems})")
+
+
+def _as_member(value: Json, member: FieldDescriptor, path: str) -> Json:
+    """Return the union's ProtoJSON with this member, or the error that rules it out."""
+    try:
+        if value is None or (member.type == member.TYPE_BOOL) != (value.__class__ is bool):
+            raise InvalidFieldError(path, "the value has another type")
+        converted = {member.name: _field(value, member, path)}
+        assert member.containing_type is not None
+        check_json(converted, member.containing_type, path)
+        _check_member(converted[member.name], member, path)
+    except InvalidFieldError as error:
+        return error
+    return converted
+
+
+def _check_member(value: Json, field: FieldDescriptor, path: str) -> None:
+    """Check what tells members apart: formats, choices and required fields."""
+    rule, kind = field_rule(field) or PayloadField(), field.message_type
+    if kind is None and not is_repeated(field) and value is not None:
+        try:
+            parsed(value, rule.value)
+        except ValueError as error:
+            raise InvalidFieldError(path, str(error)) from error
+    if kind is not None and form_of(kind) not in (0, UNION) and not is_repeated(field) and value is not None:
+        for each in kind.fields:
+            keys = value.keys() & {each.name, each.json_name}
+            if keys:
+                _check_member(value[keys.pop()], each, f"{path}.{each.name}")
+            elif not (field_rule(each) or PayloadField()).default_kind:
+                raise InvalidFieldError(f"{path}.{each.name}", "the field is required")
+
+
+def _by_key(kind: Descriptor) -> dict[str, FieldDescriptor]:
+    return {each.name: each for each in kind.fields} | {each.json_name: each for each in kind.fields}
