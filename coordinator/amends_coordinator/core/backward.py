@@ -104,7 +104,7 @@ def _undo_client_steps(draft: Draft, plan: ClientPlan) -> int:
         step = plan.by_name[name]
         state = _undo_status(draft, step)
         first_dependent = plan.first_dependent.get(name, len(plan.added))
-        if stuck and any(first_dependent <= stuck.get(target, -1) for target in outages.targets(step)):
+        if stuck and any(first_dependent <= at and outages.may_reach(step, target) for target, at in stuck.items()):
             continue
         if state is UndoStatus.OWED and not (halted and not _passes_halt(draft, step)):
             undo = Direction.COMPENSATION
@@ -198,7 +198,7 @@ def _announce_compensations(draft: Draft, statuses: dict[StepName, UndoStatus]) 
     for step in reversed(draft.plan.steps):
         state = statuses[step.name]
         blocked = blocks[step.name] = {each for name in draft.plan.dependents[step.name] for each in blocks[name]}
-        is_blocked = bool(blocked) and (None in blocked or not blocked.isdisjoint(outages.targets(step)))
+        is_blocked = any(target is None or outages.may_reach(step, target) for target in blocked)
         is_ready = state is UndoStatus.OWED and not is_blocked and not (halted and not _passes_halt(draft, step))
         if is_ready and (step.item_of is None or guards.has_free_slot(step.item_of, running[declared_name(step.name)])):
             running[declared_name(step.name)] += 1

@@ -50,7 +50,7 @@ class RollbackOutages:
         self._down = set(began)
         for call in draft.intents:
             if call.direction is Direction.COMPENSATION and call.state in _ANSWERED:
-                scopes = (declared_name(call.step), *self.targets(draft.plan.by_name[call.step]))
+                scopes = (declared_name(call.step), *self._targets(draft.plan.by_name[call.step]))
                 self._down -= {scope for scope in scopes if scope in began and call.updated_time > began[scope]}
 
     def covers_fan_out(self, step: StepPlan) -> bool:
@@ -59,9 +59,17 @@ class RollbackOutages:
 
     def target_down(self, step: StepPlan) -> Target | None:
         """Return the target whose outage a step's compensation will meet, if any."""
-        return next((target for target in self.targets(step) if target in self._down), None) if self._down else None
+        return next((target for target in self._targets(step) if target in self._down), None) if self._down else None
 
-    def targets(self, step: StepPlan) -> tuple[Target, ...]:
+    def may_reach(self, step: StepPlan, target: Target) -> bool:
+        """Whether a step's compensation may go to a target. An undo-only step has no participant until it is sent."""
+        return any(
+            own.name == target.name
+            and (own.participant == target.participant or not (own.participant and target.participant))
+            for own in self._targets(step)
+        )
+
+    def _targets(self, step: StepPlan) -> tuple[Target, ...]:
         """Return the service and the method of a step's compensation."""
         action = self._draft.intent(step.name, ACTION)
         if action is None or step.compensation is None:
@@ -84,7 +92,7 @@ class RollbackOutages:
                     silent.append(call)
         for call in silent:
             if call.direction is Direction.COMPENSATION:
-                service, method = self.targets(draft.plan.by_name[call.step])
+                service, method = self._targets(draft.plan.by_name[call.step])
                 yield call, declared_name(call.step)
                 yield call, method if call.state is IntentState.PARKED else service
 

@@ -154,7 +154,7 @@ def _flow() -> list[Scenario]:
         replace(base, shape="L", rounds=2, outages=True),
         *(replace(calm, shape="U-C2-P", policy=policy, aborts=True) for policy in FailurePolicy),
         *(replace(calm, shape="C2", guarantee=each, lookup=True, crashes=True, aborts=True) for each in REMEMBERING),
-        *(replace(calm, shape=shape, outages=True) for shape in ("C2-O", "O3~/", "C-C2-O", "C*-C-C-O")),
+        *(replace(calm, shape=shape, outages=True) for shape in ("C2-O", "O3~/", "C-C2-O", "C*-C-C-O", "U-C-C-O")),
         replace(calm, shape="C3-O"),
         replace(base, shape="U-(C?|W)-P-R~"),
         *(
