@@ -93,7 +93,9 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     lookup's response.
     """
     ERROR_REASON_SAGA_BUSY: _ErrorReason.ValueType  # 24
-    """ABORTED: Concurrent writes to the saga kept conflicting with the request. Retry after the delay in `RetryInfo`."""
+    """ABORTED: Concurrent writes to the saga kept conflicting with the request, or a client-driven saga is paused after a
+    restore. Retry after the delay in `RetryInfo`.
+    """
     ERROR_REASON_TOO_MANY_WATCHERS: _ErrorReason.ValueType  # 25
     """RESOURCE_EXHAUSTED: Open `WatchSaga` streams reached `AMENDS_MAX_WATCHERS` (see `QuotaFailure`). Retry later or use
     `WaitSaga`.
@@ -207,7 +209,9 @@ ERROR_REASON_ACTION_HAPPENED: ErrorReason.ValueType  # 23
 lookup's response.
 """
 ERROR_REASON_SAGA_BUSY: ErrorReason.ValueType  # 24
-"""ABORTED: Concurrent writes to the saga kept conflicting with the request. Retry after the delay in `RetryInfo`."""
+"""ABORTED: Concurrent writes to the saga kept conflicting with the request, or a client-driven saga is paused after a
+restore. Retry after the delay in `RetryInfo`.
+"""
 ERROR_REASON_TOO_MANY_WATCHERS: ErrorReason.ValueType  # 25
 """RESOURCE_EXHAUSTED: Open `WatchSaga` streams reached `AMENDS_MAX_WATCHERS` (see `QuotaFailure`). Retry later or use
 `WaitSaga`.
