@@ -119,8 +119,13 @@ def restart_idle_timeout(draft: Draft) -> None:
 def adopt_session(draft: Draft) -> None:
     """Restart the idle timeout on a new node, or if the clock was set back. A reload by the same node keeps it."""
     session = draft.saga.client
-    if session is not None and (session.node != draft.at.node or session.active_time > draft.at.now):
-        restart_idle_timeout(draft)
+    if session is None or (session.node == draft.at.node and session.active_time <= draft.at.now):
+        return
+    restart_idle_timeout(draft)
+    if draft.at.ledger_uptime is not None and guards.abort_applies(draft.saga):
+        for intent in draft.pending:
+            if intent.by_client:
+                draft.put(intent)  # its update time tells `_report_deadline` of the takeover
 
 
 def apply_timeouts(draft: Draft) -> None:
@@ -153,8 +158,20 @@ def give_up_time(draft: Draft, action: Intent) -> Instant:
     """Return when to stop waiting for the report of an effect in flight."""
     deadline_time, abandoned_time = effect_deadline(draft.saga, action), action.attempts[-1].end_time
     if abandoned_time is None:
-        return deadline_time
+        return _report_deadline(draft, action, deadline_time)
     return Instant(min(deadline_time, abandoned_time + draft.at.abort_grace_us))
+
+
+def _report_deadline(draft: Draft, action: Intent, deadline_time: Instant) -> Instant:
+    """A client cannot report during an outage or a takeover, so it gets a grace period afterwards (S12)."""
+    uptime = draft.at.ledger_uptime
+    if uptime is None or not guards.abort_applies(draft.saga):
+        return deadline_time
+    reachable_time = max(uptime.since, action.updated_time)
+    if reachable_time > action.attempt_start_time:
+        deadline_time = Instant(max(deadline_time, reachable_time + draft.at.abort_grace_us))
+    is_unconfirmed = uptime.until < deadline_time <= draft.at.now
+    return Instant(draft.at.now + IDLE_RECHECK_US) if is_unconfirmed else deadline_time
 
 
 def is_abandoned(action: Intent) -> bool:

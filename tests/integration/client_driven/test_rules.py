@@ -32,6 +32,10 @@ def rehearsed(scenario):
     return lambda: run(main)
 
 
+def unavailable(_):
+    raise LedgerUnavailableError("planted")
+
+
 async def reason(request):
     return (await refused(request)).reason
 
@@ -180,11 +184,42 @@ async def test_restart_keeps_the_saga_and_its_effect_open(rehearsal, steps, clie
     assert (await client.commit()).state == Saga.STATE_COMMITTED
 
 
-def test_ledger_outage_restarts_the_idle_timeout(monkeypatch):
+@rehearsed
+async def test_effect_that_expires_during_a_restart_can_still_be_reported(rehearsal, steps, client):
+    """S12: the client finished in time, and only the coordinator was missing."""
+    await client.announce("hotel", effect_timeout=timedelta(seconds=2))
+    rehearsal.kill(restart_after=timedelta(seconds=20))
+    await asyncio.sleep(23)
+    await client.report("hotel", "booking")
+    assert (await client.commit()).state == Saga.STATE_COMMITTED
+
+
+@rehearsed
+async def test_unreported_effect_is_given_up_soon_after_a_restart(rehearsal, steps, client):
+    """L1."""
+    await client.announce("hotel", effect_timeout=timedelta(seconds=2))
+    rehearsal.kill(restart_after=timedelta(seconds=20))
+    await asyncio.sleep(35)
+    assert (await client.get()).failure.reason == "OUTCOME_UNKNOWN"
+
+
+def test_effect_that_expires_during_a_ledger_outage_can_still_be_reported(monkeypatch):
     """S12."""
 
-    def unavailable(_):
-        raise LedgerUnavailableError("planted")
+    async def scenario(rehearsal, steps, client):
+        await client.announce("hotel", effect_timeout=timedelta(seconds=2))
+        with monkeypatch.context() as patch:
+            patch.setattr(MemoryAccess, "_opened", unavailable)
+            await asyncio.sleep(20)
+        await asyncio.sleep(3)
+        await client.report("hotel", "booking")
+        assert (await client.commit()).state == Saga.STATE_COMMITTED
+
+    rehearsed(scenario)()
+
+
+def test_ledger_outage_restarts_the_idle_timeout(monkeypatch):
+    """S12."""
 
     async def scenario(rehearsal, steps, client):
         await asyncio.sleep(20)
