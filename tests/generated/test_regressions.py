@@ -20,6 +20,10 @@ SCENARIOS = {
         Saga("s", (Step("a", "read_only", "key", retry="short", best_effort=True),), copies=24, timeout_s=45),
         Incident("down", duration_s=150, participant="left"),
     ),
+    "effect that expires while the coordinator is down": (
+        Saga("s", (Step("a", "effect", timeout_s=2),), runs=(Run(),)),
+        Incident("crash", at_s=0.11, duration_s=20),
+    ),
     "terminated saga under HALT": (
         Saga(
             "s",

@@ -52,6 +52,10 @@ class Causes:
         """Whether an effect's timeout can end while its client waits for the coordinator."""
         return step.form == "effect" and self._stall_s() >= (step.timeout_s or self._saga.idle_timeout_s)
 
+    def can_miss_report(self, step):
+        """Whether an effect that ran in time can lack its report. An outage only delays the report."""
+        return bool(step.behavior or step.caller) or self.stops_client or self._is_real
+
     def can_be_unknown(self, step):
         """Whether any call of the step can lack a definite outcome."""
         behaviors = {step.behavior, step.undo_behavior}

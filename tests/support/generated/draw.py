@@ -31,6 +31,7 @@ INCIDENTS += (
 )
 BUDGETS = ("short", "short", "one_attempt", "two_attempts", "two_refusals")
 READ_FORMS = ("read_only", "wait_for", "poll")
+THEMES = ("decline", "decline", "decline", "reject", "abort", "fail", "effects", "effects", "effects")
 CROWD_EVERY = 25
 """One seed in this many starts enough sagas to reach the participant quotas."""
 
@@ -80,9 +81,11 @@ class Dice(random.Random):
     Attributes:
         trouble: The factor on the current saga's chances of misbehavior. It is often 0, so many sagas are healthy.
         favorite: The guard that most steps have, if any.
+        theme: What the current saga does often: an action's behavior, or "effects" that are resumed. Without themes,
+            a bug that needs four choices to coincide would take thousands of seeds.
     """
 
-    trouble, favorite = 1.0, ""
+    trouble, favorite, theme = 1.0, "", ""
 
     def chance(self, probability):
         return self.random() < probability
@@ -126,7 +129,8 @@ class Dice(random.Random):
 
     def saga(self, name, size=4):
         self.trouble = self.choice((0, 0.5, 1, 1, 2))
-        is_driven = self.chance(0.45)
+        self.theme = self.maybe(0.6 * bool(self.trouble), THEMES)
+        is_driven = self.theme == "effects" or self.chance(0.4)
         steps = self._driven_steps(size) if is_driven else self._declared_steps(size)
         kinds = ("abort", "abort", "abort", "terminate", "run_now", "hold", "run_now" if is_driven else "start")
         commands = [Command(self.choice(kinds), self.moment(), self.choice((1, 20))) for _ in range(2)]
@@ -196,7 +200,8 @@ class Dice(random.Random):
         return None if step.form == "retriable" else tuple(each.name for each in earlier if self.chance(0.4))
 
     def _driven_steps(self, size):
-        forms = self._forms(size, ("step", "step", "step", "effect", "effect", "read_only"), ("retriable",))
+        effects = ("effect",) * (8 if self.theme == "effects" else 1)
+        forms = self._forms(size, ("step", "step", "step", "read_only", *effects), ("retriable",))
         if self.chance(0.25):
             forms.insert(0, "on_compensated")
         steps = []
@@ -214,13 +219,14 @@ class Dice(random.Random):
         names = [step.name for step in steps if step.form in ("step", "effect", "read_only")]
         has_effect = any(step.form == "effect" for step in steps)
         runs = []
-        for number in range(self.choice((1, 1, 2, 2, 3)) if self.trouble else 1):
+        counts = (2, 2, 3) if self.theme == "effects" else (1, 1, 2, 2, 3) if self.trouble else (1,)
+        for number in range(self.choice(counts)):
             run = Run(resume=self.choice((False, True, "rerun") + (True, "rerun") * number), gathers=self.chance(0.5))
             if number:
                 skips = tuple(name for name in names if self.chance(0.15))
                 run = replace(run, keeps=tuple(name for name in skips if self.chance(0.4)))
                 run = replace(run, delay_s=self.choice((0, 0.1, 1, 10)), overlaps=self.chance(0.25), skips=skips)
-            if self.trouble and self.chance(0.25 if number else 0.6):
+            if self.trouble and self.chance(0.25 if number else 0.9 if self.theme == "effects" else 0.6):
                 run = self._interrupted(run, len(steps), has_effect)
             runs.append(replace(run, impatient=self.chance(0.08 * self.trouble)))
         return tuple(runs) if has_effect or self.chance(0.6) else self._attached(runs)
@@ -236,6 +242,7 @@ class Dice(random.Random):
         how = self.choice(
             ("kill", "kill", "cancel", "cancel", "raise", "abort", "detach") + ("in_effect",) * 3 * has_effect
         )
+        how = self.maybe(0.5 * has_effect * (self.theme == "effects"), ("in_effect",), how)
         if how in ("raise", "abort", "detach"):
             return replace(run, ending=how, step_count=self.randint(0, step_count))
         return replace(run, interrupt=how, at_await=self.randint(1, 6 + 5 * step_count))
@@ -254,8 +261,11 @@ class Dice(random.Random):
         if form in ("step", "effect", "undo_only"):
             step = self._with_undo(step)
         if form == "effect":
-            behavior = self.maybe(0.35 * self.trouble, ("reject", "reject", "reject", "fail", "hang"))
-            attempts, undo = self.choice(("all", "first", "retries", "retries")), self.choice(("by_key", "ticket"))
+            behavior = self.maybe(0.5 if self.trouble else 0, ("reject",) * 5 + ("fail", "hang"))
+            attempts, undo = (
+                self.choice(("all", "first", "retries", "retries", "retries")),
+                self.choice(("by_key", "by_key", "ticket")),
+            )
             step = replace(
                 step, behavior=behavior, attempts=attempts, undo=undo, timeout_s=self.maybe(0.4, (2, 10), None)
             )
@@ -265,11 +275,13 @@ class Dice(random.Random):
 
     def _with_doubt(self, step):
         """Sometimes make sure that an outcome stays unknown. Retries settle most faults, which then test little."""
-        probability = (0.4 if step.behavior in ("decline", "reject", "abort") else 0.2) * self.trouble
+        probability = (0.6 if step.behavior in ("decline", "reject", "abort") else 0.2) * self.trouble
         if step.form not in ("step", "pivot", "retriable", "on_compensated") or not self.chance(probability):
             return step
         fault = CallFault(self.choice(("reset", "reset", "late", "lose_reply")), count=self.choice((1, 1, 2)))
-        retry = self.choice(("one_attempt", "one_attempt", "two_attempts", ""))
+        retry = self.choice(("one_attempt", "one_attempt", "one_attempt", "two_attempts", ""))
+        if step.codes != "already_done" and self.chance(0.5):
+            step = replace(step, lookup="", lookup_retry="", settle_delay_s=None)
         return replace(step, faults=(fault, *step.faults), retry=retry)
 
     def _with_undo(self, step):
@@ -319,6 +331,8 @@ class Dice(random.Random):
     def _with_behavior(self, step):
         choices = ("reject", "reject", "decline", "decline", "try_later", "fail")
         behavior = self.maybe(0.22 * self.trouble, choices + ("abort",) * (step.form not in READ_FORMS))
+        if self.theme not in ("", "effects") and step.form not in READ_FORMS and self.chance(0.45):
+            behavior = self.theme
         attempts = self.choice(("all", "all", "first", "retries")) if behavior in ("reject", "decline") else "first"
         return replace(step, behavior=behavior, attempts=attempts if behavior not in ("", "abort") else "all")
 

@@ -305,6 +305,9 @@ class Oracle:
             return step.behavior == "abort"
         if reason == "SIGNAL_TIMED_OUT" and self._was("signal", step.name):
             return False
+        ran_in_time = self._of(step.name, "do") and all(name != "TimeoutError" for name, _ in self._evidence.errors)
+        if step.form == "effect" and ran_in_time and reason == "OUTCOME_UNKNOWN":
+            return self._causes.can_miss_report(step)
         is_cut_short = self._causes.can_time_out() or "terminate" in self._evidence.accepted
         return not step.best_effort and (self._causes.can_fail(step) or is_cut_short)
 

@@ -2,18 +2,19 @@
 
 import base64
 import json
+import time
 import zlib
 from dataclasses import MISSING, fields, is_dataclass, replace
 
 from tests.support.generated import scenario as model
 
-MAX_TRIALS = 600
+LIMIT_S = 60
 
 
 def shrink(scenario, fails):
-    """Return a simpler scenario for which `fails` is still true. No single further simplification keeps it so."""
-    position, trials, last_change = 0, 0, 0
-    while trials < MAX_TRIALS:
+    """Simplify a scenario while `fails` stays true, until no single change keeps it so or `LIMIT_S` has passed."""
+    position, trials, last_change, end_s = 0, 0, 0, time.monotonic() + LIMIT_S
+    while time.monotonic() < end_s:
         candidates = [each for each in _simpler(scenario) if each.sagas and all(saga.steps for saga in each.sagas)]
         if trials - last_change >= len(candidates):
             break
@@ -33,11 +34,11 @@ def _simpler(value):
         for index, item in enumerate(value):
             yield from ((*value[:index], each, *value[index + 1 :]) for each in _simpler(item))
     elif is_dataclass(value):
+        if getattr(value, "copies", 1) > 2:  # first, because it makes every later trial quicker
+            yield replace(value, copies=value.copies * 3 // 4)
         for name, current, default in _changed(value):
             if default is not MISSING and name not in ("sagas", "steps"):
                 yield replace(value, **{name: default})
-            if name == "copies" and current > 2:
-                yield replace(value, copies=current * 3 // 4)
             yield from (replace(value, **{name: each}) for each in _simpler(current))
 
 
