@@ -7,6 +7,7 @@ from amends_coordinator.core.model.plan import UNDO_ONLY, ForEachPlan, PollPlan,
 from amends_coordinator.core.model.saga import STEP_DONE, Intent
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
 from tests.model.explore.rules import Move
+from tests.model.explore.shapes import unreadable
 
 
 def flow_violations(move: Move) -> Iterator[str]:
@@ -26,9 +27,9 @@ def flow_violations(move: Move) -> Iterator[str]:
 
 
 def _outcome(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
-    runs = step.when is None or step.when(move.saga.payloads)
-    if runs and action.state is IntentState.SKIPPED:
-        yield f"S3: {step.name} was skipped although its condition holds"
+    runs = step.when is None or (step.when is not unreadable and step.when(move.saga.payloads))
+    if (runs or step.when is unreadable) and action.state is IntentState.SKIPPED:
+        yield f"S3: {step.name} was skipped although its condition is not false"
     if not runs and any(declared_name(call.step) == step.name for call in move.calls):
         yield f"S4: {step.name} is called although its condition is false"
     if action.state is IntentState.FAILED and not step.best_effort:

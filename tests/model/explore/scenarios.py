@@ -146,6 +146,7 @@ def _flow() -> list[Scenario]:
     calm = replace(base, crashes=False, timeouts=False, aborts=False)
     operator = replace(calm, operator=True, terminate=True)
     small = ("U-O", "U!-C!-P!-O", "C?-W", "O-W!", "(W~|O~)", "P-W", "C0-L", "P-L~", "U-C+", "R2~")
+    small += ("C-C^", "C-P^", "P-R^-R^~")
     return [
         *(replace(base, shape=shape, soft_aborts=True) for shape in small),
         *(replace(operator, shape=shape) for shape in (*small, "P-R?-R!", "P-R2", "R+", "R+~", "P-L", "C2")),

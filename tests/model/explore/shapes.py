@@ -20,6 +20,7 @@ from amends_coordinator.core.model.plan import (
     RetryPlan,
     SignalPlan,
     StepPlan,
+    UnreadableResponseError,
 )
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 
@@ -56,7 +57,8 @@ class Scenario:
         shape: Segments joined by "-". Each is a chain of `KINDS` letters or parallel branches: "C-(CC|C)-P".
             A letter may be followed by "?" (true condition), "!" (false condition), "~" (best effort), a digit
             (fan-out over that many items, with room for all but one at a time) or "+" (too many items). With
-            "*", the step's calls go to a second participant. With "/", a fan-out runs one item at a time.
+            "*", the step's calls go to a second participant. With "/", a fan-out runs one item at a time. With
+            "^", the condition reads a field that a response lacks.
         refusals, rounds: How many rejections, and how many unknown outcomes, exhaust a retry budget.
         needs_response: The compensation's request is built from the action's response.
         settle, window, already_done, at_most_once, park: Step options, applied to every step.
@@ -152,10 +154,16 @@ def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
         step = replace(step, action=NO_CALL, form=SignalPlan(timeout_us=2 * TICK_US, rejects=b"no".__eq__))
     elif letter == "L":
         step = replace(step, form=PollPlan(interval_us=TICK_US, is_done=b"done".__eq__))
-    if size := marks.strip("?!~*/"):
+    if size := marks.strip("?!~*/^"):
         count = MAX_ITEMS + 1 if size == "+" else int(size)
         step = step.fanned_out(1 if "/" in marks else max(1, count - 1), lambda _: count)
+    if "^" in marks:
+        return replace(step, when=unreadable)
     return replace(step, when=lambda _: "?" in marks) if {"?", "!"} & set(marks) else step
+
+
+def unreadable(_payloads):
+    raise UnreadableResponseError("the payload lacks the field")
 
 
 def with_items(plan: Plan) -> Plan:
