@@ -24,7 +24,7 @@ from amends_coordinator.definitions.bindings.builders import (
     rename_sources,
 )
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
-from amends_coordinator.definitions.bindings.entry import EntryChecks
+from amends_coordinator.definitions.bindings.entry import entry_checks
 from amends_coordinator.definitions.bindings.flow import FlowReaders
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
 from amends_coordinator.definitions.payloads.completion import complete
@@ -78,11 +78,7 @@ class CompiledDefinition:
         )
         self._scope = scope
         self._has_python_input = class_rules(scope.input) is not None
-        entries = {each.name: each.signal.message_type for each in definition.steps if each.HasField("signal")}
-        self._entry_checks = {
-            name: EntryChecks(definition, schema, schema.message(type_name), name)
-            for name, type_name in {"": definition.input_type, **entries}.items()
-        }
+        self._entry_checks = entry_checks(definition, schema)
         self._requests = dict(_requests(definition, self.plan, self._types))
         self._builders = {
             key: Builder(request, place, scope)

@@ -21,6 +21,7 @@ from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import MAX_ITEMS
 from amends_coordinator.core.model.states import Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.builders import source_of
+from amends_coordinator.definitions.bindings.entry import entry_checks
 from amends_coordinator.definitions.bindings.flow import as_binding
 from amends_coordinator.definitions.errors import Violation, clip
 from amends_coordinator.definitions.plans import plan_of
@@ -314,6 +315,14 @@ def _literals(template: pb.MessageTemplate, target: Descriptor, pool: Descriptor
 
 
 def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterator[Violation]:
+    places = {step.name: f"steps[{index}].signal" for index, step in enumerate(resolved.steps)}
+    for name, checks in entry_checks(resolved, schema).items():
+        if fields := checks.unchecked_fields():
+            yield Violation(
+                places.get(name, "input_type"),
+                f"the saga reads {', '.join(fields)}, but no validator checks a payload that is sent as JSON;"
+                " pass the whole payload to the first step that uses it",
+            )
     polls = [step for step in resolved.steps if step.HasField("poll")]
     polled = {each.step_response.step for step in polls for each in step.action.request.bindings}
     polled |= {name for step in polls for name in (step.name, step.for_each.step_response.step)}

@@ -9,6 +9,8 @@ import pytest
 from amends import DefinitionError, Rejected, Retry, Saga, WrongMessageError
 from amends.participant._dispatch import functions
 from amends.testing import Rehearsal, run
+from amends_coordinator.definitions.explain import explain
+from amends_coordinator.definitions.validation.registration import resolve
 from tests.unit.functions.stage import Cli, Grpcurl, Refused, Stage, state
 
 calendar = {"today": 0}
@@ -249,3 +251,14 @@ def test_response_that_cannot_be_encoded_names_its_field():
     assert failure.reason == "OUTCOME_UNKNOWN"
     assert "Receipt.paid_at: the datetime has no time zone" in failure.message
     assert stage.calls[-1] == ("undo pay", Plain(1), None)
+
+
+@pytest.mark.parametrize("checked_first", [False, True])
+def test_check_warns_if_json_would_bypass_a_dataclass_validator(checked_first):
+    stage, saga = Stage(), Saga("dated", input=Dated)
+    check, pay = stage.step("check", Dated), stage.step("pay", Plain)
+    if checked_first:
+        saga.read_only("check", check(saga.input))
+    saga.read_only("pay", pay(Plain(saga.input.day)))
+    warnings = [each.description for each in explain(resolve(saga.definition())).warnings]
+    assert ["reads Dated.day" in each for each in warnings] == ([] if checked_first else [True])

@@ -81,6 +81,20 @@ class EntryChecks:
                 path = ".".join([place, *(each.name for each in read.path)])
                 raise PayloadError(f"{_reader(read)}: {error}", path=path) from error
 
+    def unchecked_fields(self) -> list[str]:
+        """Return the fields that the saga would read from JSON although their dataclass has not checked them."""
+        found: set[str] = set()
+        for read in self._reads:
+            for depth, field in enumerate(read.path, 1):
+                is_checked = (field_rule(field) or PayloadField()).validator == PayloadField.VALIDATOR_CHECKS
+                if (
+                    is_checked
+                    and form_of(field.containing_type) == DATACLASS
+                    and not self._is_checked_first(read.path[:depth], read)
+                ):
+                    found.add(field_name(field))
+        return sorted(found)
+
     def _problem(self, gap: Gap, read: _Read) -> str:
         field, reads_field = gap.path[-1], read.path[: len(gap.path)] == gap.path
         if gap.need is not Need.RUN_VALIDATOR:
@@ -106,14 +120,17 @@ class EntryChecks:
             return True
         if rule.validator == PayloadField.VALIDATOR_CHANGES:
             return False
-        if form_of(gap.path[-1].containing_type) == DATACLASS:
-            return True  # Released programs start such sagas from JSON. `amends check` warns about them.
+        # Released programs start such sagas of dataclasses from JSON, so those only get a warning.
+        return form_of(gap.path[-1].containing_type) == DATACLASS or self._is_checked_first(gap.path, read)
+
+    def _is_checked_first(self, path: tuple[FieldDescriptor, ...], read: _Read) -> bool:
+        """Whether a step constructs the field's object before the read has any effect."""
         earlier = self._ancestors.get(read.step, set())
         return any(
             each.certain
             and each.by_action
-            and len(each.path) < len(gap.path)
-            and gap.path[: len(each.path)] == each.path
+            and len(each.path) < len(path)
+            and path[: len(each.path)] == each.path
             and (each.step in earlier or (each.step == read.step and not read.is_test))
             for each in self._reads
         )
@@ -154,6 +171,13 @@ class EntryChecks:
         source = source_of(binding)
         wanted = ("step_response", self._step) if self._step else ("input", "")
         return find_path(self._root, source[2]) if source is not None and source[:2] == wanted else None
+
+
+def entry_checks(definition: pb.SagaDefinition, schema: Schema) -> dict[str, EntryChecks]:
+    """Return the checks of each signal by its step's name, and those of the input under ""."""
+    types = {each.name: each.signal.message_type for each in definition.steps if each.HasField("signal")}
+    types[""] = definition.input_type
+    return {step: EntryChecks(definition, schema, schema.message(name), step) for step, name in types.items()}
 
 
 def _reader(read: _Read) -> str:
