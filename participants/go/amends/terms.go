@@ -32,6 +32,7 @@ type condition struct {
 	Values  []any // strings, or the numbers of enum values
 	Present bool
 	Negated bool
+	Python  bool // the field belongs to a Python class, so a test without Values or Present asks for its truth
 }
 
 func (read *reader) terms() terms {
@@ -87,6 +88,10 @@ func matches[Response proto.Message](test *condition, stored []byte) (bool, erro
 	message := response.ProtoReflect()
 	for i, number := range test.Field {
 		field, isLast := message.Descriptor().Fields().ByNumber(number), i == len(test.Field)-1
+		asksForTruth := test.Python && !test.Present && test.Values == nil
+		if field != nil && isLast && asksForTruth && field.Kind() != protoreflect.BoolKind {
+			return false, fmt.Errorf("the saga tests the truth of %s, which only Python can do", field.FullName())
+		}
 		if field != nil && isLast {
 			return test.holds(message, field) != test.Negated, nil
 		}

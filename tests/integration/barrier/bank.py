@@ -30,6 +30,7 @@ class Debits:
 @dataclass
 class Receipt:
     declined: bool = False
+    error: str = ""
 
 
 @dataclass
@@ -82,7 +83,7 @@ def _service(name, guarantee, *, lookup=False):
         with _guarded() as book:
             BANK.blocks += 1
             if request.amount > BANK.limit:
-                return Receipt(declined=True)
+                return Receipt(declined=True, error="over the limit")
             book(request.amount)
             if BANK.errors:
                 raise BANK.errors.pop(0)

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 
-from amends import Codes, Committed, Compensated, Rejected, Saga, errors, not_
+from amends import Codes, Committed, Compensated, Rejected, Saga, errors, is_set, not_
 from amends.testing import FaultMatrix, StandsStillError, Trait
 from amends.v1 import saga_pb2
 from tests.integration.barrier.bank import (
@@ -54,6 +54,14 @@ def test_only_a_debit_that_happened_is_refunded(bank, guard, case, amount, booke
     end = play(payment(step, **options), Debit(amount), Network(replies=lost))
     assert isinstance(end, Compensated)
     assert (entries(), bank.blocks, end.unproven) == (booked, 1, step is undeclared_debit)
+
+
+@AMOUNTS
+def test_empty_error_is_no_rejection_for_the_barrier_either(amount, booked):
+    saga = Saga("pay", input=Debit)
+    saga.step("debit", debit(saga.input), rejected_if=lambda receipt: is_set(receipt.error), retry=ONCE)
+    assert isinstance(play(saga, Debit(amount), Network(replies=["action", "lookup"])), Compensated)
+    assert entries() == booked
 
 
 @AMOUNTS

@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import assert_type
 
+from pydantic import BaseModel, Field
+
 from amends import FunctionStep, Saga, SagaClient, Service
 from typed.v1.typed_pb2 import BookRequest
 
@@ -60,6 +62,24 @@ book.bind(Booking)  # M8 another request class
 fly.bind(BookRequest)(seats=trip.input.city)  # M9 a str for an int
 trip.step("uncalled", book)  # M10 no request
 trip.output(Booking)()  # M11 a required field is missing
+
+
+class Visit(BaseModel):
+    city: str
+    guests: int = Field(default=1, gt=0)
+    wishes: list[str] | None = None
+
+
+@hotels.step
+def visit(request: Visit) -> Visit:
+    raise NotImplementedError
+
+
+tour = Saga("tour", input=Visit)
+assert_type(tour.step("visit", visit.bind(Visit)(city=tour.input.city)).response.wishes, list[str] | None)
+visit.bind(Visit)(city=tour.input.guests)  # M15 an int for a model's str
+visit.bind(Visit)(city=tour.input.town)  # M16 no such field in a model
+visit.bind(Visit)(guests=2)  # M17 a model's required field is missing
 
 
 async def run(client: SagaClient) -> None:

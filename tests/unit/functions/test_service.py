@@ -41,6 +41,8 @@ class Stay:
     nights: int = 1
     wishes: list[str] = field(default_factory=list)
     by_room: dict[int, Guest] = field(default_factory=dict)
+    host: Guest | str = 'the "front" desk'
+    floors: list[set[int]] | None = None
 
 
 @dataclass
@@ -171,8 +173,9 @@ def test_exported_protos_compile_to_the_served_descriptors(tmp_path):
     compiled = list(FileDescriptorSet.FromString(out.read_bytes()).file)
     for message in (each for file in compiled for top in file.message_type for each in (top, *top.nested_type)):
         for each in message.field:
-            each.ClearField("json_name")
-    assert len(compiled) == 4
+            if each.json_name != "$value":
+                each.ClearField("json_name")
+    assert len(compiled) == 6
     assert compiled == [file for file in descriptor_set([hotels.descriptor.file]).file if file.name in names]
 
 
