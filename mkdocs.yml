@@ -93,6 +93,7 @@ nav:
       - reference/cli.md
       - reference/api.md
       - reference/definitions.md
+      - reference/payloads.md
       - reference/settings.md
       - reference/telemetry.md
       - reference/participant-protocol.md
