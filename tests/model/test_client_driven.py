@@ -19,7 +19,7 @@ CLIENT_RULES = (
     (guards, "may_repeat_effect", True, "S2"),
     (guards, "failure_is_current", True, "S4"),
     (guards, "is_only_attempt", True, "S4"),
-    (client_driven, "_roll_back_for", None, "S3"),
+    (client_driven, "_open_late_report", None, "S3"),
     (client_driven, "adopt_session", None, "S12"),
     (client_driven, "effect_deadline", 1, "S5"),
 )

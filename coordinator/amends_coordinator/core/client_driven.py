@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.client import AddedStep, ClientRequest, ClientSession
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.plan import StepPlan
-    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 
 IDLE_TIMEOUT = "IDLE_TIMEOUT"
 IDLE_RECHECK_US = 250_000
@@ -241,6 +241,9 @@ def _commit(draft: Draft, steps: tuple[AddedStep, ...]) -> None:
             Refusal.STEPS_OPEN,
             f"saga {draft.saga.id} cannot commit until these steps have an outcome: {', '.join(unsettled)}",
         )
+    if (letter := _open_late_report(draft)) is not None:
+        _roll_back_for(draft, letter.step, "LATE_REPORT", letter.last_error)
+        return
     for step in steps:
         if step.name in plan.added:
             raise _name_in_use(draft, step.name)
@@ -248,6 +251,12 @@ def _commit(draft: Draft, steps: tuple[AddedStep, ...]) -> None:
     rejected_count = sum(action.state is IntentState.REJECTED for action in draft.actions)
     session = replace(_session(draft), committing=True, rejected_count=rejected_count)
     draft.change(client=session, point_of_no_return_passed=True)
+
+
+def _open_late_report(draft: Draft) -> DeadLetter | None:
+    """Return a contradiction that no operator has checked. The effect may be missing or doubled."""
+    late = (letter for letter in draft.dead_letters if letter.reason is DeadLetterReason.LATE_REPORT)
+    return next(filter(guards.letter_is_open, late), None)
 
 
 def _begin_effect(draft: Draft, action: Intent, request: AddStep) -> None:
@@ -288,7 +297,7 @@ def _fail_repeated_effect(draft: Draft, action: Intent, report: Report) -> None:
         cause = f": {report.message}" if report.message else ""
         _abandon_effect(draft, action, f"an earlier attempt may have happened, and the repeated effect failed{cause}")
     elif action.state is IntentState.SUCCEEDED and report.outcome is Outcome.REJECTED:
-        _roll_back_for(draft, action, "LATE_REPORT", "one attempt of the effect succeeded, and another was rejected")
+        _roll_back_for(draft, action.step, "LATE_REPORT", "one attempt of the effect succeeded, and another failed")
 
 
 def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
@@ -310,7 +319,6 @@ def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
         draft.open_dead_letter(
             report.step, ACTION, DeadLetterReason.LATE_REPORT, message, report=report.compensation_request
         )
-        _roll_back_for(draft, action, "LATE_REPORT", message)
 
 
 def _is_new_report(draft: Draft, action: Intent, report: Report) -> bool:
@@ -337,16 +345,16 @@ def _give_up_effect(draft: Draft, action: Intent, message: str) -> None:
 
 def _abandon_effect(draft: Draft, action: Intent, message: str) -> None:
     """Roll back, but leave the effect in flight: an earlier run may be alive and about to report it."""
-    _roll_back_for(draft, _close_as_unknown(draft, action, message), "OUTCOME_UNKNOWN", message)
+    _roll_back_for(draft, _close_as_unknown(draft, action, message).step, "OUTCOME_UNKNOWN", message)
 
 
 def _close_as_unknown(draft: Draft, action: Intent, message: str) -> Intent:
     return draft.put(draft.close_attempt(action, Answer(outcome=Outcome.UNKNOWN, message=message)), unsettled=True)
 
 
-def _roll_back_for(draft: Draft, action: Intent, reason: str, message: str) -> None:
+def _roll_back_for(draft: Draft, step: StepName | None, reason: str, message: str) -> None:
     if guards.abort_applies(draft.saga):
-        roll_back(draft, Failure(step=action.step, reason=reason, status_code="", message=message, time=draft.at.now))
+        roll_back(draft, Failure(step=step, reason=reason, status_code="", message=message, time=draft.at.now))
 
 
 def _require_open(draft: Draft) -> None:

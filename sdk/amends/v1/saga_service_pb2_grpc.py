@@ -240,8 +240,8 @@ class SagaServiceServicer(object):
 
     def ReportStep(self, request, context):
         """Reports the outcome of an announced effect. Accepted from any driver and in any saga state. A report that follows
-        the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter and rolls an open
-        saga back. A repeated effect cannot be rejected: its outcome is then unknown. Safe to retry.
+        the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter. While that is open,
+        `CommitSaga` rolls back. A repeated effect cannot be rejected: its outcome is then unknown. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

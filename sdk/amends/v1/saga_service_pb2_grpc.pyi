@@ -69,8 +69,8 @@ class SagaServiceStub:
     """
     ReportStep: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.ReportStepRequest, _saga_service_pb2.ReportStepResponse]
     """Reports the outcome of an announced effect. Accepted from any driver and in any saga state. A report that follows
-    the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter and rolls an open
-    saga back. A repeated effect cannot be rejected: its outcome is then unknown. Safe to retry.
+    the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter. While that is open,
+    `CommitSaga` rolls back. A repeated effect cannot be rejected: its outcome is then unknown. Safe to retry.
     """
     CommitSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.CommitSagaRequest, _saga_service_pb2.CommitSagaResponse]
     """Passes the point of no return. The coordinator runs the given steps without the client. Fails with `STEPS_OPEN`
@@ -224,8 +224,8 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_saga_service_pb2.ReportStepRequest, _abc.Awaitable[_saga_service_pb2.ReportStepResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.ReportStepResponse]:
         """Reports the outcome of an announced effect. Accepted from any driver and in any saga state. A report that follows
-        the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter and rolls an open
-        saga back. A repeated effect cannot be rejected: its outcome is then unknown. Safe to retry.
+        the start of the compensation, or contradicts an earlier one, opens a `LATE_REPORT` dead letter. While that is open,
+        `CommitSaga` rolls back. A repeated effect cannot be rejected: its outcome is then unknown. Safe to retry.
         """
 
     @_abc_1.abstractmethod

@@ -289,6 +289,17 @@ async def test_contradicting_reports_open_dead_letters(rehearsal, steps, client)
     for effect_id in ("first", "first", "second", ""):
         assert (await client.report("hotel", effect_id)).intent.response == packed(UndoRequest(effect_id="first"))
     assert [letter.reason for letter in (await client.get()).dead_letters] == [DeadLetter.REASON_LATE_REPORT] * 2
+    saga = await client.commit(commit_step("ship", "PIVOT"))
+    assert (saga.state, saga.failure.reason, steps.log) == (Saga.STATE_COMPENSATED, "LATE_REPORT", ["undo first"])
+
+
+@rehearsed
+async def test_saga_commits_once_an_operator_has_checked_a_contradiction(rehearsal, steps, client):
+    await client.announce("hotel")
+    for effect_id in ("first", "second"):
+        await client.report("hotel", effect_id)
+    await rehearsal.resolve((await client.get()).dead_letters[0].dead_letter_id, RESOLUTION_UNDONE_BY_HAND)
+    assert (await client.commit()).state == Saga.STATE_COMMITTED
 
 
 @rehearsed

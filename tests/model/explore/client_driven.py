@@ -188,7 +188,7 @@ def _effect_violations(before, after, event, sender):
         if was != now:
             yield "S5: the failure of an earlier attempt ended a later one"
     commits = saga.client.committing and not before.saga.client.committing
-    if commits and any(letter.reason == "LATE_REPORT" for letter in saga.dead_letters):
+    if commits and any(each.reason == "LATE_REPORT" and each.closed_time is None for each in saga.dead_letters):
         yield "S3: a commit was accepted after contradicting reports"
 
 

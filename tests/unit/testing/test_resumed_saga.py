@@ -245,7 +245,7 @@ def test_block_that_contradicts_its_recorded_outcome_rolls_back(refused):
                 async with jobs.effect(saga) as effect:
                     effect.reject("429") if refused else effect.done(jobs.post(effect))
 
-        assert (await raised(client.open("s"), body)).end.reason == "LATE_REPORT"
+        assert (await raised(client.open("s"), body)).end.reason == ("ABORTED" if refused else "LATE_REPORT")
         assert [letter.reason for letter in (await client.get("s")).dead_letters] == [DeadLetter.REASON_LATE_REPORT]
         assert "s/wrap/action/1" not in store.effects
 
