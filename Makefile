@@ -149,6 +149,10 @@ fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example 
 fuzz: $(VENV)/.ready ## Send 20,000 seeded, mutated requests to a coordinator on both databases
 	@$(RUN)/python -m tests.fuzz $(ARGS)
 
+.PHONY: agent-trees
+agent-trees: $(VENV)/.ready ## Run 1,000 seeded ADK agent trees with pauses, failures and restarts
+	@$(RUN)/python -m tests.agents $(ARGS)
+
 .PHONY: drain
 drain: $(VENV)/.ready ## Drain COUNT=5000 dead letters with one command at RATE=50 per second
 	@DRAIN_COUNT=$(or $(COUNT),5000) DRAIN_RATE=$(or $(RATE),50) $(RUN)/python -m pytest -q --show-capture=no \

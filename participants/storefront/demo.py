@@ -1,31 +1,26 @@
 """`make agent-demo`: runs four agent orders, kills the last one, and audits the services' database."""
 
-import asyncio
 import logging
 import os
-import signal
-import sys
 import threading
+from collections import Counter
 from collections.abc import Sequence
 
 from sqlalchemy import event, func, select
 from sqlalchemy.orm import Session
 
-from amends import AmendsError, ParticipantServer, SagaClient
 from amends.v1.saga_pb2 import Saga
-from shop.demo.errors import DemoFailedError
 from shop.demo.processes import start_child
-from shop.demo.stage import Stage, fresh_stage
-from storefront.database import Entry, balances, open_database, sessions
-from storefront.services import SERVICES
+from shop.demo.stage import Stage
+from storefront.database import Entry, balances, sessions
+from storefront.demo_stage import TIMEOUT_S, ended_sagas, run_demo, serving
 
-TIMEOUT_S = 120
-UNDONE = (Saga.STATE_COMPENSATED, {"teapot": 0, "cents": 0})  # A zero shows that the step ran and was undone.
+UNDONE = {"teapot": 0, "cents": 0}  # A zero shows that the step ran and was undone.
 EXPECTED = {
     "success": (Saga.STATE_COMMITTED, {"teapot": 2, "cents": 5_000, "parcels": 1, "emails": 1}),
-    "shipping-failure": UNDONE,
-    "soft-abort": UNDONE,
-    "sigkill": UNDONE,
+    "shipping-failure": (Saga.STATE_COMPENSATED, {**UNDONE, "emails": 1}),
+    "soft-abort": (Saga.STATE_COMPENSATED, {"emails": 1}),
+    "sigkill": (Saga.STATE_COMPENSATED, UNDONE),  # No process is left to write an apology.
 }
 
 
@@ -36,7 +31,7 @@ async def run_agents(stage: Stage) -> None:
     def withhold_last_charge(_: Session) -> None:
         with sessions() as session:
             count = session.scalar(select(func.count()).where(Entry.account == "cents", Entry.amount > 0))
-        if count == len(EXPECTED):
+        if count == sum("cents" in balance for _, balance in EXPECTED.values()):
             charged.set()
             killed.wait()
 
@@ -59,11 +54,15 @@ async def run_agents(stage: Stage) -> None:
     await stage.start_coordinator()
 
 
-def audit(sagas: Sequence[Saga]) -> int:
-    """Print each saga beside the services' own data, and return the number of inconsistent runs."""
+def audit(all_sagas: Sequence[Saga]) -> int:
+    """Print each order beside the services' own data, and return the number of inconsistent runs."""
+    sagas = [saga for saga in all_sagas if "adk.follows" not in saga.labels]  # Each email has a saga of its own.
     inconsistent = abs(len(EXPECTED) - len(sagas))
     for saga in sagas:
-        order, found = saga.labels["adk.session"], balances(saga.saga_id)
+        order, totals = saga.labels["adk.session"], Counter[str]()
+        for each in all_sagas:
+            totals.update(balances(each.saga_id) if each.labels["adk.session"] == order else {})
+        found = dict(totals)
         wrong = (saga.state, found) != EXPECTED[order]
         inconsistent += wrong
         state = Saga.State.Name(saga.state).removeprefix("STATE_")
@@ -77,29 +76,11 @@ def audit(sagas: Sequence[Saga]) -> int:
 
 
 async def main() -> int:
-    async def ended() -> list[Saga] | None:
-        sagas = [saga async for saga in client.list()]
-        busy = any(saga.state in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING) for saga in sagas)
-        return None if busy else sagas[::-1]
-
-    os.environ.pop("LEDGER_URL", None)  # This demo always uses a new SQLite ledger.
-    async with fresh_stage() as stage:
-        await stage.start_coordinator()
-        server = ParticipantServer("storefront", coordinator=stage.address)
-        for service in SERVICES:
-            server.add(service)
-        with open_database(stage.data / "storefront.db"):
-            async with server, SagaClient(stage.address) as client:
-                await run_agents(stage)
-                sagas = await stage.wait_until(ended, what="the rollback", timeout_s=TIMEOUT_S)
-            return 1 if audit(sagas) else 0
+    async with serving() as (stage, client):
+        await run_agents(stage)
+        return 1 if audit(await ended_sagas(stage, client)) else 0
 
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.ERROR)  # The outage is intended, so its warnings are noise.
-    for number in (signal.SIGTERM, signal.SIGHUP):  # Stop the child processes as on Ctrl-C.
-        signal.signal(number, signal.default_int_handler)
-    try:
-        sys.exit(asyncio.run(main()))
-    except (DemoFailedError, AmendsError, KeyboardInterrupt) as error:
-        sys.exit(f"agent_demo: failed: {str(error) or 'interrupted'}")
+    run_demo("agent_demo", main)

@@ -1,12 +1,18 @@
-"""An agent order pipeline: plan, reserve, charge, ship, and notify last."""
+"""An agent order pipeline: a model plans, stages reserve, charge and ship, and a model writes to the customer."""
 
 from google.adk.agents import LlmAgent
 from google.adk.models.base_llm import BaseLlm
 from google.adk.tools.tool_context import ToolContext
+from pydantic import BaseModel
 
 from amends import SagaClient
-from amends.adk import SagaSequence, saga_tool
-from storefront.services import Receipt, charge, notify, price, reserve, ship
+from amends.adk import SagaSequence, saga_stage
+from storefront.services import Address, Item, charge, price, reserve, send_email, ship
+
+
+class Plan(BaseModel):
+    item: Item
+    address: Address
 
 
 def cancel_order(reason: str, tool_context: ToolContext) -> None:
@@ -15,19 +21,33 @@ def cancel_order(reason: str, tool_context: ToolContext) -> None:
 
 
 def order_pipeline(model: BaseLlm | str, coordinator: SagaClient | str) -> SagaSequence:
-    stages = {
-        "planner": ("Work out the items and price them.", saga_tool(price, read_only=True)),
-        "warehouse": ("Reserve each planned item.", saga_tool(reserve)),
-        "cashier": ("Charge the total price.", saga_tool(charge)),
-        "dispatcher": ("Ship the order, or cancel it if the city is unclear.", saga_tool(ship, output_key="parcel")),
-    }
+    def writer(name: str, instruction: str) -> LlmAgent:
+        return LlmAgent(name=name, model=model, instruction=instruction, output_key="draft")
+
+    planner = LlmAgent(
+        name="planner",
+        model=model,
+        instruction="Work out the item and the address. Cancel the order if either is unclear.",
+        tools=[cancel_order],
+        output_schema=Plan,
+        output_key="plan",
+    )
     return SagaSequence(
         name="order",
         coordinator=coordinator,
         sub_agents=[
-            LlmAgent(name=name, model=model, instruction=instruction, tools=[tool, cancel_order])
-            for name, (instruction, tool) in stages.items()
+            planner,
+            saga_stage(price, request=lambda state: state["plan"]["item"], output_key="total", read_only=True),
+            saga_stage(reserve, request=lambda state: state["plan"]["item"]),
+            saga_stage(charge, input_key="total"),
+            saga_stage(ship, request=lambda state: state["plan"]["address"], output_key="parcel"),
         ],
-        required_tools=["reserve", "charge", "ship"],
-        then=lambda state: [notify(Receipt(**state["parcel"]))],
+        after_commit=[
+            writer("confirmer", "Tell the customer that parcel {parcel} is on its way."),
+            saga_stage(send_email, input_key="draft"),
+        ],
+        after_rollback=[
+            writer("apologist", "Apologize. The order failed and costs nothing: {saga_reason}"),
+            saga_stage(send_email, input_key="draft"),
+        ],
     )

@@ -33,6 +33,11 @@ class Receipt:
     number: int
 
 
+@dataclass
+class Email:
+    text: str
+
+
 SERVICES = inventory, payments, shipping, mail = [
     Service(f"storefront.{name}", guarantee=Guarantee.BARRIER) for name in ("Inventory", "Payments", "Shipping", "Mail")
 ]
@@ -98,4 +103,10 @@ def find_parcel(address: Address) -> Receipt:
 @mail.step
 def notify(parcel: Receipt) -> None:
     """Queue the confirmation email. It cannot be undone, so it runs last."""
+    record("emails", 1)
+
+
+@mail.step
+def send_email(email: Email) -> None:
+    """Queue a message to the customer. It cannot be undone, so it follows the saga's outcome."""
     record("emails", 1)

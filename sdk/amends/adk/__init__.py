@@ -11,6 +11,7 @@ if find_spec("google.adk") is None:
 
 from amends.adk._run import NotInSagaError, current_saga
 from amends.adk._sequence import SagaSequence
+from amends.adk._stage import saga_stage
 from amends.adk._tool import saga_tool
 
-__all__ = ["NotInSagaError", "SagaSequence", "current_saga", "saga_tool"]
+__all__ = ["NotInSagaError", "SagaSequence", "current_saga", "saga_stage", "saga_tool"]

@@ -1,94 +1,141 @@
-"""Describes a step's request to a model, and converts between JSON and payloads."""
+"""Describes a step's request to a model, and validates what the model wrote."""
 
 from __future__ import annotations
 
-from contextlib import suppress
-from dataclasses import is_dataclass
-from typing import TYPE_CHECKING, Any
+import json
+import re
+from typing import TYPE_CHECKING, Any, NewType, cast
 
 from google.protobuf import json_format
-from google.protobuf.descriptor import FieldDescriptor
-from pydantic import PydanticSchemaGenerationError, TypeAdapter
+from google.protobuf.message import Message
+from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import to_jsonable_python
 
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads import from_message, message_class, to_message
-from amends._payload_rules import is_repeated
+from amends.adk._messages import Json, message_schema
+from amends.adk._values import canonical, chosen_json, fields_of, prepared, to_json
+from amends.errors import AmendsError, WrongMessageError
 
 if TYPE_CHECKING:
-    from google.protobuf.descriptor import Descriptor
-    from google.protobuf.message import Message
+    from pydantic_core import core_schema
 
-Json = dict[str, Any]
+_FENCE = re.compile(r"\s*```\w*\s(.*)```\s*", re.DOTALL)
 
-INVALID = (ValueError, TypeError, json_format.Error)
-_SCALARS = {
-    FieldDescriptor.CPPTYPE_STRING: "string",
-    FieldDescriptor.CPPTYPE_BOOL: "boolean",
-    FieldDescriptor.CPPTYPE_FLOAT: "number",
-    FieldDescriptor.CPPTYPE_DOUBLE: "number",
-}
-_WELL_KNOWN: dict[str, Json] = {
-    "google.protobuf.Timestamp": {"type": "string", "format": "date-time"},
-    "google.protobuf.Duration": {"type": "string", "description": 'Seconds, such as "1.5s"'},
-    "google.protobuf.FieldMask": {"type": "string"},
-    "google.protobuf.Any": {"type": "object"},
-    "google.protobuf.Struct": {"type": "object"},
-    "google.protobuf.ListValue": {"type": "array", "items": {}},
-    "google.protobuf.Value": {},
-}
+
+class InvalidInputError(AmendsError):
+    """The input of a tool or a stage is not a valid request, so its step did not run."""
 
 
 class Arguments:
-    """A tool's arguments. Dataclasses use pydantic's JSON form, and anything that holds a message uses protobuf's."""
+    """The JSON form of a request: Pydantic's for dataclasses and models, and protobuf's for messages."""
 
     def __init__(self, request: type[object]) -> None:
-        self._request, self._message = request, message_class(request)
+        self._request, self.message = request, message_class(request)
+        self._fields = fields_of(request)
         self._adapter: TypeAdapter[Any] | None = None
-        if is_dataclass(request):
-            with suppress(PydanticSchemaGenerationError):
-                self._adapter = TypeAdapter(request)
-        schema = self._adapter.json_schema() if self._adapter else _message_schema(descriptor_of(self._message), ())
+        if self._fields is None:
+            schema = message_schema(descriptor_of(self.message))
+        else:  # Pydantic takes a configuration only for a type that has none of its own.
+            alias: Any = cast("Any", NewType)("Request", request)
+            self._adapter = TypeAdapter(alias, config=ConfigDict(arbitrary_types_allowed=True))
+            schema = self._adapter.json_schema(schema_generator=_Schema)
         self._wrapped = schema.get("type") != "object"  # for example StringValue
         self.schema: Json = {"type": "object", "properties": {"value": schema}} if self._wrapped else schema
 
-    def parse(self, arguments: Json) -> Message:
-        """Return the request, or raise one of `INVALID`."""
-        if self._adapter:
-            return to_message(self._request, self._adapter.validate_python(arguments, extra="forbid"))
-        content: Any = arguments.get("value") if self._wrapped else arguments
-        message = json_format.ParseDict(content, self._message())
-        return to_message(self._request, from_message(self._request, message))
+    def parse(self, arguments: Any) -> Message:
+        """Validate the arguments and return the request, or raise `InvalidInputError`."""
+        try:
+            if arguments.__class__ in (self._request, self.message):
+                return to_message(self._request, arguments)
+            is_wrapped = self._wrapped and arguments.__class__ is dict and arguments.keys() <= {"value"}
+            content = arguments.get("value") if is_wrapped else arguments
+            if self._adapter is None:
+                return json_format.ParseDict(content, self.message())
+            return to_message(self._request, _validate(self._adapter, prepared(content, self._request, "")))
+        except ValidationError as error:
+            raise InvalidInputError(problems_in(error)) from None
+        except (ValueError, TypeError, json_format.Error, WrongMessageError) as error:
+            raise InvalidInputError(str(error)) from None
+
+    def key(self, message: Message, written: object) -> str:
+        """Return equal text for two requests that differ only in generated defaults that `written` omits."""
+        return canonical(chosen_json(from_message(self._request, message), written))
+
+    def from_text(self, text: str, *, allow_prose: bool) -> object:
+        """Read a model's text as JSON. With `allow_prose`, other text fills the request's one required field."""
+        content = fenced[1] if (fenced := _FENCE.fullmatch(text)) else text
+        if content.lstrip().startswith("{"):
+            try:
+                return json.loads(content)
+            except ValueError as error:
+                raise InvalidInputError(f"the text is not valid JSON: {error}") from None
+        required: list[str] = self.schema.get("required") or list(self.schema.get("properties", ()))
+        if text.strip() and len(required) == 1 and (allow_prose or self._wrapped):
+            return {required[0]: text}
+        raise InvalidInputError("the text is not a JSON object")
+
+    def from_output(self, text: str, stored: object) -> object:
+        """Rebuild the request that ADK stored for an agent whose `output_schema` is the request's class.
+
+        Validators have already changed the stored dict, so this validates the model's text instead.
+        """
+        try:
+            content = self.from_text(text, allow_prose=False)
+        except InvalidInputError:
+            return stored  # A callback wrote the value.
+        generated = {
+            each.key: to_jsonable_python(cast("Json", stored)[key])
+            for each in self._fields or ()
+            if each.is_generated and not each.given_in(cast("Json", content))
+            if (key := each.given_in(cast("Json", stored)))
+        }
+        try:
+            return cast("type[BaseModel]", self._request).model_validate_json(
+                json.dumps(cast("Json", content) | generated)
+            )
+        except ValidationError:
+            return content  # `parse` reports it.
 
 
-def to_json(response: object) -> Any:
-    """Convert a step's response to values that a session can store."""
-    return to_jsonable_python(
-        response,
-        bytes_mode="base64",
-        fallback=lambda message: json_format.MessageToDict(
-            message, always_print_fields_with_no_presence=True, preserving_proto_field_name=True
-        ),
-    )
+def problems_in(error: ValidationError) -> str:
+    """Describe an error without the input that its own text quotes, which may hold secrets."""
+    return "; ".join(f"{'.'.join(map(str, each['loc']))}: {each['msg']}".removeprefix(": ") for each in error.errors())
 
 
-def _message_schema(message: Descriptor, parents: tuple[Descriptor, ...]) -> Json:
-    if message.file.name == "google/protobuf/wrappers.proto":
-        return _field_schema(message.fields[0], parents)
-    if message.full_name in _WELL_KNOWN or message in parents:
-        return _WELL_KNOWN.get(message.full_name, {"type": "object"})
-    properties = {field.name: _field_schema(field, (*parents, message)) for field in message.fields}
-    return {"type": "object", "properties": properties}
+def _validate(adapter: TypeAdapter[Any], content: object) -> Any:
+    """Validate JSON as JSON, where even a strict field accepts a date or a Decimal as text."""
+    try:
+        text = json.dumps(content)
+    except TypeError:
+        return adapter.validate_python(content, strict=False, extra="forbid", by_name=True)
+    return adapter.validate_json(text, extra="forbid", by_name=True)
 
 
-def _field_schema(field: FieldDescriptor, parents: tuple[Descriptor, ...]) -> Json:
-    one: Json = {"type": _SCALARS.get(field.cpp_type, "integer")}
-    if (message := field.message_type) is not None:
-        if message.GetOptions().map_entry:
-            return {"type": "object", "additionalProperties": _field_schema(message.fields_by_name["value"], parents)}
-        one = _message_schema(message, parents)
-    elif field.enum_type is not None:
-        one = {"type": "string", "enum": [value.name for value in field.enum_type.values]}
-    elif field.type == field.TYPE_BYTES:
-        one["description"] = "Base64"
-    return {"type": "array", "items": one} if is_repeated(field) else one
+class _Schema(GenerateJsonSchema):
+    """Follows `to_json`, and leaves out the defaults of sensitive fields."""
+
+    def bytes_schema(self, schema: core_schema.BytesSchema) -> JsonSchemaValue:
+        return {"type": "string", "description": "Base64"}
+
+    def is_instance_schema(self, schema: core_schema.IsInstanceSchema) -> JsonSchemaValue:
+        if issubclass(schema["cls"], Message):
+            return message_schema(descriptor_of(schema["cls"]))
+        return super().is_instance_schema(schema)
+
+    def encode_default(self, dft: Any) -> Any:
+        return to_json(dft)
+
+    def dataclass_schema(self, schema: core_schema.DataclassSchema) -> JsonSchemaValue:
+        return _without_secrets(super().dataclass_schema(schema), schema["cls"])
+
+    def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchemaValue:
+        return _without_secrets(super().model_schema(schema), schema["cls"])
+
+
+def _without_secrets(schema: JsonSchemaValue, cls: type) -> JsonSchemaValue:
+    for each in fields_of(cls) or ():
+        for key in (each.key, each.name) if each.is_hidden else ():
+            schema.get("properties", {}).get(key, {}).pop("default", None)
+    return schema

@@ -1,36 +1,113 @@
-"""The saga that a `SagaSequence` shares with its agents and tools, and the names derived for it."""
+"""The saga that a `SagaSequence` shares with its agents and tools."""
 
 from __future__ import annotations
 
-import hashlib
-import re
 from contextlib import aclosing
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from amends.errors import AmendsError
+from amends._client.effect import describe
+from amends.adk._resume import Progress
+from amends.adk._steps import call_digest
+from amends.errors import AmendsError, CoordinatorUnavailableError, DriverReplacedError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
+    from google.adk.agents.base_agent import BaseAgent
+    from google.adk.agents.context import Context
+    from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
+    from google.adk.sessions import Session
 
+    from amends._client.client import SagaClient
     from amends._client.open_saga import OpenSaga
+    from amends.adk._history import History
+    from amends.adk._steps import Steps
 
 
 class NotInSagaError(AmendsError):
-    """A `saga_tool` or `current_saga()` was used outside a `SagaSequence`. Put the agent under one."""
+    """A tool, a stage or `current_saga()` was used without an open saga. Put the agent under a `SagaSequence`."""
+
+
+@dataclass(slots=True)
+class Turn:
+    """One agent's turn, from its start to its end."""
+
+    agent: BaseAgent
+    context: Context
+    """The context of its `before_agent_callback`."""
+    seen: bool = False
+    """Whether one of its events has been observed. Only the first one shows whether a callback has skipped it."""
+    skipped: bool = False
+    streaming: bool = False
+    """Whether its last event was partial."""
+    tools: set[str] = field(default_factory=set[str])
+    """The tools that it has called."""
+    ended: bool = False
+
+
+@dataclass(slots=True)
+class Delegate:
+    """A running tool call, for the agents that it runs in a session of their own. An `AgentTool` does that."""
+
+    call: str
+    """The digest of the outermost call. A crash loses the other session, and with it the identity of inner calls."""
+    events: list[Event] = field(default_factory=list["Event"])
 
 
 @dataclass(slots=True)
 class Run:
-    """One run of a sequence. `error` keeps a failed step's exception, which an ADK error callback could swallow."""
+    """A run of the agents of a sequence, or of those that follow its outcome."""
 
-    saga: OpenSaga
-    error: Exception | None = None
-    abort_reason: str = ""
-    paused: bool = False
+    ctx: InvocationContext
+    agents: list[BaseAgent]
+    client: SagaClient
+    steps: Steps
+    history: History
+    """The events of `agents`."""
+    whole: History
+    """The events since the saga began."""
+    cannot_pause: str
+    """Why ADK could not resume this run after a question, if it could not."""
+    live: bool
+    progress: Progress = field(default_factory=Progress)
+    failure: Exception | str | None = None
+    """The first reason to roll back. It is kept here because an ADK callback can swallow an exception."""
+    halted: bool = False
+    """Whether the agents must stop at once to wait for the user."""
+    turns: dict[tuple[str, str | None, str], Turn] = field(default_factory=dict[tuple[str, str | None, str], Turn])
+    """The latest turn of each agent, by invocation, branch and name."""
+    delegated: list[Event] = field(default_factory=list["Event"])
+    """The events of the agents that tools have run in other sessions."""
+    delegates: set[str] = field(default_factory=set[str])
+    """The digests of the outermost `AgentTool` calls that have not returned."""
+    agent_tools: set[str] = field(default_factory=set[str])
+    """The names of the `AgentTool`s that a model has been offered."""
+    has_own_steps: bool = False
+    """Whether the user's code may have added steps."""
+
+    @property
+    def is_decided(self) -> bool:
+        return self.history is not self.whole
+
+    @property
+    def saga(self) -> OpenSaga:
+        if self.is_decided:
+            raise NotInSagaError("the saga has ended: in after_commit and after_rollback, call steps with saga_stage")
+        return self.steps.saga
+
+    def delegate_of(self, session: Session) -> Delegate | None:
+        return None if session is self.ctx.session else DELEGATE.get()
+
+    async def fail(self, failure: Exception | str) -> None:
+        """Roll back before the session can record the failure as handled, so that no crash and resume forgets it."""
+        first = self.failure = self.failure or failure
+        if self.is_decided or isinstance(first, CoordinatorUnavailableError | DriverReplacedError):
+            return
+        if self.saga.outcome is None:
+            await self.saga.abort(first if isinstance(first, str) else describe(first))
 
     async def share_with(self, events: AsyncGenerator[Event]) -> AsyncGenerator[Event]:
         """Make this the current run while `events` executes. The variable must not leak to the consumer at a yield."""
@@ -47,6 +124,7 @@ class Run:
 
 
 CURRENT: ContextVar[Run | None] = ContextVar("amends_adk_run", default=None)
+DELEGATE: ContextVar[Delegate | None] = ContextVar("amends_adk_delegate", default=None)
 
 
 def current_run() -> Run:
@@ -57,14 +135,21 @@ def current_run() -> Run:
 
 def current_saga() -> OpenSaga:
     """Return the saga of the enclosing `SagaSequence`, for your own tools, callbacks and agents."""
-    return current_run().saga
+    run = current_run()
+    run.has_own_steps = True
+    return run.saga
 
 
-def slug(name: str) -> str:
-    """Convert an agent's or tool's name to a valid prefix of a saga or step name."""
-    words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|\W", "_", name, flags=re.ASCII).lower()
-    return words.lstrip("_0123456789")[:40] or "agent"
+def labels_of(ctx: InvocationContext) -> dict[str, str]:
+    return {"adk.session": ctx.session.id[:256], "adk.invocation": ctx.invocation_id[:256]}
 
 
-def digest(*parts: str | bytes | int) -> str:
-    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:20]
+def identify(context: Context) -> str:
+    """Return the digest of a running tool's call, or of the outermost call around it."""
+    if delegate := current_run().delegate_of(context.session):
+        return delegate.call
+    for event in reversed(context.session.events):
+        ids = (each.id for each in event.get_function_calls())
+        if event.branch == context.branch and context.function_call_id in ids:
+            return call_digest(event.id, context.function_call_id)
+    return call_digest(context.node_path, context.function_call_id)  # The tool is a workflow's node.

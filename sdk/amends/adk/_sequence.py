@@ -2,210 +2,380 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing, nullcontext, suppress
+from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from itertools import takewhile
+from typing import Any, Self
 
 from google.adk.agents.base_agent import BaseAgent
+from google.adk.agents.context import Context
 from google.adk.agents.invocation_context import InvocationContext
-from google.adk.agents.loop_agent import LoopAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
 from google.adk.events import Event, EventActions
 from google.genai import types
-from pydantic import Field
+from pydantic import Field, ValidationError
 
 from amends._client.client import SagaClient
 from amends._client.handle import rollback_error
 from amends._client.open_saga import OpenSaga
 from amends._client.step_requests import DeferredStep
 from amends._definition.methods import Call, check_call
-from amends.adk._run import CURRENT, Run, digest, slug
-from amends.errors import AmendsError, StepRejected
+from amends.adk._agents import asking, in_order, is_waiting, new_event, run_agents
+from amends.adk._arguments import InvalidInputError, problems_in
+from amends.adk._history import RUNNING, STEP, Link, Record, descendants, tool_calls
+from amends.adk._place import Place
+from amends.adk._run import CURRENT, Run, labels_of
+from amends.adk._stage import SagaStage
+from amends.adk._state import FreshState, writers
+from amends.adk._steps import Steps, call_digest, call_of, read_saga, slug
+from amends.adk._watcher import EARLIER_STEPS, WATCHER, model_failure, observe_delegated
+from amends.errors import AmendsError, DefinitionError, SagaNotRunningError, StepRejected
 from amends.results import Committed, Compensated, CompensationFailed
-from amends.v1.saga_pb2 import Intent, Saga
+from amends.v1.saga_pb2 import Saga
 
 log = logging.getLogger("amends.adk")
 
+Outcome = Committed[None] | Compensated | CompensationFailed
 STATUSES = {Committed: "committed", Compensated: "compensated", CompensationFailed: "compensation_failed"}
 
 
 class SagaSequence(BaseAgent):
-    """Runs its sub-agents in order, and undoes their `saga_tool` calls, newest first, if one of them fails.
+    """Runs its sub-agents in order, and undoes their stages and `saga_tool` calls, newest first, if one of them fails.
 
-    An exception, an error event, an escalation or a truthy `saga_abort` state key starts the rollback. The coordinator
-    runs the compensations, so they need neither a model nor this process. The last event sets the state keys
-    `saga_status` ("committed", "compensated" or "compensation_failed") and `saga_reason`.
+    An exception, an error event, an escalation, a declined confirmation or a truthy `saga_abort` state key starts the
+    rollback. The coordinator runs the compensations, so they need neither a model nor this process. The saga stays
+    open while a question to the user has no answer. The last event sets the state keys `saga_id`, `saga_status`
+    ("committed", "compensated" or "compensation_failed") and `saga_reason`. In a `Workflow`, the status is the route.
     """
 
     coordinator: SagaClient | str = Field(exclude=True)
     """An open client, or an address to connect to for each run."""
     required_tools: Sequence[str] = ()
-    """Names of saga tools. The saga rolls back unless each has succeeded, because a model can skip a tool."""
+    """Names of saga tools or stages. The saga rolls back unless each has succeeded, because a model can skip a tool."""
     pivot: Callable[[Mapping[str, Any]], Call[Any, Any]] | None = Field(default=None, exclude=True)
     """Builds, from the session state, a step that follows the agents and cannot be undone. It may be rejected."""
     then: Callable[[Mapping[str, Any]], Sequence[Call[Any, Any]]] | None = Field(default=None, exclude=True)
     """Builds the last steps, such as notifications. Each is retried until it succeeds."""
+    after_commit: list[BaseAgent] = Field(default_factory=list[BaseAgent])
+    """Agents that run once the saga has committed. If one fails, the state key `saga_after_error` says why."""
+    after_rollback: list[BaseAgent] = Field(default_factory=list[BaseAgent])
+    """Agents that run once every step has been undone, like those of `after_commit`."""
     reraise: bool = False
     """After the last event of a rollback, raise the exception, else `SagaCompensated` or `SagaCompensationFailed`."""
     idle_timeout: timedelta = timedelta(minutes=1)
     """The saga rolls back if this process is dead, or the invocation is paused, for this long."""
     saga_timeout: timedelta | None = None
     """The saga rolls back if it has not reached its point of no return in this time. Default: 1 h."""
+    rerun_on_resume: bool = True
+    """Makes a `Workflow` run this node again after an answer. A sequence cannot pause without it."""
+    wait_for_output: bool = True
+    """Keeps a `Workflow` from taking a paused or interrupted sequence for a finished one."""
+
+    def model_post_init(self, context: Any, /) -> None:
+        """Adopt the agents that follow the outcome, and check the stages."""
+        super().model_post_init(context)
+        for agent in (*self.after_commit, *self.after_rollback):
+            if agent.parent_agent is not None:
+                raise DefinitionError(f"agent {agent.name} already has the parent {agent.parent_agent.name}")
+        self._adopt()
+        for agents in (self.sub_agents, self.after_commit, self.after_rollback):
+            _number_stages(agents)
+        for agent in descendants(self.sub_agents):
+            if isinstance(agent, SagaStage):
+                agent.action.check_compensation()
+
+    def clone(self, update: Mapping[str, Any] | None = None) -> Self:
+        """Copy the sequence with all its agents."""
+        lists = {"after_commit": self.after_commit, "after_rollback": self.after_rollback}
+        copies = {name: [each.clone() for each in agents] for name, agents in lists.items()}
+        copied = super().clone({**copies, **(update or {})})
+        copied._adopt()  # noqa: SLF001 - same class
+        return copied
+
+    def _adopt(self) -> None:
+        link = Link(name=self.name)
+        link.parent_agent = self
+        for agent in (*self.sub_agents, *self.after_commit, *self.after_rollback):
+            agent.parent_agent = link
+
+    def find_sub_agent(self, name: str) -> BaseAgent | None:
+        """Find an agent below this one, including those of `after_commit` and `after_rollback`."""
+        agents = (*self.sub_agents, *self.after_commit, *self.after_rollback)
+        return next(filter(None, (each.find_agent(name) for each in agents)), None)
+
+    async def _run_impl(self, *, ctx: Context, node_input: Any) -> AsyncGenerator[Event]:
+        """Implement ADK's hook for nodes. The route tells a workflow that this node has finished."""
+        earlier = Place(self, ctx.get_invocation_context()).records
+        branch = earlier[-1].start.branch if earlier else ctx.branch
+        async with aclosing(super()._run_impl(ctx=ctx, node_input=node_input)) as events:
+            async for event in events:
+                if event.branch is None and branch != ctx.branch:  # ADK has resumed the node on a sub-agent's branch.
+                    event.branch = branch or ""
+                yield event
+        if ctx.route is None and not ctx.interrupt_ids:  # It was skipped, is nested, or had ended before.
+            decision = earlier[-1].decision if earlier else None
+            ctx.route = decision.actions.state_delta["saga_status"] if decision else "none"
 
     async def _run_async_impl(self, ctx: InvocationContext) -> AsyncGenerator[Event]:
         """Implement ADK's hook for custom agents."""
-        if ctx.end_of_agents.get(self.name):
-            return  # A resumed parent must not start a second saga.
-        outer = CURRENT.get()
-        async with aclosing(self._join(ctx, outer) if outer else self._run_saga(ctx)) as events:
+        async with aclosing(self._run(ctx, live=False)) as events:
             async for event in events:
                 yield event
 
-    async def _run_saga(self, ctx: InvocationContext) -> AsyncGenerator[Event]:
-        given, error = self.coordinator, None
-        async with SagaClient(given) if isinstance(given, str) else nullcontext(given) as client:
-            run = Run(self._open(ctx, client))
-            try:
-                async with run.saga, aclosing(self._drive(ctx, client, run)) as events:
-                    async for event in events:
-                        yield event
-            except Exception as raised:
-                if run.saga.outcome is None or isinstance(run.saga.outcome, Committed):
-                    raise  # No rollback is confirmed, so no event may report one.
-                error = raised
-        if (outcome := run.saga.outcome) is None:
-            return  # paused
-        reason = "" if isinstance(outcome, Committed) else outcome.failure.message or outcome.reason
-        if isinstance(error, StepRejected):
-            reason = f"StepRejected: {error}"  # The abort's reason lacks the participant's message.
-        last = self._end(ctx, saga_status=STATUSES[type(outcome)], saga_reason=reason, saga_abort=None)
-        if reason:  # Otherwise the conversation would end with an agent's claim of success.
-            last.content = types.ModelContent(f"Saga {STATUSES[type(outcome)].replace('_', ' ')}: {reason}")
-        if error is not None and not isinstance(error, AmendsError):
-            log.warning("saga %s rolled back after an exception", outcome.saga_id, exc_info=error)
-            last.actions.state_delta["saga_reason"] = (
-                f"{type(error).__name__}: {error}"  # The ledger has only its type.
-            )
-        yield last
-        if self.reraise and not isinstance(outcome, Committed):
-            raise error or rollback_error(outcome)
+    async def _run_live_impl(self, ctx: InvocationContext) -> AsyncGenerator[Event]:
+        """Implement ADK's hook for live sessions."""
+        async with aclosing(self._run(ctx, live=True)) as events:
+            async for event in events:
+                yield event
 
-    def _open(self, ctx: InvocationContext, client: SagaClient) -> OpenSaga:
-        # A loop can run this agent several times in one invocation.
-        finished = sum(each.state_delta.get("saga_status") in STATUSES.values() for each in self._history(ctx))
-        identity = digest(ctx.app_name, ctx.user_id, ctx.session.id, ctx.invocation_id, self.name, finished)
-        return client.open(
-            saga_id=f"{slug(self.name)}-{identity}",
-            name=slug(self.name),
-            labels={"adk.session": ctx.session.id[:256], "adk.invocation": ctx.invocation_id[:256]},
-            idle_timeout=self.idle_timeout,
-            timeout=self.saga_timeout,
-            resume=True,
-        )
-
-    async def _drive(self, ctx: InvocationContext, client: SagaClient, run: Run) -> AsyncGenerator[Event]:
-        """Run the agents, then commit, abort or pause the saga."""
-        saga = run.saga
-        if not any(each.state_delta.get("saga_id") == saga.saga_id for each in self._history(ctx)):
-            state: dict[str, Any] = {"saga_id": saga.saga_id, "saga_status": "running", "saga_reason": ""}
-            yield self._event(ctx, EventActions(state_delta={**state, "saga_abort": None}))
-        elif (await client.get(saga.saga_id)).state not in (Saga.STATE_RUNNING, Saga.STATE_COMMITTED):
-            await saga.abort()  # It rolled back while the invocation was paused.
-            return
-        try:
-            async with aclosing(self._run_agents(ctx, run)) as events:
-                async for event in events:
-                    yield event
-        except GeneratorExit:
-            if run.paused:  # The caller stopped reading at the event that asks for input.
-                saga.detach()
-            raise
-        if run.paused and not run.abort_reason:
-            saga.detach()
-        elif reason := run.abort_reason or await self._missing_tools(client, saga):
-            await saga.abort(reason)
-        else:
-            calls = self.then(ctx.session.state) if self.then else ()
-            then = [_defer(saga, call, number) for number, call in enumerate(calls, 1)]
-            await saga.commit(pivot=_defer(saga, self.pivot(ctx.session.state), 0) if self.pivot else None, then=then)
+    def _run(self, ctx: InvocationContext, *, live: bool) -> AsyncGenerator[Event]:
+        outer = CURRENT.get()
+        return self._join(ctx, outer) if outer and not outer.is_decided else self._run_saga(ctx, live=live)
 
     async def _join(self, ctx: InvocationContext, run: Run) -> AsyncGenerator[Event]:
         """Run inside an enclosing sequence's saga. A saga of its own could commit before the outer one fails."""
-        if self.pivot or self.then or self.required_tools:
-            raise ValueError(f"{self.name} is nested: set pivot, then and required_tools on the outer SagaSequence")
-        async with aclosing(self._run_agents(ctx, run)) as events:
+        if self.pivot or self.then or self.required_tools or self.after_commit or self.after_rollback:
+            raise ValueError(
+                f"{self.name} is nested: set pivot, then, required_tools, after_commit and after_rollback on the outer "
+                "SagaSequence"
+            )
+        is_watched = WATCHER in ctx.plugin_manager.plugins  # A tool may have started a runner of its own.
+        async with aclosing(in_order(run, ctx, self.sub_agents)) as events:
+            async for event in events:
+                if not is_watched and (reason := observe_delegated(run, event) or model_failure(event)):
+                    await run.fail(reason)
+                yield event
+        if not run.failure and not is_waiting(run, self.sub_agents):
+            yield self._end(ctx, {})
+
+    async def _run_saga(self, ctx: InvocationContext, *, live: bool) -> AsyncGenerator[Event]:
+        place, given = Place(self, ctx), self.coordinator
+        if (record := place.enter()) and record.ended:
+            return  # A resumed parent must not start a second saga.
+        ctx = ctx.model_copy(update={"branch": record.start.branch}) if record else ctx
+        async with SagaClient(given) if isinstance(given, str) else nullcontext(given) as client:
+            for saga_id in place.rewound():
+                with suppress(AmendsError):  # It has ended, or its idle timeout will end it.
+                    await client.abort(saga_id, "the session was rewound")
+            saga = self._open(ctx, client, record.saga_id if record else place.new_saga_id())
+            start = record.start if record and ctx.is_resumable else self._start(ctx, saga.saga_id)
+            history = place.history(start)
+            run = Run(ctx, self.sub_agents, client, Steps(saga, None), history, history, place.cannot_pause(live), live)
+            try:
+                async with saga, aclosing(self._decide(run, record, place)) as events:
+                    async for event in events:
+                        yield event
+            except Exception as raised:
+                if saga.outcome is None or isinstance(saga.outcome, Committed):
+                    raise  # No rollback is confirmed, so no event may report one.
+                run.failure = run.failure or raised
+            if saga.outcome is not None:
+                async with aclosing(self._report(ctx, run, saga.outcome, record, place)) as events:
+                    async for event in events:
+                        yield event
+
+    def _open(self, ctx: InvocationContext, client: SagaClient, saga_id: str) -> OpenSaga:
+        return client.open(
+            saga_id=saga_id,
+            name=slug(self.name),
+            labels=labels_of(ctx),
+            idle_timeout=self.idle_timeout,
+            timeout=self.saga_timeout,
+            resume="rerun",
+        )
+
+    def _start(self, ctx: InvocationContext, saga_id: str) -> Event:
+        state = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": None}
+        state |= {"saga_after_error": None} if ctx.session.state.get("saga_after_error") else {}
+        return new_event(
+            ctx, EventActions(state_delta=state, agent_state={"finished": []} if ctx.is_resumable else None)
+        )
+
+    async def _decide(self, run: Run, record: Record | None, place: Place) -> AsyncGenerator[Event]:
+        """Run the agents, then commit, abort or pause the saga."""
+        saga, recorded = run.saga, await read_saga(run.saga)
+        run.steps = Steps(saga, recorded)
+        if record is None or record.start is not run.history.first:
+            yield run.history.first
+        if recorded.state != Saga.STATE_RUNNING or recorded.point_of_no_return_passed:
+            saga.detach()  # It was decided while the invocation was paused or its process was dead.
+            saga.outcome = await run.client.handle(slug(self.name), saga.saga_id).wait()
+            return
+        if record and place.is_cut(record):
+            await run.fail("the session was rewound")
+            return
+        _keep_finished(run)
+        async with aclosing(self._run_phase(run, place)) as events:
             async for event in events:
                 yield event
-        if not run.paused:
-            yield self._end(ctx)
+        if isinstance(run.failure, Exception):
+            raise run.failure
+        if run.failure:
+            await run.fail(run.failure)
+        elif not run.history.questions():
+            await self._commit(run)
 
-    async def _run_agents(self, ctx: InvocationContext, run: Run) -> AsyncGenerator[Event]:
-        finished: list[str] = []
-        for each in self._history(ctx):
-            finished = [] if each.end_of_agent else (each.agent_state or {}).get("finished", finished)
-        for agent in [each for each in self.sub_agents if each.name not in finished]:
-            async with aclosing(run.share_with(agent.run_async(ctx))) as events:
+    async def _commit(self, run: Run) -> None:
+        saga = run.saga
+        called = {name.rpartition("_")[0] for name in run.steps.succeeded()}
+        if missing := [name for name in self.required_tools if slug(name) not in called]:
+            called = {each.rpartition("_")[0] for each in Steps(saga, await read_saga(saga)).succeeded()}
+            missing = [name for name in missing if slug(name) not in called]
+        if missing:
+            await run.fail(f"required tools did not succeed: {', '.join(missing)}")
+            return
+        state = FreshState(run, run.ctx)
+        then = [_defer(saga, call, number) for number, call in enumerate(self.then(state) if self.then else (), 1)]
+        await saga.commit(pivot=_defer(saga, self.pivot(state), 0) if self.pivot else None, then=then)
+
+    async def _run_phase(self, run: Run, place: Place) -> AsyncGenerator[Event]:
+        """Run agents. If they wait for the user, leave the saga open and make the sequence's parents wait too."""
+        ctx, asked = run.ctx, set[str]()
+        try:
+            async with aclosing(run_agents(run, _restore_state(run))) as events:
                 async for event in events:
-                    run.paused |= ctx.is_resumable and ctx.should_pause_invocation(event)
+                    asked |= event.long_running_tool_ids or set()
                     yield event
-                    if _must_stop(ctx, run, self._failure_in(ctx, event)):
-                        return
-            if _must_stop(ctx, run, "") or run.paused:
+        except (GeneratorExit, asyncio.CancelledError):  # The caller may stop reading at the event that asks.
+            if not (run.failure or run.cannot_pause or ctx.is_aborted) and run.history.questions():
+                run.steps.saga.detach()
+            raise
+        except Exception as error:  # noqa: BLE001 - the caller reports it
+            with suppress(AmendsError):  # The first failure matters more. Leaving the saga's block aborts again.
+                await run.fail(error)
+        if run.failure or not (questions := run.history.questions()):
+            return
+        run.steps.saga.detach()
+        # A partial event is not stored. A parent agent pauses at a question itself, and a workflow at its id.
+        if (place.has_parent or place.is_node) and not any(each.call.id in asked for each in questions):
+            fields = asking(questions)
+            yield new_event(ctx, partial=True, **fields if place.has_parent else {**fields, "content": None})
+
+    async def _report(
+        self, ctx: InvocationContext, run: Run, outcome: Outcome, record: Record | None, place: Place
+    ) -> AsyncGenerator[Event]:
+        """Report the outcome, and run the agents that follow it."""
+        status = STATUSES[type(outcome)]
+        error = run.failure if isinstance(run.failure, Exception) else None
+        agents = {"committed": self.after_commit, "compensated": self.after_rollback}.get(status, [])
+        decision = record.decision if record else None
+        reason = decision.actions.state_delta["saga_reason"] if decision else _reason(outcome, error)
+        state: dict[str, Any] = {
+            "saga_id": outcome.saga_id,
+            "saga_status": status,
+            "saga_reason": reason,
+            "saga_abort": None,
+        }
+        # Otherwise the conversation would end with an agent's claim of success.
+        content = types.ModelContent(f"Saga {status.replace('_', ' ')}: {reason}") if reason and not decision else None
+        for scope in _open_tasks(run) if reason and not decision else ():  # ADK would send them the next message.
+            yield new_event(ctx, isolation_scope=scope, error_code="SAGA_ROLLED_BACK", error_message=reason)
+        if agents:
+            if decision is None:
+                actions = EventActions(
+                    state_delta=dict(state), agent_state={"finished": []} if ctx.is_resumable else None
+                )
+                yield (decision := new_event(ctx, actions, content=content))
+            after, content = _after(ctx, run, agents, decision), None
+            async with aclosing(self._run_phase(after, place)) as events:
+                async for event in events:
+                    yield event
+            if after.failure:  # An exception would suggest that the outcome does not stand.
+                state["saga_after_error"] = _describe(after.failure)
+                log.warning("an agent failed after saga %s had ended: %s", outcome.saga_id, state["saga_after_error"])
+            elif after.history.questions():
                 return
-            finished = [*finished, agent.name]
-            if ctx.is_resumable:
-                yield self._event(ctx, EventActions(agent_state={"finished": finished}))
+        raises = self.reraise and not isinstance(outcome, Committed)
+        last = self._end(ctx, state)
+        last.content, last.actions.route = content, status if place.is_node and not raises else None
+        yield last
+        if raises and not isinstance(outcome, Committed):
+            if error and isinstance(outcome, CompensationFailed) and not hasattr(error, "__notes__"):
+                error.add_note(str(rollback_error(outcome)))
+            raise error if error and not isinstance(error, SagaNotRunningError) else rollback_error(outcome)
 
-    def _failure_in(self, ctx: InvocationContext, event: Event) -> str:
-        if event.error_code:
-            return f"{event.author} failed: {event.error_message or event.error_code}"
-        if event.actions.escalate and not self._is_in_loop(event.author):
-            parts = (event.content.parts or []) if event.content else []
-            return ": ".join([f"{event.author} escalated", *(part.text for part in parts if part.text)])
-        if not ctx.is_resumable and event.long_running_tool_ids:
-            return f"{event.author} paused, but the app is not resumable"
-        return ""
-
-    def _is_in_loop(self, name: str) -> bool:
-        """Return whether an agent is inside a nested `LoopAgent`, where an escalation only ends the loop."""
-        agent = self.find_sub_agent(name)
-        while agent is not None and agent.name != self.name:
-            if isinstance(agent := agent.parent_agent, LoopAgent):  # pyright: ignore[reportDeprecated] - see the import
-                return True
-        return False
-
-    async def _missing_tools(self, client: SagaClient, saga: OpenSaga) -> str:
-        if not self.required_tools:
-            return ""
-        intents, done = (await client.get(saga.saga_id)).intents, (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)
-        called = {each.step.rpartition("_")[0] for each in intents if each.state in done}
-        missing = [name for name in self.required_tools if slug(name) not in called]
-        return f"required tools did not succeed: {', '.join(missing)}" if missing else ""
-
-    def _history(self, ctx: InvocationContext) -> list[EventActions]:
-        own = (ctx.invocation_id, self.name)
-        return [each.actions for each in ctx.session.events if (each.invocation_id, each.author) == own]
-
-    def _end(self, ctx: InvocationContext, **state: Any) -> Event:
+    def _end(self, ctx: InvocationContext, state: dict[str, Any]) -> Event:
         if ctx.is_resumable:
             ctx.set_agent_state(self.name, end_of_agent=True)
-        return self._event(ctx, EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None))
-
-    def _event(self, ctx: InvocationContext, actions: EventActions) -> Event:
-        return Event(invocation_id=ctx.invocation_id, author=self.name, branch=ctx.branch, actions=actions)
+        return new_event(ctx, EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None))
 
 
-def _must_stop(ctx: InvocationContext, run: Run, failure: str) -> bool:
-    """Raise a tool's exception, or record a reason to abort and return whether there is one."""
-    if run.error is not None:
-        raise run.error
-    if requested := ctx.session.state.get("saga_abort"):
-        failure = "saga_abort was set" if requested is True else str(requested)
-    if ctx.is_aborted:
-        failure = "the invocation was aborted"
-    run.abort_reason = run.abort_reason or failure
-    return bool(run.abort_reason)
+def _number_stages(agents: list[BaseAgent]) -> None:
+    """Name the second stage of a step "reserve_2", because ADK tracks agents by name."""
+    names = Counter(each.name for each in descendants(agents) if not isinstance(each, SagaStage))
+    for stage in (each for each in descendants(agents) if isinstance(each, SagaStage)):
+        base, number = stage.name, 1
+        while names[stage.name]:
+            number += 1
+            stage.name = f"{base}_{number}"
+        names[stage.name] += 1
+
+
+def _after(ctx: InvocationContext, run: Run, agents: list[BaseAgent], decision: Event) -> Run:
+    """Prepare the run of the agents that follow the outcome."""
+    before = list(takewhile(lambda event: event.id != decision.id, run.whole.events()))
+    if decision.actions.state_delta["saga_reason"] and any(each.long_running_tool_ids for each in before):
+        # ADK silences every agent on a branch where a pause has left calls without a response.
+        ctx = ctx.model_copy(update={"branch": ".".join(filter(None, [ctx.branch, decision.author]))})
+    history = replace(run.whole, first=decision)
+    return Run(ctx, agents, run.client, run.steps, history, run.whole, run.cannot_pause, run.live)
+
+
+def _open_tasks(run: Run) -> list[str]:
+    """Return the scopes of the task sub-agents that have not finished."""
+    events = run.whole.events()
+    done = {each.isolation_scope for each in events if each.output is not None} | {None, run.ctx.isolation_scope}
+    return sorted({each.isolation_scope or "" for each in events if each.isolation_scope not in done})
+
+
+def _keep_finished(run: Run) -> None:
+    """Claim the steps of earlier runs. Only an interrupted call or stage must request its steps again."""
+    calls = tool_calls(run.history.invocation())
+    interrupted = {call_digest(each.event.id, each.call.id) for each in calls if not each.responded}
+    staged = {(each.custom_metadata or {}).get(STEP) for each in run.history.events()}
+    marks = [each.event.custom_metadata or {} for each in run.history.calls() if not each.responded]
+    limit = min((each[EARLIER_STEPS] for each in marks if EARLIER_STEPS in each), default=len(run.steps.inherited))
+    for number, name in enumerate(run.steps.inherited):
+        call = call_of(name)
+        run.has_own_steps |= not call
+        if name in staged or (call.startswith("t") and call not in interrupted) or (not call and number < limit):
+            run.saga.keep(name)
+
+
+def _restore_state(run: Run) -> dict[str, Any]:
+    """Put back this run's outputs and status, if another invocation has replaced them during a pause."""
+    sequence = run.ctx.agent
+    assert isinstance(sequence, BaseAgent)
+    keys, own = (
+        {"saga_id", "saga_status", "saga_reason", *writers([*sequence.sub_agents, *run.agents])},
+        dict[str, Any](),
+    )
+    for event in run.whole.events():
+        own |= {key: value for key, value in event.actions.state_delta.items() if key in keys}
+    restored = {key: value for key, value in own.items() if run.ctx.session.state.get(key) != value}
+    run.ctx.session.state.update(restored)
+    return restored
+
+
+def _reason(outcome: Outcome, error: Exception | None) -> str:
+    if isinstance(outcome, Committed):
+        return ""
+    if error is not None and not isinstance(error, AmendsError):
+        log.warning("saga %s rolled back after an exception", outcome.saga_id, exc_info=error)
+    if error is not None and (
+        isinstance(error, StepRejected | InvalidInputError) or not isinstance(error, AmendsError)
+    ):
+        return _describe(error)  # The ledger has only its type, because a message may hold secrets.
+    return outcome.failure.message or outcome.reason
+
+
+def _describe(failure: Exception | str) -> str:
+    text = problems_in(failure) if isinstance(failure, ValidationError) else str(failure)
+    return text if isinstance(failure, str) else f"{type(failure).__name__}: {text}"
 
 
 def _defer(saga: OpenSaga, call: Call[Any, Any], number: int) -> DeferredStep[Any]:

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import inspect
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from google.adk.tools.base_tool import BaseTool
 from google.genai import types
 
-from amends._client.step_requests import CallOptions
-from amends._definition.descriptors import step_options
-from amends._definition.functions import FunctionStep
-from amends.adk._arguments import INVALID, Arguments, to_json
-from amends.adk._run import current_run, digest, slug
-from amends.errors import DefinitionError, StepRejected
+from amends.adk._arguments import InvalidInputError
+from amends.adk._history import tool_calls
+from amends.adk._run import current_run, identify
+from amends.adk._steps import Action, Request
+from amends.adk._values import to_json
+from amends.errors import StepRejected
+from amends.results import SagaFailure
 
 if TYPE_CHECKING:
     from google.adk.tools.tool_context import ToolContext
 
-    from amends._definition.methods import Method, MethodLike
+    from amends._definition.methods import MethodLike
 
 
 def saga_tool(
@@ -28,12 +28,14 @@ def saga_tool(
     description: str = "",
     output_key: str = "",
     abort_on_rejection: bool = True,
+    require_confirmation: bool = False,
+    repeatable: bool = False,
     **options: Any,
 ) -> BaseTool:
     """Make a step a tool for agents under a `SagaSequence`. The tool's arguments are the request's fields.
 
-    If an agent repeats a call with the same arguments, it gets the recorded result. Invalid arguments are returned to
-    the model as an error, and nothing runs.
+    If an agent repeats a call that succeeded, nothing runs and it gets `{"already_done": true, "result": ...}`. Invalid
+    arguments are returned to the model as an error. Sensitive fields of the response are left out.
 
     Args:
         step: A function step or a `Method`.
@@ -41,64 +43,96 @@ def saga_tool(
         description: What the model reads. Default: the function's docstring.
         output_key: A session state key that receives the response.
         abort_on_rejection: If False, the model receives a rejection as an error and may try something else.
+        require_confirmation: Pause until the user approves each call. A refusal is a rejection with reason "DECLINED".
+        repeatable: Run every call, even one that equals an earlier call. A read-only tool always does.
         **options: Passed to `OpenSaga.call`, for example `read_only=True` or `timeout=`.
 
     Raises:
         DefinitionError: The step has no compensation and is not read-only.
     """
-    if not hasattr(step, "method"):
-        raise DefinitionError(f"saga_tool needs a function step or a Method, got {step!r}")
-    method = step.method
-    if unknown := options.keys() - {"undo", "lookup", *CallOptions.__optional_keys__}:
-        raise DefinitionError(f"saga_tool has no option {min(unknown)}")
-    if not (step_options(method.descriptor).compensation or options.get("undo") or options.get("read_only")):
-        raise DefinitionError(
-            f"{method.full_name} has no compensation: declare one, pass read_only=True, or run it last with "
-            "SagaSequence(pivot=...) or SagaSequence(then=...)"
-        )
-    if isinstance(step, FunctionStep):
-        function = cast("FunctionStep[Any, Any]", step).function  # type: ignore[redundant-cast]  # pyright needs it
-        name, description = name or step.name, description or inspect.getdoc(function) or ""
-    name, description = name or slug(method.descriptor.name), description or f"Calls {method.full_name}."
-    return _SagaTool(name, description, method, options, output_key=output_key, abort_on_rejection=abort_on_rejection)
+    action = Action("saga_tool", step, name, options)
+    action.check_compensation()
+    return SagaTool(
+        action,
+        description or action.description,
+        output_key=output_key,
+        abort_on_rejection=abort_on_rejection,
+        require_confirmation=require_confirmation,
+        repeatable=repeatable or bool(options.get("read_only")),
+    )
 
 
-class _SagaTool(BaseTool):
+def declined(tool: str) -> StepRejected:
+    return StepRejected(SagaFailure(tool, "DECLINED", "", f"the user declined the call of {tool}"))
+
+
+class SagaTool(BaseTool):
+    """See `saga_tool`."""
+
     def __init__(
         self,
-        name: str,
+        action: Action,
         description: str,
-        method: Method[..., Any, Any],
-        options: dict[str, Any],
         *,
         output_key: str,
         abort_on_rejection: bool,
+        require_confirmation: bool,
+        repeatable: bool,
     ) -> None:
-        super().__init__(name=name, description=description)
-        self._method, self._options, self._arguments = method, options, Arguments(method.request)
-        self._output_key, self._abort_on_rejection = output_key, abort_on_rejection
+        super().__init__(name=action.name, description=description)
+        self.action, self.output_key, self.abort_on_rejection = action, output_key, abort_on_rejection
+        self._require_confirmation, self._repeatable = require_confirmation, repeatable
 
     def _get_declaration(self) -> types.FunctionDeclaration:
         """Implement ADK's hook for subclasses of `BaseTool`."""
-        schema = self._arguments.schema
+        schema = self.action.arguments.schema
         return types.FunctionDeclaration(name=self.name, description=self.description, parameters_json_schema=schema)
 
+    async def check_require_confirmation(self, args: dict[str, Any], tool_context: ToolContext) -> bool:
+        """Accept an answer, but leave the asking to `run_async`: nobody should approve an invalid or repeated call."""
+        if not self._require_confirmation or tool_context.tool_confirmation is not None:
+            return False
+        calls = tool_calls(tool_context.session.events)
+        return next((each.blocked for each in reversed(calls) if each.call.id == tool_context.function_call_id), False)
+
     async def run_async(self, *, args: dict[str, Any], tool_context: ToolContext) -> Any:
-        run = current_run()
+        run, confirmation = current_run(), tool_context.tool_confirmation
+        request = Request(
+            self.action,
+            tool_context.agent_name,
+            identify(tool_context),
+            args,
+            lambda: self.action.arguments.parse(args),
+            repeatable=self._repeatable,
+            delegated=run.delegate_of(tool_context.session) is not None,
+        )
         try:
-            request = self._arguments.parse(args)
-        except INVALID as error:
-            return {"error": f"Invalid arguments, so nothing ran: {error}"}
-        # ADK's function call id is new on every model turn, so it cannot identify a repeated call.
-        identity = digest(tool_context.agent_name, self.name, request.SerializeToString(deterministic=True))
-        try:
-            response = await run.saga.call(f"{slug(self.name)}_{identity}", self._method, request, **self._options)
-        except Exception as error:
-            if isinstance(error, StepRejected) and not self._abort_on_rejection:
-                return {"error": error.message, "reason": error.reason}
-            run.error = run.error or error
+            _ = run.saga
+            if confirmation and not confirmation.confirmed:
+                raise declined(self.name)
+            result = await run.steps.run(request, is_approved=bool(confirmation) or not self._require_confirmation)
+        except InvalidInputError as error:
+            if not confirmation:
+                return {"error": f"Invalid arguments, so nothing ran: {error}"}
+            await run.fail(error)  # The user approved this call, so the saga must not commit without it.
             raise
-        result = to_json(response)
-        if self._output_key:
-            tool_context.state[self._output_key] = result
-        return {"status": "done"} if result in (None, {}) else result
+        except Exception as error:
+            if isinstance(error, StepRejected) and not self.abort_on_rejection:
+                return {"error": error.message, "reason": error.reason}
+            await run.fail(error)
+            raise
+        if result is None:
+            tool_context.request_confirmation(hint=f"Approve or decline the call of {self.name}.")
+            tool_context.actions.skip_summarization = True
+            return {"error": "This call has not run yet. It waits for the user's confirmation."}
+        response = to_json(result.response)
+        if self.output_key and not (result.repeated and _has_written(tool_context, self.output_key)):
+            tool_context.state[self.output_key] = response
+        response = {"status": "done"} if response in (None, {}) else response
+        return {"already_done": True, "result": response} if result.repeated else response
+
+
+def _has_written(context: ToolContext, key: str) -> bool:
+    """Return whether this run has set a key. A repeated call must not replace the result of a later one."""
+    run = current_run()
+    return any(key in each.actions.state_delta for each in (*run.history.events(), *run.delegated))

@@ -1,1 +1,1 @@
-"""The storefront examples and `amends.adk`."""
+"""The storefront examples."""

@@ -1,0 +1,193 @@
+"""Runs a sequence's agents in order, until they end, fail or wait for the user."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, cast
+
+from google.adk.agents.llm_agent import LlmAgent
+from google.adk.events import Event, EventActions
+from google.adk.plugins.plugin_manager import PluginManager
+from google.genai import types
+
+from amends.adk._history import descendants
+from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
+from amends.adk._watcher import SKIP, WAIT, WATCHER, ended_invocation, is_interruption, model_failure, observe
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Sequence
+
+    from google.adk.agents.base_agent import BaseAgent
+    from google.adk.agents.invocation_context import InvocationContext
+
+    from amends.adk._history import ToolCall
+    from amends.adk._run import Run
+
+
+def new_event(ctx: InvocationContext, actions: EventActions | None = None, **fields: Any) -> Event:
+    author, actions = cast("BaseAgent", ctx.agent).name, actions or EventActions()
+    return Event(invocation_id=ctx.invocation_id, author=author, branch=ctx.branch, actions=actions, **fields)
+
+
+def asking(questions: Sequence[ToolCall]) -> dict[str, Any]:
+    """Return the fields of an event at which ADK's sequential, parallel and loop agents pause."""
+    parts = [types.Part(function_call=each.call) for each in questions]
+    ids = {each.call.id for each in questions}
+    return {"content": types.Content(role="model", parts=parts), "long_running_tool_ids": ids}
+
+
+async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event]:
+    """Run the outermost sequence's agents. `restored` holds state changes for the next event to carry.
+
+    An event of their own would hide an interrupted tool call from ADK, which looks for it at the end of the session.
+    """
+    stalled = _prepare(run)
+    if await _must_stop(run):
+        return
+    try:
+        async with aclosing(run.share_with(in_order(run, run.ctx, run.agents))) as events:
+            async for event in events:
+                if _intercept(run, event):
+                    if run.halted:
+                        break
+                    continue
+                must_stop = await _must_stop(run, event)
+                if not event.partial:
+                    event.actions.state_delta = {**restored, **event.actions.state_delta}
+                    restored.clear()
+                yield without_transfer(event) if run.ctx.node_path else event
+                if event.get_function_responses() and (calls := stalled.pop(event.branch, None)):
+                    move_to_end(run.ctx.session.events, calls)
+                if must_stop or await _must_stop(run):
+                    return
+    except BaseException as error:
+        if not is_interruption(error):
+            raise
+        run.halted = True
+    await _check_pause(run)
+
+
+def _prepare(run: Run) -> dict[str | None, Event]:
+    """Give the agents a context with the plugin and with their recorded states. Return as `arrange_events` does."""
+    name, stalled, own = cast("BaseAgent", run.ctx.agent).name, dict[str | None, Event](), dict[str, Any]()
+    if run.ctx.is_resumable:
+        stalled, events = arrange_events(run.history), run.history.events()
+        run.progress = progress_in(events, {each.name: each for each in descendants(run.agents)})
+        own = next(
+            (each.actions.agent_state for each in reversed(events) if each.author == name and each.actions.agent_state),
+            own,
+        )
+    others = [each for each in run.ctx.plugin_manager.plugins if each is not WATCHER]
+    run.ctx = run.ctx.model_copy(
+        update={
+            "plugin_manager": PluginManager([WATCHER, *others]),
+            "agent_states": {**run.progress.states, name: own},
+            "end_of_agents": dict.fromkeys(+run.progress.ends, True),
+        }
+    )
+    return stalled
+
+
+async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]) -> AsyncGenerator[Event]:
+    """Run the agents that have not finished. Stop after one that leaves a question open."""
+    name = cast("BaseAgent", ctx.agent).name
+    finished: list[str] = ctx.agent_states.get(name, {}).get("finished", [])
+    to_skip = Counter(finished)
+    for agent in agents:
+        if to_skip[agent.name] > 0:
+            to_skip[agent.name] -= 1
+            continue
+        async with aclosing(_live(agent).run_live(ctx) if run.live else agent.run_async(ctx)) as events:
+            async for event in events:
+                yield event
+        if reason := ended_invocation(run, agent):
+            await run.fail(reason)
+        if await _must_stop(run):
+            return
+        calls = _calls_of(run, [agent])
+        if any(each.is_open for each in calls):
+            return
+        if reason := _unfinished_call(agent, calls):
+            await run.fail(reason)
+            return
+        finished = [*finished, agent.name]
+        if ctx.is_resumable:
+            yield new_event(ctx, EventActions(agent_state={"finished": finished}))
+
+
+def is_waiting(run: Run, agents: Sequence[BaseAgent]) -> bool:
+    return any(each.is_open for each in _calls_of(run, agents))
+
+
+def task_completed() -> str:
+    """Call this function once you have finished your task, so that the next agent can take over."""
+    return "Task completion signaled."
+
+
+def _live(agent: BaseAgent) -> BaseAgent:
+    """Give a live agent the tool with which ADK lets it end its turn."""
+    tools: list[object] = getattr(agent, "tools", [])
+    if not isinstance(agent, LlmAgent) or any(getattr(each, "__name__", "") == "task_completed" for each in tools):
+        return agent
+    return agent.model_copy(update={"tools": [*tools, task_completed]})
+
+
+def _calls_of(run: Run, agents: Sequence[BaseAgent]) -> list[ToolCall]:
+    """Return the calls of these agents. Those of an author outside the agent tree count for every agent."""
+    others = {each.name for each in descendants(run.agents)} - {each.name for each in descendants(agents)}
+    return [each for each in run.history.calls() if each.owner not in others]
+
+
+def _unfinished_call(agent: BaseAgent, calls: list[ToolCall]) -> str:
+    for each in calls:
+        has_model = isinstance(agent.find_agent(each.owner), LlmAgent)
+        if has_model and (each.blocked or not (each.responded or each.caller)):
+            return f"{each.event.author} ended before its call of {each.call.name} had a result"
+    return ""
+
+
+def _intercept(run: Run, event: Event) -> bool:
+    """Return whether to keep an event from the session. The agents above its author still see it.
+
+    ADK ends an agent whose question is still open if the question was asked before a resume. Its parents would move on,
+    so that event is changed into one that asks again.
+    """
+    if event.content is SKIP:
+        return True
+    if event.content is WAIT:
+        questions = run.history.questions()
+    elif event.actions.end_of_agent and (agent := cast("BaseAgent", run.ctx.agent).find_agent(event.author)):
+        questions = [each for each in run.history.questions() if agent.find_agent(each.owner)]
+    else:
+        return False
+    if questions:
+        run.ctx.end_of_agents[event.author] = False
+        for name, value in asking(questions).items():
+            setattr(event, name, value)
+    return bool(questions)
+
+
+async def _must_stop(run: Run, event: Event | None = None) -> bool:
+    """Roll back if an event or the state says so, and return whether the run has failed."""
+    failure = ended_invocation(run) if event is None else observe(run, event) or model_failure(event)
+    if event is not None and event.long_running_tool_ids and not event.partial and run.cannot_pause:
+        failure = failure or f"{event.author} paused, but {run.cannot_pause}"
+    requested = (event and event.actions.state_delta.get("saga_abort")) or run.ctx.session.state.get("saga_abort")
+    if requested and not run.is_decided:
+        failure = "saga_abort was set" if requested is True else str(requested)
+    if run.ctx.is_aborted:
+        failure = "the invocation was aborted"
+    if first := run.failure or failure:
+        await run.fail(first)
+    return bool(first)
+
+
+async def _check_pause(run: Run) -> None:
+    if await _must_stop(run):
+        return
+    questions = run.history.questions()
+    if questions and run.cannot_pause:
+        await run.fail(f"{questions[0].event.author} paused, but {run.cannot_pause}")
+    elif run.halted and not questions:
+        await run.fail("a sub-agent stopped without a result or a question")

@@ -1,0 +1,222 @@
+"""Reads what a sequence has done, and what it waits for, from a session's events."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from google.adk.agents.base_agent import BaseAgent
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from google.adk.events import Event
+    from google.adk.sessions import Session
+    from google.genai import types
+
+USER = "user"
+RUNNING = "running"
+CONFIRMATION, CREDENTIAL = "adk_request_confirmation", "adk_request_credential"
+STEP = "amends.step"
+"""On a stage's event: the name of the step that it ran."""
+
+
+def active_events(events: Sequence[Event]) -> list[Event]:
+    """Drop the events that `Runner.rewind_async` has undone."""
+    first: dict[str, int] = {}
+    kept: list[tuple[int, Event]] = []
+    for number, event in enumerate(events):
+        first.setdefault(event.invocation_id, number)
+        if target := event.actions.rewind_before_invocation_id:
+            kept = [each for each in kept if each[0] < first.get(target, number)]
+        else:
+            kept.append((number, event))
+    return [event for _, event in kept]
+
+
+def is_within(path: str | None, parent: str | None, separator: str = ".") -> bool:
+    """Return whether a branch or node path is `parent` or lies below it."""
+    return not parent or f"{path}{separator}".startswith(f"{parent}{separator}")
+
+
+def is_under_call(event: Event, call_id: str | None) -> bool:
+    """Return whether a node that this tool call started, such as a single-turn sub-agent, wrote the event."""
+    return f"@{call_id}." in f"{event.branch}."
+
+
+class Link(BaseAgent):
+    """Stands between a sequence and its agents as their `parent_agent`, so that answers reach the sequence.
+
+    ADK's runner gives an answer to the agent that asked, which would then run outside the saga. Only if that agent is
+    below one in task mode does the runner start at that one's parent. A link never runs.
+    """
+
+    mode: str = "task"
+
+
+def ancestors(agent: BaseAgent) -> Iterable[BaseAgent]:
+    while (parent := agent.parent_agent) is not None:
+        if not isinstance(agent := parent, Link):
+            yield agent
+
+
+def descendants(agents: Iterable[BaseAgent]) -> Iterable[BaseAgent]:
+    """Yield the agents and all agents below them."""
+    for agent in agents:
+        yield agent
+        yield from descendants(agent.sub_agents)
+
+
+def text_of(event: Event) -> str:
+    parts = (event.content.parts or []) if event.content else []
+    return "".join(part.text for part in parts if part.text and not part.thought)
+
+
+@dataclass(slots=True, eq=False)
+class ToolCall:
+    """A function call. It is a question if ADK pauses until the user responds to it."""
+
+    event: Event
+    call: types.FunctionCall
+    responded: bool = False
+    request: types.FunctionResponse | None = None
+    """The tool's response that requests a confirmation, until ADK has recorded the question."""
+    answer: types.FunctionResponse | None = None
+    """The user's response to a question. A long-running tool's own response is not one."""
+    target: ToolCall | None = None
+    """The call for which this question requests a confirmation or a credential."""
+    blocked: bool = False
+    """Whether the tool has asked for a confirmation or a credential and has not run since."""
+    caller: ToolCall | None = None
+    """The outermost call that started the sub-agent that made this call."""
+    chats: bool = False
+    """Whether this call started a task sub-agent that now waits for a message from the user."""
+
+    @property
+    def is_question(self) -> bool:
+        return self.call.id in (self.event.long_running_tool_ids or ())
+
+    @property
+    def is_open(self) -> bool:
+        return self.chats or (self.is_question and self.answer is None)
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether the user has answered, but the tool that asked has not run yet."""
+        return self.answer is not None and self.target is not None and self.target.blocked
+
+    @property
+    def owner(self) -> str:
+        """The name of the agent that the sequence must run again to continue this call."""
+        return (self.caller or self).event.author
+
+
+def tool_calls(events: Sequence[Event]) -> list[ToolCall]:
+    """Match calls with their responses. Providers can reuse an id, so a response belongs to the latest call."""
+    calls: list[ToolCall] = []
+    by_id: dict[str | None, list[ToolCall]] = {}
+    for event in events:
+        for response in event.get_function_responses():
+            _respond(by_id.get(response.id, []), response, event, calls)
+        for call in event.get_function_calls():
+            calls.append(added := ToolCall(event, call))
+            if added.is_question:
+                same_branch = [each for each in by_id.get(_target_id(call), []) if each.event.branch == event.branch]
+                added.target = same_branch[-1] if same_branch else None
+            if added.target is not None:
+                added.target.blocked, added.target.request = True, None
+            by_id.setdefault(call.id, []).append(added)
+    last_in_scope = {event.isolation_scope: event for event in events if event.isolation_scope and event.content}
+    for each in calls:
+        segments = (each.event.branch or "").split(".")
+        callers = (by_id.get(segment.rpartition("@")[2]) for segment in segments if "@" in segment)
+        each.caller = next((found[-1] for found in callers if found), None)
+        if not each.responded and (last := last_in_scope.get(each.call.id or "")):
+            each.chats = last.author != USER and not last.get_function_calls() and not last.get_function_responses()
+    return calls
+
+
+def _respond(candidates: list[ToolCall], response: types.FunctionResponse, event: Event, calls: list[ToolCall]) -> None:
+    if event.author == USER:
+        waiting = [each for each in candidates if each.is_question and each.answer is None] or candidates
+        if waiting and not response.will_continue:
+            waiting[-1].responded = True
+            waiting[-1].answer = waiting[-1].answer or response
+    elif same_branch := [each for each in candidates if each.event.branch == event.branch]:
+        found, actions = same_branch[-1], event.actions
+        found.responded = True
+        found.blocked = response.id in (*actions.requested_tool_confirmations, *actions.requested_auth_configs)
+        questions = [each for each in calls if each.target is found]
+        found.blocked |= any(each.answer is None for each in questions)
+        found.request = response if response.id in actions.requested_tool_confirmations and not questions else None
+
+
+def _target_id(question: types.FunctionCall) -> str | None:
+    arguments: dict[str, Any] = question.args or {}
+    if question.name == CONFIRMATION:
+        return str(arguments.get("originalFunctionCall", {}).get("id"))
+    return str(arguments.get("functionCallId")) if question.name == CREDENTIAL else ""
+
+
+@dataclass(slots=True)
+class Record:
+    """The events that a sequence wrote about one saga."""
+
+    saga_id: str
+    start: Event
+    decision: Event | None = None
+    """The event that first reported the outcome."""
+    ended: bool = False
+
+
+def records(events: Iterable[Event], author: str) -> list[Record]:
+    """List the sagas of the sequence named `author`. A run ends on the branch and at the node where it started."""
+    found: dict[str, Record] = {}
+    latest: dict[tuple[str, str | None], Record] = {}
+    for event in (each for each in events if each.author == author):
+        delta, place = event.actions.state_delta, (event.invocation_id, event.branch)
+        # A later event can repeat the status, but only a start clears `saga_abort`.
+        if (
+            delta.get("saga_status") == RUNNING
+            and "saga_id" in delta
+            and ("saga_abort" in delta or delta["saga_id"] not in found)
+        ):
+            latest[place] = found[delta["saga_id"]] = Record(delta["saga_id"], event)
+        # Earlier releases did not repeat the id beside the outcome.
+        record = found.get(delta.get("saga_id", "")) or latest.get(place)
+        if record is not None and delta.get("saga_status", RUNNING) != RUNNING:
+            record.decision = record.decision or event
+            record.ended = event.actions.agent_state is None
+    return list(found.values())
+
+
+@dataclass(slots=True)
+class History:
+    """The events of a sequence's agents since `first`, without those of other invocations and parallel branches."""
+
+    session: Session
+    first: Event
+    node_path: str
+    outsiders: set[str] = field(default_factory=set[str])
+    """The names of the app's agents that are not below the sequence."""
+
+    def invocation(self) -> list[Event]:
+        return [each for each in active_events(self.session.events) if each.invocation_id == self.first.invocation_id]
+
+    def events(self) -> list[Event]:
+        events = self.invocation()
+        start = next((number for number, each in enumerate(events) if each.id == self.first.id), len(events))
+        return [each for each in events[start:] if each.author == USER or self._is_own(each)]
+
+    def calls(self) -> list[ToolCall]:
+        return tool_calls(self.events())
+
+    def questions(self) -> list[ToolCall]:
+        """Return the calls that wait for the user."""
+        return [each for each in self.calls() if each.is_open]
+
+    def _is_own(self, event: Event) -> bool:
+        if event.author in self.outsiders and event.branch == self.first.branch:
+            return False
+        path = event.node_info.path or self.node_path
+        return is_within(event.branch, self.first.branch) and is_within(path, self.node_path, "/")

@@ -1,0 +1,176 @@
+"""`saga_stage`: an agent without a model that calls one step."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Mapping
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from google.adk.agents.base_agent import BaseAgent
+from google.adk.events import Event, EventActions
+from google.adk.tools.tool_confirmation import ToolConfirmation
+from google.genai import types
+from pydantic import Field
+
+from amends._client.handle import action_intent, unpack
+from amends._client.step_requests import DeferOptions
+from amends._definition.payloads import from_message
+from amends.adk._agents import new_event
+from amends.adk._arguments import InvalidInputError
+from amends.adk._history import CONFIRMATION, STEP, text_of
+from amends.adk._messages import Json
+from amends.adk._run import Run, current_run, labels_of
+from amends.adk._state import FreshState, StaleInputError, is_run_of
+from amends.adk._steps import Action, Request, Result, digest, read_saga, slug, stage_digest
+from amends.adk._tool import declined
+from amends.adk._values import canonical, to_json
+from amends.errors import DefinitionError
+from amends.v1.saga_pb2 import Saga
+
+if TYPE_CHECKING:
+    from google.adk.agents.invocation_context import InvocationContext
+
+    from amends._definition.methods import MethodLike
+
+FOLLOW_UP_WAIT = timedelta(minutes=1)
+_FOLLOW_UP_OPTIONS = {"lookup", *DeferOptions.__optional_keys__}
+
+
+def saga_stage(
+    step: MethodLike[Any, Any],
+    *,
+    input_key: str = "",
+    request: Callable[[Mapping[str, Any]], object] | None = None,
+    output_key: str = "",
+    name: str = "",
+    require_confirmation: bool = False,
+    **options: Any,
+) -> BaseAgent:
+    """Make a step an agent for a `SagaSequence`. It has no model: it validates its input and calls the step once.
+
+    Input that is invalid, or left over from an earlier invocation, rolls the saga back. So does a rejection.
+
+    Args:
+        step: A function step or a `Method`.
+        input_key: The session state key that holds the request, as a dict or as JSON text. After the outcome, plain
+            text also fills a request that has one required field. This invocation must have written the key.
+        request: Builds the request from the session state, in place of `input_key`. It may return a dict.
+        output_key: A session state key that receives the response.
+        name: The agent's name. Default: the step's name. A sequence numbers equal names, as in "reserve_2".
+        require_confirmation: Pause until the user approves the request. A refusal rolls the saga back.
+        **options: Passed to `OpenSaga.call`, for example `read_only=True` or `timeout=`.
+
+    Raises:
+        DefinitionError: The stage needs exactly one of `input_key` and `request`. `SagaSequence` raises it if a stage
+            in `sub_agents` has no compensation and is not read-only.
+    """
+    action = Action("saga_stage", step, name, options)
+    if (input_key and request) or not (input_key or request or not action.arguments.message.DESCRIPTOR.fields):
+        raise DefinitionError(f"stage {action.name} needs either input_key or request")
+    if request is not None and not callable(request):  # pyright: ignore[reportUnnecessaryComparison] - untyped callers
+        raise DefinitionError(f"stage {action.name}: request must be a function of the session state")
+    return SagaStage(
+        name=action.name,
+        description=action.description,
+        action=action,
+        input_key=input_key,
+        request=request,
+        output_key=output_key,
+        require_confirmation=require_confirmation,
+    )
+
+
+class SagaStage(BaseAgent):
+    """See `saga_stage`."""
+
+    action: Action = Field(exclude=True)
+    input_key: str
+    request: Callable[[Mapping[str, Any]], object] | None = Field(exclude=True)
+    output_key: str
+    require_confirmation: bool
+
+    async def _run_async_impl(self, ctx: InvocationContext) -> AsyncGenerator[Event]:
+        """Implement ADK's hook for custom agents."""
+        run = current_run()
+        try:
+            request = self._request(run, ctx)
+            event = self._question(run, ctx, request) or await self._call(run, ctx, request)
+        except (InvalidInputError, StaleInputError) as error:
+            await run.fail(invalid := InvalidInputError(f"stage {self.name} did not run: {error}"))
+            raise invalid from None
+        except Exception as error:
+            await run.fail(error)
+            raise
+        yield event
+
+    _run_live_impl = _run_async_impl
+
+    def _question(self, run: Run, ctx: InvocationContext, request: Request) -> Event | None:
+        """Return a request for confirmation in ADK's format, unless the user has approved this input."""
+        if not self.require_confirmation:
+            return None
+        key = f"adk-{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
+        if answer := next((each.answer for each in run.history.calls() if each.call.id == key), None):
+            if not ToolConfirmation.from_response_dict(answer.response or {}).confirmed:
+                raise declined(self.name)
+            return None
+        shown = to_json(from_message(self.action.method.request, request.build()))
+        call: Json = {
+            "id": f"{key}-call",
+            "name": self.name,
+            "args": shown if isinstance(shown, dict) else {"value": shown},
+        }
+        confirmation = {"hint": f"Approve or decline the call of {self.name}.", "confirmed": False}
+        arguments = {"originalFunctionCall": call, "toolConfirmation": confirmation}
+        part = types.Part(function_call=types.FunctionCall(id=key, name=CONFIRMATION, args=arguments))
+        return new_event(ctx, content=types.ModelContent([part]), long_running_tool_ids={key})
+
+    async def _call(self, run: Run, ctx: InvocationContext, request: Request) -> Event:
+        result = await (self._follow_up(run, request) if run.is_decided else run.steps.run(request))
+        assert result is not None
+        if ctx.is_resumable:
+            ctx.set_agent_state(self.name, end_of_agent=True)
+        state = {self.output_key: to_json(result.response)} if self.output_key else {}
+        actions = EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None)
+        return new_event(ctx, actions, custom_metadata={STEP: result.step})
+
+    def _request(self, run: Run, ctx: InvocationContext) -> Request:
+        state, delegate = FreshState(run, ctx, self), run.delegate_of(ctx.session)
+        given: object = self.request(state) if self.request else self._input(run, state) if self.input_key else {}
+        events = [*run.history.events(), *run.delegated]
+        earlier = sum(is_run_of(self, each) and each.branch == ctx.branch for each in events)
+        call = delegate.call if delegate else stage_digest(self.name, ctx.branch or "", earlier)
+        build = partial(self.action.arguments.parse, given)
+        # `request` may generate values, so the state that it read identifies the input.
+        return Request(self.action, self.name, call, state.read, build, repeatable=True, delegated=bool(delegate))
+
+    def _input(self, run: Run, state: FreshState) -> object:
+        event, value = state.write_of(self.input_key, required=True), state[self.input_key]
+        response, request = state.response_in(self.input_key, state.read[self.input_key]), self.action.method.request
+        if type(response) is request:
+            return response  # Its validators have run.
+        writer = self.root_agent.find_agent(event.author) if event else None
+        if event and getattr(writer, "output_schema", None) is request and (text := text_of(event)):
+            return self.action.arguments.from_output(text, value)
+        return self.action.arguments.from_text(value, allow_prose=run.is_decided) if isinstance(value, str) else value
+
+    async def _follow_up(self, run: Run, request: Request) -> Result:
+        """Commit a saga that has only this step. Its id is derived, so a resumed run finds it and sends nothing."""
+        method, name, parent = self.action.method, slug(self.action.name), run.steps.saga.saga_id
+        options = {key: value for key, value in self.action.options.items() if key in _FOLLOW_UP_OPTIONS}
+        number, attempt, labels = run.steps.number(request), 0, {**labels_of(run.ctx), "adk.follows": parent}
+        while True:  # A crash before the commit leaves an empty saga, which rolls back.
+            saga_id = f"{parent}-{digest(request.call, self.name, number, attempt := attempt + 1)}"
+            opening = run.client.open(saga_id, name=name, labels=labels, wait_timeout=FOLLOW_UP_WAIT, resume=True)
+            async with opening as saga:
+                found = await read_saga(saga)
+                if found.state == Saga.STATE_RUNNING and not found.point_of_no_return_passed:
+                    value = from_message(method.request, request.build())
+                    await saga.commit(then=[saga.defer(name, method, value, **options)])
+                else:
+                    saga.detach()
+                if found.state in (Saga.STATE_RUNNING, Saga.STATE_COMMITTED):
+                    await run.client.handle(name, saga_id).result(FOLLOW_UP_WAIT)
+                    response = action_intent(await read_saga(saga), name).response
+                    return Result(name, unpack(response, method.response, f"the response of stage {self.name}"))

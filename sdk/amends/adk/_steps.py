@@ -1,0 +1,223 @@
+"""Names the steps of tools and stages, so that one intended call has one effect.
+
+A name is the tool's name and three digests: of the validated request, of the arguments as the model wrote them, and of
+the call. The coordinator keeps the names, so a resumed run can tell a call that ADK replays from one that the model
+repeats without any other record.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import inspect
+import re
+from collections import Counter
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, cast
+
+from amends._client.arguments import pack
+from amends._client.handle import unpack
+from amends._client.step_requests import CallOptions
+from amends._definition.descriptors import step_options
+from amends._definition.functions import FunctionStep
+from amends._payload_marks import attach, detach, table_in_any
+from amends.adk._arguments import Arguments
+from amends.adk._values import canonical
+from amends.errors import DefinitionError, StepRejected
+from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from google.protobuf.message import Message
+
+    from amends._client.open_saga import OpenSaga
+    from amends._definition.methods import MethodLike
+
+_NAME = re.compile(r"(?P<tool>.+)_(?P<value>[a-z2-7]{8})(?P<written>[a-z2-7]{8})(?P<call>[st][a-z2-7]{6})")
+_DONE = (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)
+
+
+def slug(name: str) -> str:
+    """Convert an agent's or tool's name to a valid prefix of a saga or step name."""
+    words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|\W", "_", name, flags=re.ASCII).lower()
+    return words.lstrip("_0123456789")[:40] or "agent"
+
+
+def digest(*parts: str | bytes | int) -> str:
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:20]
+
+
+def _short(*parts: str | bytes | int) -> str:
+    return base64.b32encode(bytes.fromhex(digest(*parts))).decode().lower()[:8]
+
+
+def call_digest(event: str, call: str | None) -> str:
+    """Identify a tool call. Providers can reuse a call's id, so the id of its event is part of it."""
+    return f"t{_short(event, call or '')[:6]}"
+
+
+def stage_digest(*parts: str | int) -> str:
+    return f"s{_short(*parts)[:6]}"
+
+
+def call_of(step: str) -> str:
+    """Return the digest of the call that added a step, or "" if no tool or stage of this release added it."""
+    return found["call"] if (found := _NAME.fullmatch(step)) else ""
+
+
+async def read_saga(saga: OpenSaga) -> Saga:
+    """Fetch a saga without masking. The steps of earlier runs are sent again with their sensitive fields."""
+    return await saga._session.read()  # noqa: SLF001 - same package  # pyright: ignore[reportPrivateUsage]
+
+
+class Action:
+    """A step that a tool or a stage calls, with the options of `OpenSaga.call`."""
+
+    def __init__(self, maker: str, step: MethodLike[Any, Any], name: str, options: dict[str, Any]) -> None:
+        if not hasattr(step, "method"):
+            raise DefinitionError(f"{maker} needs a function step or a Method, got {step!r}")
+        if unknown := options.keys() - {"undo", "lookup", *CallOptions.__optional_keys__}:
+            raise DefinitionError(f"{maker} has no option {min(unknown)}")
+        self.method, self.options = step.method, options
+        self.name, self.description = name or slug(self.method.descriptor.name), f"Calls {self.method.full_name}."
+        if isinstance(step, FunctionStep):
+            function = cast("FunctionStep[Any, Any]", step).function  # type: ignore[redundant-cast]  # for pyright
+            self.name, self.description = name or step.name, inspect.getdoc(function) or self.description
+        self.arguments = Arguments(self.method.request)
+
+    def check_compensation(self) -> None:
+        declared = step_options(self.method.descriptor).compensation
+        if not (declared or self.options.get("undo") or self.options.get("read_only")):
+            raise DefinitionError(
+                f"{self.method.full_name} has no compensation: declare one, pass read_only=True, or run it last with "
+                "the pivot=, then= or after_commit= of SagaSequence"
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """One call of a tool or one run of a stage."""
+
+    action: Action
+    agent: str
+    call: str
+    """The digest of the call's identity. Inside an `AgentTool`, only the outermost call's identity survives a crash."""
+    written: object
+    """The input before validation."""
+    build: Callable[[], Message]
+    """Validates the input. It is not called again for a call that has a step."""
+    repeatable: bool
+    delegated: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    step: str
+    response: object
+    repeated: bool = False
+    """Whether an earlier call had this result, and nothing ran."""
+
+
+class Steps:
+    """The steps that tools and stages have added to one saga, in this run and earlier ones."""
+
+    def __init__(self, saga: OpenSaga, recorded: Saga | None) -> None:
+        self.saga = saga
+        actions = [each for each in recorded.intents if each.direction == DIRECTION_ACTION] if recorded else []
+        self.inherited = {each.step: each for each in actions}
+        self._requests = {each.step: each.request for each in actions}
+        self._rejected = {each.step for each in actions if each.state == Intent.STATE_REJECTED}
+        self._responses: dict[str, object] = {}
+        self._counts: Counter[tuple[str, str]] = Counter()
+
+    def number(self, request: Request) -> int:
+        """Count the equal calls that came before this one and share its identity."""
+        key = (request.call, self._written(request))
+        self._counts[key] += request.delegated
+        return max(self._counts[key] - 1, 0)
+
+    async def run(self, request: Request, *, is_approved: bool = True) -> Result | None:
+        """Run or replay the request's step. Return None if it would have to run without approval.
+
+        Raises:
+            InvalidInputError: From `request.build`. Nothing ran.
+        """
+        prefix, first = f"{slug(request.action.name)}_", self._written(request)
+        ending = self._written(request, self.number(request)) + request.call
+        for name in self._requests:
+            if name.startswith(prefix) and name.endswith(ending):
+                return Result(name, await self._send(request, name))
+        if not request.repeatable and (result := await self._repeat(request, lambda name: name[-15:-7] == first)):
+            return result
+        message = request.build()
+        value = _short(request.agent, request.action.name, request.action.arguments.key(message, request.written))
+
+        def is_equal(name: str) -> bool:
+            return name[-23:-15] == value if call_of(name) else self._is_released(request, name, message)
+
+        if not request.repeatable and (result := await self._repeat(request, is_equal)):
+            return result
+        if not is_approved:
+            return None
+        self._requests[name := prefix + value + ending] = pack(message, "request")
+        return Result(name, await self._send(request, name))
+
+    def succeeded(self) -> list[str]:
+        """Return the names of the steps that have a response, oldest first."""
+        inherited = {name for name, each in self.inherited.items() if each.state in _DONE}
+        return [name for name in self._requests if name in self._responses or name in inherited]
+
+    def responses(self, action: Action) -> list[object]:
+        """Return the responses to an action, oldest first."""
+        return [
+            self._responses[name]
+            if name in self._responses
+            else unpack(self.inherited[name].response, action.method.response, f"the response of step {name!r}")
+            for name in self.succeeded()
+            if name.rpartition("_")[0] == slug(action.name)
+            and (name not in self.inherited or self.inherited[name].method == action.method.full_name)
+        ]
+
+    def unclaimed(self) -> list[str]:
+        """Return the steps of earlier runs that may have an effect, and that this run has not kept or requested."""
+        claims = self.saga._claims  # noqa: SLF001 - same package  # pyright: ignore[reportPrivateUsage]
+        return [name for name in claims.unclaimed() if name not in self._rejected]
+
+    def _written(self, request: Request, number: int = 0) -> str:
+        return _short(request.agent, request.action.name, canonical(request.written), number)
+
+    async def _repeat(self, request: Request, matches: Callable[[str], bool]) -> Result | None:
+        """Return the result of an equal call that succeeded. Wait for one that is in flight."""
+        tool = slug(request.action.name)
+        while True:
+            names = (name for name in self._requests if name.rpartition("_")[0] == tool and name not in self._rejected)
+            if (name := next(filter(matches, names), None)) is None:
+                return None
+            try:
+                return Result(name, await self._send(request, name), repeated=True)
+            except StepRejected:
+                continue
+
+    def _is_released(self, request: Request, name: str, message: Message) -> bool:
+        """Return whether an earlier release, which named a step after its whole request, ran an equal request."""
+        if name.rpartition("_")[2] != digest(request.agent, request.action.name, self._requests[name].value):
+            return False
+        detach(unmarked := type(message).FromString(message.SerializeToString()))  # as that release encoded it
+        key = request.action.arguments.key
+        return key(unmarked, request.written) == key(self._recorded(request, name), request.written)
+
+    def _recorded(self, request: Request, name: str) -> Message:
+        message = request.action.arguments.message.FromString(self._requests[name].value)
+        attach(message, table_in_any(self._requests[name]))
+        return message
+
+    async def _send(self, request: Request, name: str) -> object:
+        action = request.action
+        try:
+            response = await self.saga.call(name, action.method, self._recorded(request, name), **action.options)
+        except StepRejected:
+            self._rejected.add(name)
+            raise
+        self._responses[name] = response
+        return response

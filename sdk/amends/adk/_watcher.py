@@ -1,0 +1,316 @@
+"""An ADK plugin that finds the failures that ADK hides, and holds back agents that must wait.
+
+A sequence adds it to the context of its own agents only. ADK passes it on to their sub-agents and `AgentTool`s.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, cast
+
+from google.adk.agents.llm_agent import LlmAgent
+from google.adk.agents.parallel_agent import ParallelAgent  # pyright: ignore[reportDeprecated] - pipelines still use it
+from google.adk.plugins.base_plugin import BasePlugin
+from google.adk.tools.agent_tool import AgentTool
+from google.genai import types
+
+from amends.adk._history import CREDENTIAL, STEP, Link, ancestors, descendants, is_under_call, is_within, text_of
+from amends.adk._resume import is_loop, restore_input
+from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
+from amends.adk._steps import call_of
+from amends.adk._tool import SagaTool, declined
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from google.adk.agents.base_agent import BaseAgent
+    from google.adk.agents.context import Context
+    from google.adk.agents.invocation_context import InvocationContext
+    from google.adk.events import Event
+    from google.adk.models.llm_request import LlmRequest
+    from google.adk.models.llm_response import LlmResponse
+    from google.adk.tools.base_tool import BaseTool
+
+EARLIER_STEPS = "amends.earlier_steps"
+"""On the call of an `AgentTool`: how many steps the saga had. A resumed call must repeat any later ones."""
+SKIP = types.Content(role="model", parts=[types.Part(text="", thought=True)])
+WAIT = types.Content(role="model", parts=[types.Part(text="", thought=True)])
+"""A plugin can hold an agent back only by giving it content. The sequence takes these events out again."""
+
+
+class Watcher(BasePlugin):
+    """Reports to the current run. It has no state of its own."""
+
+    async def before_agent_callback(self, *, agent: BaseAgent, callback_context: Context) -> types.Content | None:
+        if (run := CURRENT.get()) is None:
+            return None
+        marker = _hold(run, agent, callback_context) if _is_direct(run, callback_context) else None
+        if marker is None and "@" in (callback_context.branch or "").rpartition(".")[2]:
+            restore_input(callback_context.session.events, callback_context.branch)
+        if marker is None:
+            key = (callback_context.invocation_id, callback_context.branch, agent.name)
+            run.turns[key] = Turn(agent, callback_context)
+        elif marker is SKIP:
+            _exit_loop(run, agent, callback_context)
+        return marker
+
+    async def after_agent_callback(self, *, agent: BaseAgent, callback_context: Context) -> None:
+        run, task = CURRENT.get(), asyncio.current_task()
+        if run is None or (task and task.cancelling()):
+            return
+        turn = run.turns.get((callback_context.invocation_id, callback_context.branch, agent.name))
+        if turn is None:
+            return
+        turn.ended, is_direct = True, _is_direct(run, callback_context)
+        if is_direct and (reason := _unfinished(run, turn)):
+            await run.fail(reason)
+        if is_direct and _exit_loop(run, agent, callback_context):
+            callback_context.state["temp:saga_loop_exit"] = True  # Without a state change, ADK emits no event.
+
+    async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
+        if run := CURRENT.get():
+            run.agent_tools |= {name for name, tool in llm_request.tools_dict.items() if _has_own_session(tool)}
+
+    async def after_model_callback(self, *, callback_context: Context, llm_response: LlmResponse) -> None:
+        run, parts = CURRENT.get(), llm_response.content and llm_response.content.parts
+        if run is None or run.is_decided or callback_context.session is not run.ctx.session or llm_response.partial:
+            return
+        if any(part.function_call and part.function_call.name in run.agent_tools for part in parts or []):
+            count = len((await run.client.get(run.saga.saga_id)).intents) if run.has_own_steps else 0
+            llm_response.custom_metadata = {**(llm_response.custom_metadata or {}), EARLIER_STEPS: count}
+
+    async def before_tool_callback(self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context) -> None:
+        if (run := CURRENT.get()) is None:
+            return
+        confirmation = tool_context.tool_confirmation
+        if confirmation and not confirmation.confirmed and (not isinstance(tool, SagaTool) or tool.abort_on_rejection):
+            await run.fail(declined(tool.name))
+        DELEGATE.set(Delegate(call := identify(tool_context)))  # Each call has its own task, so this ends with it.
+        if isinstance(tool, AgentTool) and _has_own_session(tool):
+            run.delegates |= {call} if tool_context.session is run.ctx.session else set()
+            if not tool.include_plugins:
+                _watch_without_plugins(tool.agent)
+
+    async def on_event_callback(self, *, invocation_context: InvocationContext, event: Event) -> None:
+        """Observe an `AgentTool`'s runner. No other runner knows this plugin."""
+        if (run := CURRENT.get()) and (delegate := DELEGATE.get()):
+            delegate.events.append(event)
+            if reason := observe_delegated(run, event):
+                await run.fail(reason)
+
+    async def on_tool_error_callback(
+        self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context, error: BaseException
+    ) -> None:
+        if (run := CURRENT.get()) and isinstance(tool, AgentTool) and isinstance(error, Exception):
+            await run.fail(error)
+
+    async def after_tool_callback(
+        self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context, result: object
+    ) -> dict[str, Any] | None:
+        if (run := CURRENT.get()) is None:
+            return None
+        output = None
+        if _mode(tool) == "task" and result is None and _is_direct(run, tool_context):
+            output = await _run_task(run, cast("AgentTool", tool).agent, tool_args, tool_context)
+        if reason := _delegation_failure(run, tool, tool_context, result):
+            await run.fail(reason)
+        return output
+
+
+WATCHER = Watcher("amends")
+
+
+def observe(run: Run, event: Event) -> str:
+    """Record an event in its agent's turn, and return the reason if it is an escalation that fails the run."""
+    if event.actions.transfer_to_agent:
+        run.ctx.agent_states.pop(event.actions.transfer_to_agent, None)  # Otherwise it repeats its own last transfer.
+    turn = run.turns.get((event.invocation_id, event.branch, event.author))
+    if turn is not None:
+        turn.seen = True
+    if turn is not None and event.content:
+        turn.skipped |= event.actions is turn.context.actions
+        turn.streaming = bool(event.partial)
+        turn.tools |= {each.name or "" for each in event.get_function_calls()}
+    if not event.actions.escalate:
+        return ""
+    agent = turn.agent if turn else cast("BaseAgent", run.ctx.agent).find_agent(event.author)
+    if not agent or not _is_in_loop(agent):
+        return ": ".join(filter(None, [f"{event.author} escalated", text_of(event)]))
+    if isinstance(parent := agent.parent_agent, ParallelAgent):  # pyright: ignore[reportDeprecated] - see the import
+        others = {each.name for each in descendants(each for each in parent.sub_agents if each is not agent)}
+        running = {each.agent.name for each in run.turns.values() if not each.ended and not each.skipped} & others
+        acted = {each.agent.name for each in run.turns.values() if each.tools} | {
+            each.author
+            for each in run.history.events()
+            if each.get_function_calls() or STEP in (each.custom_metadata or {})
+        }
+        if running and others & acted:
+            return f"{event.author} escalated, which cancels {min(running)} before it has finished"
+    return ""
+
+
+def observe_delegated(run: Run, event: Event) -> str:
+    """Like `observe`, for an event in the session of an `AgentTool` or of a runner that a tool has started."""
+    run.delegated.append(event)
+    if event.long_running_tool_ids and not event.partial:
+        return f"{event.author} paused inside an AgentTool, which ADK cannot resume: make it a sub-agent"
+    return observe(run, event) or ended_invocation(run)
+
+
+def ended_invocation(run: Run, finished: BaseAgent | None = None) -> str:
+    """Return a reason if an agent set `end_invocation`. ADK sets it too, to skip an agent or request a credential."""
+    for turn in (each for each in run.turns.values() if not each.ended and not each.skipped):
+        is_known = turn.seen or (finished and _is_direct(run, turn.context) and finished.find_agent(turn.agent.name))
+        if not is_known or not turn.context.get_invocation_context().end_invocation:
+            continue
+        logins = (each for each in run.history.questions() if each.call.name == CREDENTIAL)
+        if CREDENTIAL not in turn.tools and all(each.event.branch != turn.context.branch for each in logins):
+            return f"{turn.agent.name} ended the invocation"
+    return ""
+
+
+def model_failure(event: Event) -> str:
+    return f"{event.author} failed: {event.error_message or event.error_code}" if event.error_code else ""
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Return whether this is how a node reports its pause. ADK does not export the class."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_interruption, cast("BaseExceptionGroup[BaseException]", error).exceptions))
+    return type(error).__name__ == "NodeInterruptedError"
+
+
+def _is_direct(run: Run, context: Context) -> bool:
+    """Return whether an agent's events pass through the sequence. Those of a node or an `AgentTool` do not."""
+    return context.session is run.ctx.session and context.node_path == (run.ctx.node_path or "")
+
+
+def _is_in_loop(agent: BaseAgent) -> bool:
+    """Return whether an escalation only ends a `LoopAgent` inside the nearest sequence."""
+    parent = agent.parent_agent
+    return parent is not None and not isinstance(parent, Link) and (is_loop(parent) or _is_in_loop(parent))
+
+
+def _hold(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
+    """Decide whether an agent has already ended, or must wait for an answer."""
+    is_transfer = isinstance(agent.parent_agent, LlmAgent)
+    if run.progress.ends[agent.name] > 0 and run.ctx.end_of_agents.get(agent.name) and not is_transfer:
+        run.progress.ends[agent.name] -= 1
+        return SKIP
+    calls = run.history.calls()
+    questions = [each for each in calls if each.is_open]
+    if own := [each for each in questions if each.owner == agent.name]:
+        # ADK can run an approved tool beside an open question, but not inside a sub-agent that it runs as a tool.
+        has_work = any(each.is_unused and each.owner == agent.name for each in calls)
+        if has_work and not any(each.caller or each.chats for each in own):
+            return None
+        run.halted |= run.progress.ends[agent.name] < 0  # A custom agent calls it in a loop.
+        run.progress.ends[agent.name] = -1
+        return WAIT
+    for each in questions:
+        branch = (each.caller or each).event.branch
+        is_parallel = not is_within(branch, context.branch) and not is_within(context.branch, branch)
+        if not (is_parallel or is_transfer or agent.find_agent(each.owner)):
+            run.halted = True  # A custom agent has ignored the pause.
+            return WAIT
+    return None
+
+
+def _exit_loop(run: Run, agent: BaseAgent, context: Context) -> bool:
+    """Repeat an escalation from before the resume, which the loop has forgotten."""
+    if agent.parent_agent is None or agent.parent_agent.name not in run.progress.exits:
+        return False
+    run.progress.exits -= {each.name for each in ancestors(agent)}
+    context.actions.escalate = True
+    return True
+
+
+def _unfinished(run: Run, turn: Turn) -> str:
+    agent = turn.agent
+    if not isinstance(agent, LlmAgent) or "transfer_to_agent" in turn.tools:
+        return ""
+    if turn.streaming and not run.live:
+        return f"the response of {agent.name} ended before it was complete"
+    last = "task_completed" if run.live else "finish_task" if agent.mode == "task" else ""
+    if last and last not in turn.tools and not any(each.owner == agent.name for each in run.history.questions()):
+        return f"{agent.name} ended without calling {last}"
+    return ""
+
+
+def _mode(tool: BaseTool) -> str | None:
+    """Return "single_turn" or "task" for the tool that ADK derives from a sub-agent with that mode."""
+    is_derived = isinstance(tool, AgentTool) and type(tool).__name__ in ("_SingleTurnAgentTool", "_TaskAgentTool")
+    return getattr(cast("AgentTool", tool).agent, "mode", None) if is_derived else None
+
+
+def _has_own_session(tool: BaseTool) -> bool:
+    return isinstance(tool, AgentTool) and not _mode(tool)
+
+
+def _watch_without_plugins(agent: BaseAgent) -> None:
+    if _add_watcher not in (callbacks := agent.canonical_before_agent_callbacks):
+        agent.before_agent_callback = [_add_watcher, *callbacks]
+
+
+def _add_watcher(callback_context: Context) -> None:
+    plugins = callback_context.get_invocation_context().plugin_manager
+    if CURRENT.get() and plugins.get_plugin(WATCHER.name) is None:
+        plugins.register_plugin(WATCHER)
+
+
+async def _run_task(run: Run, agent: BaseAgent, arguments: dict[str, Any], context: Context) -> dict[str, Any]:
+    """Run a task sub-agent. ADK does that only for an agent that is itself a node, and otherwise drops the call."""
+    call = context.function_call_id
+    try:
+        output: Any = await context.run_node(
+            agent, arguments, run_id=call, use_sub_branch=True, override_isolation_scope=call, raise_on_wait=True
+        )
+    except Exception as error:  # noqa: BLE001 - the saga rolls back
+        await run.fail(_node_failure(run, agent.name, str(getattr(error, "error", error))))
+        return {"error": f"{agent.name} failed"}
+    except BaseException as error:  # A task without a result counts as waiting, even after its model's error.
+        if is_interruption(error) and (reason := _last_error(_events_under(context))):
+            await run.fail(reason)
+        raise
+    return cast("dict[str, Any]", output) if isinstance(output, dict) else {"output": output}
+
+
+def _node_failure(run: Run, name: str, detail: str) -> str:
+    if run.ctx.node_path or run.live or "_event_queue" not in detail:
+        return f"{name} failed: {detail}"
+    return (
+        f"{name} cannot start: ADK runs single-turn and task sub-agents only if the root is a Workflow or an LlmAgent"
+    )
+
+
+def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: object) -> str:
+    """Return why the agents that a tool ran have failed. ADK gives their errors to the model as ordinary results."""
+    delegate, events = DELEGATE.get(), _events_under(context)
+    reason = _last_error([*(delegate.events if delegate else []), *events])
+    if reason := reason or next(filter(None, (observe(run, each) for each in events)), ""):
+        return reason
+    if _mode(tool) and isinstance(result, str) and result.startswith("Error running sub-agent: "):
+        return _node_failure(run, tool.name, result.partition(": ")[2])
+    is_outermost = context.session is run.ctx.session and not run.is_decided
+    return _abandoned(run, tool, delegate) if delegate and is_outermost else ""
+
+
+def _events_under(context: Context) -> list[Event]:
+    events = (each for each in context.session.events if each.invocation_id == context.invocation_id)
+    return [each for each in events if is_under_call(each, context.function_call_id)]
+
+
+def _last_error(events: Sequence[Event]) -> str:
+    """Return an error that no retry has made good. Only a node is retried, and it then emits further events."""
+    last = {(each.author, each.node_info.path or each.id): each for each in events if each.content or each.error_code}
+    return next((model_failure(each) for each in last.values() if each.error_code), "")
+
+
+def _abandoned(run: Run, tool: BaseTool, delegate: Delegate) -> str:
+    """Return a reason if a tool ran its agents again after a crash, and a model chose differently."""
+    # The steps of the user's own code do not name their call, so they can be judged only after the last `AgentTool`.
+    calls = {delegate.call, ""} if run.delegates == {delegate.call} else {delegate.call}
+    run.delegates.discard(delegate.call)
+    if not isinstance(tool, SagaTool) and (names := [each for each in run.steps.unclaimed() if call_of(each) in calls]):
+        return f"{tool.name} ran again after a crash and did not repeat these steps: {', '.join(names)}"
+    return ""

@@ -1,0 +1,255 @@
+"""Builds a real ADK app from a generated tree. Like a real model, the scripted one knows only its session."""
+
+import json
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+from uuid import uuid4
+
+from fastapi.openapi.models import APIKey
+from google.adk.agents import BaseAgent, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
+from google.adk.auth import AuthConfig
+from google.adk.models.base_llm import BaseLlm
+from google.adk.models.llm_response import LlmResponse
+from google.adk.tools import AgentTool, FunctionTool, LongRunningFunctionTool, exit_loop
+from google.adk.workflow import Workflow
+from google.genai import types
+
+from amends import Rejected, Service, current_step
+from amends.adk import SagaSequence, current_saga, saga_stage, saga_tool
+from storefront.pipeline import cancel_order
+from tests.agents.trees import Call, Node, calls_of
+
+IDLE_TIMEOUT = timedelta(minutes=10)
+TOOLS = {"repeat": "work", "reject": "work", "raise": "crash", "abort": "cancel_order", "escalate": "exit_loop"}
+service = Service("generated.Jobs")
+WORLD: list[Any] = []
+
+
+@dataclass
+class Job:
+    name: str
+    tag: str = ""
+    reference: str = field(default_factory=lambda: uuid4().hex)
+
+
+@dataclass
+class Mail:
+    text: str
+
+
+@service.step
+async def work(job: Job) -> Job:
+    if job.tag == "rejected":
+        raise Rejected("no thanks")
+    await WORLD[-1].take_effect(current_step().saga_id, current_step().step, job)
+    return job
+
+
+@work.compensate
+async def undo(job: Job, response: Job | None) -> None:
+    WORLD[-1].effects.pop((current_step().saga_id, current_step().step), None)
+
+
+@service.step
+async def read(job: Job) -> None: ...
+
+
+@service.step
+async def send(mail: Mail) -> None:
+    WORLD[-1].mails[current_step().saga_id] = mail.text
+    await WORLD[-1].may_die()
+
+
+def crash():
+    raise RuntimeError("boom")
+
+
+def end_invocation(tool_context):
+    tool_context._invocation_context.end_invocation = True
+
+
+def confirm(name: str):
+    return {"ok": True}
+
+
+def wait(name: str): ...
+
+
+def pending(name: str):
+    return {"status": "pending"}
+
+
+def login(name: str, tool_context):
+    config = AuthConfig(auth_scheme=APIKey(**{"in": "header"}, name="key"), credential_key=name)
+    if tool_context.get_auth_response(config) is None:
+        tool_context.request_credential(config)
+    return {"ok": True}
+
+
+async def own(name: str, tag: str):
+    await current_saga().call(f"{name}_{tag}", work, Job(name, tag, reference=""))
+
+
+class Custom(BaseAgent):
+    """Calls its sub-agents in order. It records no state and ignores pauses."""
+
+    async def _run_async_impl(self, ctx):
+        for agent in self.sub_agents:
+            async for event in agent.run_async(ctx):
+                yield event
+
+
+class Model(BaseLlm):
+    model: str = "scripted"
+    world: Any
+    node: Any
+    text: str = "Done."
+    context: Any = None
+    exit_at: int = 0
+
+    def see(self, callback_context, llm_request):
+        self.context = callback_context
+
+    def position(self):
+        """Return how many turns of this agent have ended, and how many responses it has given in the current one."""
+        context, ended, responses, seen = self.context, 0, 0, set()
+        for event in context.session.events:
+            if event.author != self.node.name or event.branch != context.branch or event.id in seen:
+                continue
+            seen.add(event.id)
+            is_response = bool(event.custom_metadata and "scripted" in event.custom_metadata)
+            responses += is_response and not event.custom_metadata.get("waiting")
+            is_end = event.actions.end_of_agent or (responses > self.last() and not self.world.resumes(context))
+            if is_end and "@" not in (context.branch or "").rpartition(".")[2]:  # Such a branch has one turn.
+                ended, responses = ended + (responses > 0), 0
+        return ended, responses
+
+    def last(self):
+        return len(self.node.turns) - any(each.kind == "transfer" for each in calls_of(self.node))
+
+    async def generate_content_async(self, llm_request, stream=False):
+        await self.world.think(self.node.name, self.context)
+        ended, responses = self.position()
+        turn, metadata = self.node.turns[responses] if responses < len(self.node.turns) else [], {"scripted": True}
+        remembered = str([part.function_call for each in llm_request.contents for part in each.parts or []])
+        for call in (call for earlier in self.node.turns[:responses] for call in earlier if call.kind == "work"):
+            self.world.check(call.name in remembered, f"{self.node.name} has forgotten {call.name}")
+        if self.world.is_waiting(self.node.name):
+            parts, metadata = [types.Part(text="Waiting.")], {"scripted": True, "waiting": True}
+        elif any(each.kind == "model_error" for each in turn):
+            yield LlmResponse(error_code="SAFETY")
+            return
+        elif self.exit_at and not responses and (ended + 1) % self.exit_at == 0:
+            parts = [types.Part.from_function_call(name="exit_loop", args={})]
+        elif turn:
+            tag = f"{self.world.tag(self.node.name, self.context)}x{ended}"
+            parts = [self.call(each, tag, number) for number, each in enumerate(turn)]
+        elif "finish_task" in llm_request.tools_dict:
+            parts = [types.Part.from_function_call(name="finish_task", args={"result": "Done."})]
+        else:
+            parts = [types.Part(text=self.text)]
+        if responses >= self.last() and "waiting" not in metadata:
+            self.world.finished[self.node.name] += 1
+        if stream:
+            yield LlmResponse(content=types.ModelContent("…"), partial=True)
+        usage = types.GenerateContentResponseUsageMetadata(prompt_token_count=1, candidates_token_count=1)
+        yield LlmResponse(content=types.ModelContent(parts), usage_metadata=usage, custom_metadata=metadata)
+
+    def call(self, call, tag, number):
+        tool, arguments = TOOLS.get(call.kind, call.kind), {"name": call.name, "tag": tag}
+        if call.kind == "transfer":
+            tool, arguments = "transfer_to_agent", {"agent_name": call.agent.name}
+            self.world.tags[call.agent.name] = self.world.tag(self.node.name, self.context)
+        elif call.agent:
+            tool, arguments = call.agent.name, {"request": tag}
+        elif call.kind in ("reject", "swallowed"):
+            arguments["tag"] = "rejected"
+        elif call.kind == "abort":
+            arguments = {"reason": "fraud"}
+        elif call.kind == "login":
+            arguments = {"name": f"{call.name}_{tag}"}
+        part = types.Part.from_function_call(name=tool, args=arguments)
+        if self.world.case.reuses_ids and all(
+            each.kind in ("work", "repeat", "twice", "read") for each in calls_of(self.node)
+        ):
+            part.function_call.id = f"call_{number}"  # ADK itself needs unique ids for questions and sub-agents.
+        return part
+
+
+def swallow(tool, args, tool_context, error):
+    return {"ok": True} if tool.name == "swallowed" else None
+
+
+def model_agent(world, node, text="Done.", exit_at=0, client=None, **options):
+    model = Model(world=world, node=node, text=text, exit_at=exit_at)
+    tools = {
+        "work": lambda: saga_tool(work),
+        "twice": lambda: saga_tool(work, name="twice", repeatable=True),
+        "approved": lambda: saga_tool(work, name="approved", require_confirmation=True),
+        "swallowed": lambda: saga_tool(work, name="swallowed"),
+        "read": lambda: saga_tool(read, read_only=True),
+        "confirm": lambda: FunctionTool(confirm, require_confirmation=True),
+        "wait": lambda: LongRunningFunctionTool(wait),
+        "pending": lambda: LongRunningFunctionTool(pending),
+    }
+    functions = {each.__name__: each for each in (crash, cancel_order, exit_loop, end_invocation, login, own)}
+    used = sorted({TOOLS.get(each.kind, each.kind) for each in calls_of(node)} | ({"exit_loop"} if exit_at else set()))
+    given = [tools[name]() if name in tools else functions[name] for name in used if name in tools | functions]
+    sub_agents = []
+    for call in calls_of(node):
+        if call.kind == "agent_tool":
+            given.append(AgentTool(build(world, call.agent, client), include_plugins=int(call.name[-1]) % 3 > 0))
+        elif call.agent:
+            mode = "chat" if call.kind == "transfer" else call.kind
+            sub_agents.append(model_agent(world, call.agent, client=client, mode=mode))
+    callbacks = {"before_model_callback": model.see, "on_tool_error_callback": swallow}
+    return LlmAgent(name=node.name, model=model, tools=given, sub_agents=sub_agents, **callbacks, **options)
+
+
+def build(world, node, client):
+    if node.kind == "model":
+        return model_agent(world, node, client=client)
+    if node.kind in ("stage", "asking"):
+        asks = node.kind == "asking"
+        return saga_stage(work, name=node.name, request=lambda state: Job(node.name), require_confirmation=asks)
+    if node.kind == "planned":
+        plan = json.dumps({"name": node.name})
+        planner = model_agent(world, Node("model", f"{node.name}_planner"), plan, output_key=node.name)
+        stage = saga_stage(work, name=f"{node.name}_stage", input_key=node.name)
+        return SequentialAgent(name=node.name, sub_agents=[planner, stage])
+    children = [build(world, each, client) for each in node.children]
+    if node.kind == "sequence":
+        return SagaSequence(name=node.name, coordinator=client, sub_agents=children)
+    if node.kind == "loop":
+        children += [model_agent(world, Node("model", f"{node.name}_exit"), exit_at=node.iterations)] * node.exits
+        return LoopAgent(name=node.name, sub_agents=children, max_iterations=5 if node.exits else node.iterations)
+    kind = {"sequential": SequentialAgent, "parallel": ParallelAgent, "custom": Custom}[node.kind]
+    return kind(name=node.name, sub_agents=children)
+
+
+def build_app(world, client):
+    def after(name):
+        return [model_agent(world, Node("model", name), name, output_key="draft"), saga_stage(send, input_key="draft")]
+
+    case = world.case
+    order = SagaSequence(
+        name="order",
+        coordinator=client,
+        sub_agents=[build(world, each, client) for each in case.tree.children],
+        after_commit=after("confirmation"),
+        after_rollback=after("apology"),
+        idle_timeout=IDLE_TIMEOUT,
+        saga_timeout=timedelta(days=1),
+    )
+    if case.place == "workflow":
+        return Workflow(name="app", edges=[("START", order, world.next_node)])
+    if case.place == "transfer":
+        turn = [Call("transfer", "call", case.tree)]
+        model = Model(world=world, node=Node("model", "app", turns=[turn]))
+        return LlmAgent(name="app", model=model, sub_agents=[order], before_model_callback=model.see)
+    other = model_agent(world, Node("model", "beside" if case.place == "parallel" else "next"))
+    if case.place == "loop":
+        return LoopAgent(name="app", sub_agents=[order, other], max_iterations=1)
+    kind = {"sequential": SequentialAgent, "parallel": ParallelAgent}.get(case.place)
+    return kind(name="app", sub_agents=[order, other]) if kind else order

@@ -1,0 +1,13 @@
+"""A short run of `make agent-trees`."""
+
+import pytest
+
+from tests.agents.world import replay_command, run_seed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(0, 80, 20))
+def test_generated_agent_trees_tell_the_truth(first):
+    worlds = {seed: run_seed(seed) for seed in range(first, first + 20)}
+    assert {replay_command(seed): each.problems for seed, each in worlds.items() if each.problems} == {}
+    assert all(any(each.counts[name] for each in worlds.values()) for name in ("committed", "compensated", "kills"))

@@ -1,0 +1,137 @@
+"""Generates agent trees as plain data, and states what each must have done if its saga commits."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+from itertools import count
+
+EFFECTS = {"work": 1, "repeat": 1, "twice": 2, "approved": 1, "own": 1}
+"""How often each kind of call takes effect. `repeat` and `twice` are the same call in two turns."""
+QUESTIONS = ("approved", "confirm", "wait", "pending", "login")
+FAILURES = ("raise", "reject", "swallowed", "model_error", "abort", "escalate", "end_invocation")
+CONTAINERS = ("sequential", "parallel", "loop", "sequence", "custom")
+DELEGATES = ("agent_tool", "single_turn", "task")
+PLACES = ("root", "root", "sequential", "parallel", "loop", "workflow", "workflow", "transfer")
+
+
+@dataclass
+class Call:
+    kind: str
+    name: str
+    agent: "Node | None" = None
+
+
+@dataclass
+class Node:
+    kind: str
+    """"model", "stage", "asking" (a stage with approval), "planned" (planner and stage) or one of `CONTAINERS`."""
+    name: str
+    children: list["Node"] = field(default_factory=list)
+    turns: list[list[Call]] = field(default_factory=list)
+    """A model makes the calls of one turn together. It says a text after the last turn."""
+    iterations: int = 1
+    exits: bool = False
+    """Whether a last agent ends this loop by escalating, in place of `max_iterations`."""
+
+
+@dataclass
+class Case:
+    tree: Node
+    place: str
+    resumable: bool
+    streaming: bool
+    reuses_ids: bool
+    must_fail: bool
+
+
+class Generator:
+    def __init__(self, random):
+        self.random, self.numbers = random, count()
+        self.place, self.resumable = random.choice(PLACES), random.random() < 0.9
+        self.failures_left, self.must_fail = int(random.random() < 0.25), False
+
+    def case(self):
+        tree = Node("sequence", "order", [self.node(2) for _ in range(self.random.randint(1, 3))])
+        streaming, reuses_ids = self.random.random() < 0.2, self.random.random() < 0.3
+        return Case(tree, self.place, self.resumable, streaming, reuses_ids, self.must_fail)
+
+    def name(self, kind):
+        return f"{kind}_{next(self.numbers)}"
+
+    def node(self, depth, looped=False, delegated=False):
+        kind = self.random.choice(
+            ["model"] * 4
+            + ["stage", "planned", "asking"][: 3 - (delegated or not self.resumable)]
+            + list(CONTAINERS) * (depth > 0)
+        )
+        if kind == "model":
+            return self.model(depth, looped, delegated)
+        node = Node(kind, self.name(kind))
+        if kind == "loop":  # An escalation ends every enclosing loop, so only an outermost one uses it.
+            node.iterations, node.exits = 2, not looped and self.random.random() < 0.5
+        if kind in CONTAINERS:
+            looped |= kind == "loop"
+            node.children = [self.node(depth - 1, looped, delegated) for _ in range(self.random.randint(1, 3))]
+        return node
+
+    def model(self, depth, looped, delegated, transfers=True):
+        node, random = Node("model", self.name("model")), self.random
+        for _ in range(random.randint(1, 2)):
+            turn = [self.call(depth, looped, delegated) for _ in range(random.choice([1, 1, 2, 3]))]
+            tasks = [each for each in turn if each.kind == "task"]
+            node.turns.append(turn := tasks[:1] or turn)  # ADK tells models to call a task alone.
+            if again := [each for each in turn if each.kind in ("repeat", "twice")]:
+                node.turns.append(again)
+        if transfers and depth > 0 and random.random() < 0.15:
+            node.turns.append([Call("transfer", self.name("call"), self.model(depth - 1, looped, delegated))])
+        if self.place not in ("workflow", "transfer") or delegated:
+            self.must_fail |= any(each.kind in ("single_turn", "task") for turn in node.turns for each in turn)
+        self.must_fail |= any(each.kind in FAILURES for turn in node.turns for each in turn)
+        if delegated or not self.resumable:
+            self.must_fail |= any(each.kind in QUESTIONS for turn in node.turns for each in turn)
+        return node
+
+    def call(self, depth, looped, delegated):
+        random, name = self.random, self.name("call")
+        if self.failures_left and random.random() < 0.15:
+            self.failures_left -= 1
+            return Call(random.choice([each for each in FAILURES if each != "escalate" or not looped]), name)
+        if depth > 0 and random.random() < 0.2:
+            has_nodes = self.place in ("workflow", "transfer")
+            kind = random.choice(DELEGATES) if not delegated and random.random() < (1 if has_nodes else 0.1) else None
+            if kind in (None, "agent_tool"):
+                return Call("agent_tool", name, self.node(depth - 1, looped, True))
+            return Call(kind, name, self.model(0, looped, delegated, transfers=False))
+        if random.random() < (0.03 if delegated or not self.resumable else 0.35):
+            return Call(random.choice(QUESTIONS), name)
+        return Call(random.choice(["work", "work", "repeat", "twice", "read", "own"]), name)
+
+
+def walk(node, times=1):
+    """Yield each node with the number of turns that it takes in a saga that commits."""
+    yield node, times
+    for child in node.children:
+        yield from walk(child, times * node.iterations)
+    for call in calls_of(node):
+        if call.agent:
+            yield from walk(call.agent, times)
+
+
+def calls_of(node):
+    return list({call.name: call for turn in node.turns for call in turn}.values())
+
+
+def intended_effects(tree):
+    effects = Counter()
+    for node, times in walk(tree):
+        effects[node.name] += times * (node.kind in ("stage", "asking", "planned"))
+        for call in calls_of(node):
+            effects[call.name] += times * EFFECTS.get(call.kind, 0)
+    return +effects
+
+
+def outline(node, indent=""):
+    lines = [f"{indent}{node.name}{' exits' * node.exits}"]
+    for turn in node.turns:
+        lines.append(f"{indent}  - {', '.join(f'{each.kind} {each.name}' for each in turn)}")
+        lines += [outline(each.agent, f"{indent}      ") for each in turn if each.agent]
+    return "\n".join([*lines, *(outline(each, f"{indent}  ") for each in node.children)])

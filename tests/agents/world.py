@@ -1,0 +1,234 @@
+"""Drives one generated app as an unreliable user and an unreliable machine would, and then audits it."""
+
+import asyncio
+import logging
+import random
+import warnings
+from collections import Counter
+from datetime import timedelta
+
+from google.adk.agents.run_config import RunConfig, StreamingMode
+from google.genai import types
+
+from amends.testing import Rehearsal, StuckError, run
+from amends.v1.saga_pb2 import Saga
+from tests.agents.apps import IDLE_TIMEOUT, WORLD, build_app, service
+from tests.agents.processes import ADK_WARNINGS, CONFIRMATION, Process, answer, questions_in, stored_session
+from tests.agents.trees import Generator, calls_of, intended_effects, outline, walk
+
+MAX_RUNS = 150
+STATUSES = {Saga.STATE_COMMITTED: "committed", Saga.STATE_COMPENSATED: "compensated"}
+
+
+class World:
+    def __init__(self, seed):
+        self.random = random.Random(seed)
+        self.case = Generator(self.random).case()
+        self.store, self.process, self.log, self.problems = {}, None, [], []
+        self.effects, self.mails, self.tags = {}, {}, {}
+        self.finished, self.counts = Counter(), Counter()
+        self.kills_left = self.random.choice([0, 1, 2, 4])
+        self.kill_chance = self.random.choice([0.01, 0.03, 0.1])
+        self.is_fickle, self.declines = self.random.random() < 0.3, self.random.random() < 0.1
+        self.excuses = {"planted failure"} if self.case.must_fail else set()
+        """What has happened that allows a rollback."""
+        self.delegated = {
+            each.name for node, _ in walk(self.case.tree) for call in calls_of(node) if call.kind == "agent_tool"
+            for each, _ in walk(call.agent)
+        }  # fmt: skip
+
+    # The app calls these.
+
+    async def may_die(self):
+        await asyncio.sleep(self.random.choice([0, 0, 0.01, 1]))
+        self.roll_for_kill()
+
+    def roll_for_kill(self):
+        if self.kills_left and not self.process.task.done() and self.random.random() < self.kill_chance:
+            self.kills_left -= 1
+            self.counts["kills"] += 1
+            self.log.append("kill")
+            self.process.kill()
+
+    async def take_effect(self, saga_id, step, job):
+        if step.startswith(("approved", "asking")) and not any(
+            job.name in each and job.tag in each for each in self.approved()
+        ):
+            self.problems.append(f"{job} ran without approval")
+        self.effects[saga_id, step] = job.name
+        await self.may_die()
+
+    async def think(self, name, context):
+        if name == "next":
+            self.next_node()
+        await self.may_die()
+        await asyncio.sleep(0)
+
+    def next_node(self):
+        self.counts["next"] += 1
+        if stored_session(self.store).state.get("saga_status") == "running" and not self.process.dead:
+            self.problems.append("the agent after the sequence ran while the saga was open")
+
+    def resumes(self, context):
+        return context.get_invocation_context().is_resumable
+
+    def tag(self, name, context):
+        """Return what tells this turn from those in other iterations of a loop."""
+        if name in self.delegated:
+            is_changed = self.is_fickle and self.counts["kills"]
+            self.excuses |= {"another choice after a crash"} if is_changed else set()
+            return context.user_content.parts[0].text + f"k{self.counts['kills']}" * bool(is_changed)
+        if "@" in (context.branch or ""):
+            calls = (call for event in self.events() for call in event.get_function_calls())
+            return next(call.args["request"] for call in calls if context.branch.endswith(f"@{call.id}"))
+        return "t"
+
+    def is_waiting(self, name):
+        asked = {each.id for each in questions_in(each for each in self.events() if each.author == name)}
+        return any(each.id in asked for each in self.open_questions())
+
+    # The user.
+
+    def events(self):
+        return stored_session(self.store).events if "app" in self.store else []
+
+    def answers(self):
+        responses = (
+            each for event in self.events() if event.author == "user" for each in event.get_function_responses()
+        )
+        return {each.id: each for each in responses}
+
+    def open_questions(self):
+        answers = self.answers()
+        return [each for each in questions_in(self.events()) if each.id not in answers]
+
+    def approved(self):
+        answers = self.answers()
+        asked = (each for each in questions_in(self.events()) if each.name == CONFIRMATION and each.id in answers)
+        return [
+            list(each.args["originalFunctionCall"]["args"].values())
+            for each in asked
+            if answers[each.id].response["confirmed"]
+        ]
+
+    async def next_message(self):
+        """Answer some questions, repeat an answer or say nothing. Sometimes wait until the saga has expired."""
+        questions, answers, choose = self.open_questions(), list(self.answers().values()), self.random
+        if questions and choose.random() < 0.02:
+            self.excuses.add("expiry")
+            await asyncio.sleep(IDLE_TIMEOUT.total_seconds() * 2)
+        if answers and choose.random() < 0.1:
+            self.counts["repeated_answers"] += 1
+            return [types.Part(function_response=answers[-1])]
+        if not questions or choose.random() < 0.15:
+            return []
+        chosen = choose.sample(questions, choose.randint(1, len(questions)))
+        confirmed = not (self.declines and choose.random() < 0.3)
+        if not confirmed and any(each.name == CONFIRMATION for each in chosen):
+            self.excuses.add("decline")
+        self.counts["answers"] += len(chosen)
+        return [answer(each, confirmed) for each in chosen]
+
+    def on_event(self, event):
+        calls = [f"{each.name}{each.args if len(str(each.args)) < 60 else ''}" for each in event.get_function_calls()]
+        details = [calls, [each.response for each in event.get_function_responses()], event.error_message]
+        details += [{name: value for name, value in event.actions if value}, event.long_running_tool_ids]
+        self.log.append(f"  {event.author} {' '.join(str(each) for each in details if each)}"[:260])
+        self.roll_for_kill()
+        if event.long_running_tool_ids and event.get_function_calls() and self.random.random() < 0.1:
+            self.log.append("stop reading")
+            self.counts["stops"] += 1
+            self.stopped = True
+        is_login = any(each.name == "adk_request_credential" for each in event.get_function_calls())
+        if is_login and "@" in (event.branch or "") and (self.stopped or self.process.dead):
+            self.excuses.add("ADK lost the results of a sub-agent's other calls")
+        return self.stopped
+
+    async def drive(self, rehearsal):
+        parts, is_complete = [types.Part(text="go")], False
+        for _ in range(MAX_RUNS):
+            self.process, self.stopped = Process(rehearsal, self.store), False
+            runner = self.process.runner(build_app(self, self.process.client), self.case.resumable)
+            self.log.append(f"run {[each.text or each.function_response.id for each in parts]}")
+            config = RunConfig(streaming_mode=StreamingMode.SSE if self.case.streaming else StreamingMode.NONE)
+            events = runner.run_async(
+                user_id="u",
+                session_id="s",
+                new_message=types.UserContent(parts) if parts else None,
+                invocation_id=self.events()[0].invocation_id if self.events() else None,
+                run_config=config,
+            )
+            await self.process.consume(events, self.on_event)
+            is_complete = not self.process.dead and not self.stopped
+            status = stored_session(self.store).state.get("saga_status", "running")
+            if (is_complete and status != "running") or not self.case.resumable:
+                self.excuses |= set() if is_complete else {"no resume"}
+                return is_complete
+            parts = await self.next_message()
+        self.problems.append("the saga never ended")
+        return False
+
+    # The audit.
+
+    async def audit(self, rehearsal, is_complete):
+        listed = [each async for each in rehearsal.client.list()]
+        sagas = [await rehearsal.settled(each.saga_id) for each in listed]
+        orders, state = [each for each in sagas if "adk.follows" not in each.labels], stored_session(self.store).state
+        if len(orders) != 1:
+            self.check(not orders and not is_complete, f"one invocation opened {len(orders)} sagas")
+            return "unstarted"
+        status, effects = STATUSES[orders[0].state], Counter(self.effects.values())
+        self.check(state.get("saga_status", "running") in (status, "running"), f"the state is {state}, not {status}")
+        mails = ["confirmation" if status == "committed" else "apology"]
+        self.check(list(self.mails.values()) in ([mails] if is_complete else [mails, []]), f"mails: {self.mails}")
+        if status == "compensated":
+            self.check(not effects, f"effects remain after the rollback: {effects}")
+            self.check(self.excuses, f"it rolled back for no reason: {state.get('saga_reason')}")
+            return status
+        intended = intended_effects(self.case.tree)
+        self.check(effects == intended, f"extra effects: {effects - intended}; missing: {intended - effects}")
+        self.check(not self.excuses & {"planted failure", "decline"}, f"it committed after {self.excuses}")
+        self.check(not self.open_questions(), "it committed with an open question")
+        for node, times in walk(self.case.tree):
+            self.check(node.kind != "model" or self.finished[node.name] >= times, f"{node.name} did not finish")
+        if is_complete and self.case.place in ("workflow", "sequential"):  # An escalation also ends an outer loop.
+            self.check(self.counts["next"], "the agent after the sequence never ran")
+        return status
+
+    def check(self, holds, problem):
+        if not holds:
+            self.problems.append(problem)
+
+    def report(self):
+        case = {name: value for name, value in vars(self.case).items() if name != "tree"}
+        return "\n".join([str(case), outline(self.case.tree), *self.log, *self.problems])
+
+
+def run_seed(seed):
+    """Run one seed. The result's `problems` is empty if every check held."""
+    world = World(seed)
+
+    async def scenario():
+        async with Rehearsal({"jobs": [service]}) as rehearsal:
+            try:
+                is_complete = await world.drive(rehearsal)
+            except Exception as error:  # noqa: BLE001 - reported with the seed
+                world.problems.append(f"the run raised {error!r}")
+            else:
+                world.counts[await world.audit(rehearsal, is_complete)] += 1
+
+    WORLD[:] = [world]
+    logging.disable(logging.CRITICAL)  # ADK logs every planted failure.
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ADK_WARNINGS)
+            run(scenario, seed=seed, longest=timedelta(hours=3))
+    except StuckError as error:
+        world.problems.append(str(error))
+    finally:
+        logging.disable(logging.NOTSET)
+    return world
+
+
+def replay_command(seed):
+    return f'make agent-trees ARGS="--seed {seed}"'
