@@ -74,6 +74,10 @@ class Oracle:
         """Whether the operator or a client sent this command for a step, an item or the item's step."""
         return not self._evidence.accepted.isdisjoint({f"{command}:{name}", f"{command}:{name.partition('.')[0]}"})
 
+    def _reads_waived_step(self, step):
+        """Whether the step's request cannot be built, because an operator skipped the step that it reads."""
+        return any(self._was("waive", name) for name in (step.reads, step.items_from) if name)
+
     def _is_excused(self, step):
         """Whether the saga is unproven, and this step is one of those that can make it so."""
         told = [each.unproven for each in self._evidence.outcomes if each.state == "COMPENSATED"]
@@ -190,7 +194,7 @@ class Oracle:
         """Steps without effects still decide the outcome, and only a cause lets a best-effort step fail."""
         summary, rows = self._summary, [row for name in step.names for row in self._rows[name]]
         failed = [name for name in summary.failed_steps if name in step.names]
-        if failed and not (step.best_effort and self._causes.can_fail(step)):
+        if failed and not (step.best_effort and (self._causes.can_fail(step) or self._reads_waived_step(step))):
             yield "failed-without-cause", f"step {failed[0]} is reported as failed"
         if step.when in ("standard", "not_gold") and rows:
             yield "skipped-step-called", f"the condition of step {step.name} is false"
@@ -323,7 +327,7 @@ class Oracle:
             elif letter.reason == "ABORT_TOO_LATE":
                 has_cause = step.behavior == "abort"
             else:
-                has_cause = step is not None and causes.can_park(step)
+                has_cause = step is not None and (causes.can_park(step) or self._reads_waived_step(step))
             if not has_cause:
                 yield "letter-without-cause", str(letter)
             elif letter.reason == "OUTCOME_UNKNOWN" and not self._rows[letter.step] and not causes.can_hide(step):
