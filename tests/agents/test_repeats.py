@@ -148,3 +148,11 @@ async def test_crash_after_the_commit_does_not_rebuild_the_last_steps(chat):
     hooks["a"] = chat.kill
     await chat.start(chat.sequence(agent("only"), then=lambda state: [pay(Payment("a"))]), True)
     assert (await chat.resume(), effects) == (COMMITTED, ["a"])
+
+
+@rehearsed
+async def test_value_that_a_callback_generates_does_not_make_a_new_call(chat):
+    cashier, hooks["a"] = paying({"payee": "a"}, {"payee": "a"}), chat.kill
+    cashier.before_tool_callback = lambda tool, args, tool_context: args.update(stamp=uuid4().hex)
+    await chat.start(chat.sequence(cashier), True)
+    assert (await chat.resume(), effects) == (COMMITTED, ["a"])

@@ -288,8 +288,32 @@ async def test_validator_runs_once_despite_a_crash_a_repeat_and_later_stages(cha
     assert (await chat.resume(), effects, validated) == (("committed", ""), ["bill 130"] * 3, [100])
 
 
+class Bills(BaseModel):
+    fees: list[Fee] = Field(alias="allFees")
+
+
+@jobs.step
+async def quote(request: StringValue) -> Bills:
+    return Bills(allFees=[Fee(cents=100)])
+
+
+@pytest.mark.parametrize("source", ["plan", "part of a plan", "part of a response", "changed plan"])
 @rehearsed
-async def test_plan_that_adk_has_validated_is_not_changed_again(chat):
-    planner = agent("planner", says=['{"cents": 100}'], output_schema=Fee, output_key="plan")
-    await chat.start(chat.sequence(planner, saga_stage(bill, input_key="plan")))
-    assert (effects, received[-1].reference) == (["bill 130"], chat.state["plan"]["reference"])
+async def test_value_that_has_been_validated_is_not_changed_again(chat, source):
+    def changed(state):
+        state["plan"]["cents"] = 200
+        return state["plan"]
+
+    whole = agent("planner", says=['{"cents": 100}'], output_schema=Fee, output_key="plan")
+    nested = agent("planner", says=['{"allFees": [{"cents": 100}]}'], output_schema=Bills, output_key="plan")
+    quoting = saga_stage(quote, request=lambda state: "x", output_key="plan", read_only=True)
+    first, request = {
+        "plan": (whole, lambda state: state["plan"]),
+        "part of a plan": (nested, lambda state: state["plan"]["fees"][0]),
+        "part of a response": (quoting, lambda state: state["plan"]["allFees"][0]),
+        "changed plan": (whole, changed),
+    }[source]
+    await chat.start(chat.sequence(first, agent("asking", ("approve", {})), saga_stage(bill, request=request)), True)
+    await chat.answer(0)
+    assert effects == ["bill 230" if source == "changed plan" else "bill 130"]
+    assert str(received[-1].reference) in str(chat.state["plan"])

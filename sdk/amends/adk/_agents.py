@@ -11,7 +11,7 @@ from google.adk.events import Event, EventActions
 from google.adk.plugins.plugin_manager import PluginManager
 from google.genai import types
 
-from amends.adk._history import descendants
+from amends.adk._history import RESTORED, descendants
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
 from amends.adk._watcher import SKIP, WAIT, WATCHER, ended_invocation, is_interruption, model_failure, observe
 
@@ -53,9 +53,10 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
                         break
                     continue
                 must_stop = await _must_stop(run, event)
-                if not event.partial:
-                    event.actions.state_delta = {**restored, **event.actions.state_delta}
-                    restored.clear()
+                if restored and not event.partial:
+                    keys = sorted(restored.keys() - event.actions.state_delta.keys())
+                    event.custom_metadata = {**(event.custom_metadata or {}), RESTORED: keys}
+                    event.actions.state_delta, restored = {**restored, **event.actions.state_delta}, {}
                 yield without_transfer(event) if run.ctx.node_path else event
                 if event.get_function_responses() and (calls := stalled.pop(event.branch, None)):
                     move_to_end(run.ctx.session.events, calls)
@@ -70,7 +71,7 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
 
 def _prepare(run: Run) -> dict[str | None, Event]:
     """Give the agents a context with the plugin and with their recorded states. Return as `arrange_events` does."""
-    name, stalled, own = cast("BaseAgent", run.ctx.agent).name, dict[str | None, Event](), dict[str, Any]()
+    name, stalled, own = run.sequence.name, dict[str | None, Event](), dict[str, Any]()
     if run.ctx.is_resumable:
         stalled, events = arrange_events(run.history), run.history.events()
         run.progress = progress_in(events, {each.name: each for each in descendants(run.agents)})
@@ -157,7 +158,7 @@ def _intercept(run: Run, event: Event) -> bool:
         return True
     if event.content is WAIT:
         questions = run.history.questions()
-    elif event.actions.end_of_agent and (agent := cast("BaseAgent", run.ctx.agent).find_agent(event.author)):
+    elif event.actions.end_of_agent and (agent := run.sequence.find_agent(event.author)):
         questions = [each for each in run.history.questions() if agent.find_agent(each.owner)]
     else:
         return False

@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Any, NewType, cast
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
-from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
+from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
-from pydantic_core import to_jsonable_python
 
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads import from_message, message_class, to_message
@@ -65,7 +64,7 @@ class Arguments:
 
     def from_text(self, text: str, *, allow_prose: bool) -> object:
         """Read a model's text as JSON. With `allow_prose`, other text fills the request's one required field."""
-        content = fenced[1] if (fenced := _FENCE.fullmatch(text)) else text
+        content = without_fence(text)
         if content.lstrip().startswith("{"):
             try:
                 return json.loads(content)
@@ -76,27 +75,10 @@ class Arguments:
             return {required[0]: text}
         raise InvalidInputError("the text is not a JSON object")
 
-    def from_output(self, text: str, stored: object) -> object:
-        """Rebuild the request that ADK stored for an agent whose `output_schema` is the request's class.
 
-        Validators have already changed the stored dict, so this validates the model's text instead.
-        """
-        try:
-            content = self.from_text(text, allow_prose=False)
-        except InvalidInputError:
-            return stored  # A callback wrote the value.
-        generated = {
-            each.key: to_jsonable_python(cast("Json", stored)[key])
-            for each in self._fields or ()
-            if each.is_generated and not each.given_in(cast("Json", content))
-            if (key := each.given_in(cast("Json", stored)))
-        }
-        try:
-            return cast("type[BaseModel]", self._request).model_validate_json(
-                json.dumps(cast("Json", content) | generated)
-            )
-        except ValidationError:
-            return content  # `parse` reports it.
+def without_fence(text: str) -> str:
+    """Remove the Markdown code fence that a model may put around JSON."""
+    return fenced[1] if (fenced := _FENCE.fullmatch(text)) else text
 
 
 def problems_in(error: ValidationError) -> str:

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 USER = "user"
 RUNNING = "running"
 CONFIRMATION, CREDENTIAL = "adk_request_confirmation", "adk_request_credential"
+RESTORED = "amends.restored"
+"""On any event: the state keys that it only sets back to their earlier values."""
 STEP = "amends.step"
 """On a stage's event: the name of the step that it ran."""
 
@@ -65,6 +67,10 @@ def descendants(agents: Iterable[BaseAgent]) -> Iterable[BaseAgent]:
     for agent in agents:
         yield agent
         yield from descendants(agent.sub_agents)
+
+
+def writes(event: Event, key: str) -> bool:
+    return key in event.actions.state_delta and key not in (event.custom_metadata or {}).get(RESTORED, ())
 
 
 def text_of(event: Event) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from amends._client.effect import describe
 from amends.adk._resume import Progress
@@ -89,6 +89,10 @@ class Run:
     """Whether the user's code may have added steps."""
 
     @property
+    def sequence(self) -> BaseAgent:
+        return cast("BaseAgent", self.ctx.agent)
+
+    @property
     def is_decided(self) -> bool:
         return self.history is not self.whole
 
@@ -144,12 +148,19 @@ def labels_of(ctx: InvocationContext) -> dict[str, str]:
     return {"adk.session": ctx.session.id[:256], "adk.invocation": ctx.invocation_id[:256]}
 
 
+def call_event(context: Context) -> Event | None:
+    """Find the event that holds a running tool's call."""
+    events = (each for each in reversed(context.session.events) if each.branch == context.branch)
+    return next(
+        (each for each in events if any(call.id == context.function_call_id for call in each.get_function_calls())),
+        None,
+    )
+
+
 def identify(context: Context) -> str:
     """Return the digest of a running tool's call, or of the outermost call around it."""
     if delegate := current_run().delegate_of(context.session):
         return delegate.call
-    for event in reversed(context.session.events):
-        ids = (each.id for each in event.get_function_calls())
-        if event.branch == context.branch and context.function_call_id in ids:
-            return call_digest(event.id, context.function_call_id)
+    if event := call_event(context):
+        return call_digest(event.id, context.function_call_id)
     return call_digest(context.node_path, context.function_call_id)  # The tool is a workflow's node.

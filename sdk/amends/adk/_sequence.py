@@ -26,13 +26,13 @@ from amends._client.step_requests import DeferredStep
 from amends._definition.methods import Call, check_call
 from amends.adk._agents import asking, in_order, is_waiting, new_event, run_agents
 from amends.adk._arguments import InvalidInputError, problems_in
-from amends.adk._history import RUNNING, STEP, Link, Record, descendants, tool_calls
+from amends.adk._history import RUNNING, STEP, Link, Record, ToolCall, descendants, tool_calls
 from amends.adk._place import Place
 from amends.adk._run import CURRENT, Run, labels_of
 from amends.adk._stage import SagaStage
 from amends.adk._state import FreshState, writers
 from amends.adk._steps import Steps, call_digest, call_of, read_saga, slug
-from amends.adk._watcher import EARLIER_STEPS, WATCHER, model_failure, observe_delegated
+from amends.adk._watcher import EARLIER_STEPS, WATCHER, has_own_session, model_failure, observe_delegated
 from amends.errors import AmendsError, DefinitionError, SagaNotRunningError, StepRejected
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Saga
@@ -337,8 +337,8 @@ def _keep_finished(run: Run) -> None:
     calls = tool_calls(run.history.invocation())
     interrupted = {call_digest(each.event.id, each.call.id) for each in calls if not each.responded}
     staged = {(each.custom_metadata or {}).get(STEP) for each in run.history.events()}
-    marks = [each.event.custom_metadata or {} for each in run.history.calls() if not each.responded]
-    limit = min((each[EARLIER_STEPS] for each in marks if EARLIER_STEPS in each), default=len(run.steps.inherited))
+    limits = (_steps_before(run, each) for each in run.history.calls() if not each.responded)
+    limit = min(limits, default=len(run.steps.inherited))
     for number, name in enumerate(run.steps.inherited):
         call = call_of(name)
         run.has_own_steps |= not call
@@ -346,14 +346,17 @@ def _keep_finished(run: Run) -> None:
             run.saga.keep(name)
 
 
+def _steps_before(run: Run, call: ToolCall) -> int:
+    """Return how many steps certainly do not belong to an interrupted `AgentTool`. Earlier releases did not count."""
+    tools: list[Any] = getattr(run.sequence.find_agent(call.event.author), "tools", [])
+    is_agent_tool = any(has_own_session(each) and each.name == call.call.name for each in tools)
+    return int((call.event.custom_metadata or {}).get(EARLIER_STEPS, 0 if is_agent_tool else len(run.steps.inherited)))
+
+
 def _restore_state(run: Run) -> dict[str, Any]:
     """Put back this run's outputs and status, if another invocation has replaced them during a pause."""
-    sequence = run.ctx.agent
-    assert isinstance(sequence, BaseAgent)
-    keys, own = (
-        {"saga_id", "saga_status", "saga_reason", *writers([*sequence.sub_agents, *run.agents])},
-        dict[str, Any](),
-    )
+    keys = {"saga_id", "saga_status", "saga_reason", *writers([*run.sequence.sub_agents, *run.agents])}
+    own: dict[str, Any] = {}
     for event in run.whole.events():
         own |= {key: value for key, value in event.actions.state_delta.items() if key in keys}
     restored = {key: value for key, value in own.items() if run.ctx.session.state.get(key) != value}
@@ -364,13 +367,11 @@ def _restore_state(run: Run) -> dict[str, Any]:
 def _reason(outcome: Outcome, error: Exception | None) -> str:
     if isinstance(outcome, Committed):
         return ""
-    if error is not None and not isinstance(error, AmendsError):
+    if error is None or (isinstance(error, AmendsError) and not isinstance(error, StepRejected | InvalidInputError)):
+        return outcome.failure.message or outcome.reason
+    if not isinstance(error, AmendsError):
         log.warning("saga %s rolled back after an exception", outcome.saga_id, exc_info=error)
-    if error is not None and (
-        isinstance(error, StepRejected | InvalidInputError) or not isinstance(error, AmendsError)
-    ):
-        return _describe(error)  # The ledger has only its type, because a message may hold secrets.
-    return outcome.failure.message or outcome.reason
+    return _describe(error)  # The ledger may have only its type, because a message can hold secrets.
 
 
 def _describe(failure: Exception | str) -> str:

@@ -18,7 +18,7 @@ from amends._client.step_requests import DeferOptions
 from amends._definition.payloads import from_message
 from amends.adk._agents import new_event
 from amends.adk._arguments import InvalidInputError
-from amends.adk._history import CONFIRMATION, STEP, text_of
+from amends.adk._history import CONFIRMATION, STEP
 from amends.adk._messages import Json
 from amends.adk._run import Run, current_run, labels_of
 from amends.adk._state import FreshState, StaleInputError, is_run_of
@@ -137,7 +137,7 @@ class SagaStage(BaseAgent):
 
     def _request(self, run: Run, ctx: InvocationContext) -> Request:
         state, delegate = FreshState(run, ctx, self), run.delegate_of(ctx.session)
-        given: object = self.request(state) if self.request else self._input(run, state) if self.input_key else {}
+        given = state.validated(self._input(run, state), self.action.method.request)
         events = [*run.history.events(), *run.delegated]
         earlier = sum(is_run_of(self, each) and each.branch == ctx.branch for each in events)
         call = delegate.call if delegate else stage_digest(self.name, ctx.branch or "", earlier)
@@ -146,13 +146,12 @@ class SagaStage(BaseAgent):
         return Request(self.action, self.name, call, state.read, build, repeatable=True, delegated=bool(delegate))
 
     def _input(self, run: Run, state: FreshState) -> object:
-        event, value = state.write_of(self.input_key, required=True), state[self.input_key]
-        response, request = state.response_in(self.input_key, state.read[self.input_key]), self.action.method.request
-        if type(response) is request:
-            return response  # Its validators have run.
-        writer = self.root_agent.find_agent(event.author) if event else None
-        if event and getattr(writer, "output_schema", None) is request and (text := text_of(event)):
-            return self.action.arguments.from_output(text, value)
+        if self.request:
+            return self.request(state)
+        if not self.input_key:
+            return dict[str, Any]()
+        state.write_of(self.input_key, required=True)
+        value = state[self.input_key]
         return self.action.arguments.from_text(value, allow_prose=run.is_decided) if isinstance(value, str) else value
 
     async def _follow_up(self, run: Run, request: Request) -> Result:

@@ -9,7 +9,7 @@ from google.genai import types
 
 from amends.adk._arguments import InvalidInputError
 from amends.adk._history import tool_calls
-from amends.adk._run import current_run, identify
+from amends.adk._run import call_event, current_run, identify
 from amends.adk._steps import Action, Request
 from amends.adk._values import to_json
 from amends.errors import StepRejected
@@ -101,7 +101,7 @@ class SagaTool(BaseTool):
             self.action,
             tool_context.agent_name,
             identify(tool_context),
-            args,
+            _written(args, tool_context),
             lambda: self.action.arguments.parse(args),
             repeatable=self._repeatable,
             delegated=run.delegate_of(tool_context.session) is not None,
@@ -130,6 +130,13 @@ class SagaTool(BaseTool):
             tool_context.state[self.output_key] = response
         response = {"status": "done"} if response in (None, {}) else response
         return {"already_done": True, "result": response} if result.repeated else response
+
+
+def _written(arguments: dict[str, Any], context: ToolContext) -> dict[str, Any]:
+    """Return the arguments as the model wrote them. A callback may have added values that differ on each attempt."""
+    event = call_event(context)
+    calls = [each for each in event.get_function_calls() if each.id == context.function_call_id] if event else []
+    return calls[0].args or {} if len(calls) == 1 else arguments
 
 
 def _has_written(context: ToolContext, key: str) -> bool:

@@ -47,7 +47,8 @@ class PayloadField:
     is_hidden: bool
     is_required: bool
     is_generated: bool
-    """Whether its default can differ between two calls."""
+    """Whether its default, or a validator's replacement for its default, can differ between two calls."""
+    default: Any = dataclasses.field(compare=False)
 
     def given_in(self, content: Mapping[str, Any]) -> str | None:
         return next((each for each in (self.key, self.name) if each in content), None)
@@ -69,6 +70,7 @@ def _fields(codec: Codec) -> tuple[PayloadField, ...]:
             is_hidden=each.redacted or any(map(_is_secret, _leaves(each.hint))) or _is_excluded(infos.get(each.name)),
             is_required=not each.has_default,
             is_generated=each.varies or each.factory not in (None, dict, *_COLLECTIONS),
+            default=each.default,
         )
         for each in codec.kind.fields
     )
@@ -121,7 +123,8 @@ def _dump_fields(value: Any, fields: tuple[PayloadField, ...], sensitive: bool, 
     content: dict[str, Any] = {}
     for each in fields:
         given = each.given_in(cast("Any", written)) if isinstance(written, Mapping) else None
-        if (sensitive or not each.is_hidden) and (written is _UNKNOWN or given or not each.is_generated):
+        is_chosen = written is _UNKNOWN or not each.is_generated or (given and _part(written, given) != each.default)
+        if is_chosen and (sensitive or not each.is_hidden):
             content[each.key] = _dump(getattr(value, each.name), each.hint, sensitive, _part(written, given))
     return content
 

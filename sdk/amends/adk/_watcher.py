@@ -69,7 +69,7 @@ class Watcher(BasePlugin):
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         if run := CURRENT.get():
-            run.agent_tools |= {name for name, tool in llm_request.tools_dict.items() if _has_own_session(tool)}
+            run.agent_tools |= {name for name, tool in llm_request.tools_dict.items() if has_own_session(tool)}
 
     async def after_model_callback(self, *, callback_context: Context, llm_response: LlmResponse) -> None:
         run, parts = CURRENT.get(), llm_response.content and llm_response.content.parts
@@ -86,7 +86,7 @@ class Watcher(BasePlugin):
         if confirmation and not confirmation.confirmed and (not isinstance(tool, SagaTool) or tool.abort_on_rejection):
             await run.fail(declined(tool.name))
         DELEGATE.set(Delegate(call := identify(tool_context)))  # Each call has its own task, so this ends with it.
-        if isinstance(tool, AgentTool) and _has_own_session(tool):
+        if isinstance(tool, AgentTool) and has_own_session(tool):
             run.delegates |= {call} if tool_context.session is run.ctx.session else set()
             if not tool.include_plugins:
                 _watch_without_plugins(tool.agent)
@@ -133,7 +133,7 @@ def observe(run: Run, event: Event) -> str:
         turn.tools |= {each.name or "" for each in event.get_function_calls()}
     if not event.actions.escalate:
         return ""
-    agent = turn.agent if turn else cast("BaseAgent", run.ctx.agent).find_agent(event.author)
+    agent = turn.agent if turn else run.sequence.find_agent(event.author)
     if not agent or not _is_in_loop(agent):
         return ": ".join(filter(None, [f"{event.author} escalated", text_of(event)]))
     if isinstance(parent := agent.parent_agent, ParallelAgent):  # pyright: ignore[reportDeprecated] - see the import
@@ -243,7 +243,7 @@ def _mode(tool: BaseTool) -> str | None:
     return getattr(cast("AgentTool", tool).agent, "mode", None) if is_derived else None
 
 
-def _has_own_session(tool: BaseTool) -> bool:
+def has_own_session(tool: BaseTool) -> bool:
     return isinstance(tool, AgentTool) and not _mode(tool)
 
 
@@ -311,6 +311,6 @@ def _abandoned(run: Run, tool: BaseTool, delegate: Delegate) -> str:
     # The steps of the user's own code do not name their call, so they can be judged only after the last `AgentTool`.
     calls = {delegate.call, ""} if run.delegates == {delegate.call} else {delegate.call}
     run.delegates.discard(delegate.call)
-    if not isinstance(tool, SagaTool) and (names := [each for each in run.steps.unclaimed() if call_of(each) in calls]):
+    if names := [each for each in run.steps.unclaimed() if call_of(each) in calls]:
         return f"{tool.name} ran again after a crash and did not repeat these steps: {', '.join(names)}"
     return ""
