@@ -5,6 +5,8 @@ from tests.support.generated.scenario import Incident, Scenario
 from tests.support.generated.shrink import describe
 
 KINDS = ("inconsistent", "unfinished", "duplicated")
+DETAILED = 5
+"""How many findings show their saga."""
 PROCESS_FAULTS = Scenario(0, incidents=(Incident("processes"),))
 
 
@@ -15,7 +17,7 @@ async def audit(system, load):
     findings = []
     for violation in judge(PROCESS_FAULTS, load.evidences, rows):
         kind, evidence = violation.rule if violation.rule in KINDS else "inconsistent", evidences.get(violation.saga_id)
-        details = "" if evidence is None else f"\n{describe(evidence.saga)}\n{evidence}"
+        details = "" if evidence is None or len(findings) >= DETAILED else f"\n{describe(evidence.saga)}\n{evidence}"
         findings.append((kind, f"{violation}{details}"))
     states = dict(await system.query("SELECT id, state FROM saga"))
     told = {each.saga_id: each.summary.state for each in load.evidences if each.summary is not None}

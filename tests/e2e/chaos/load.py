@@ -18,9 +18,10 @@ from tests.support.generated.scenario import PARTICIPANTS
 from tests.support.waiting import eventually
 
 CLIENTS = 6
-SHAPES = 500
-"""How many different sagas a run draws from. Each one registers a definition or its steps."""
-MAX_IN_FLIGHT = 96
+SAGAS_PER_SHAPE = 12
+"""A node validates and stores new steps one at a time. If every saga had its own, that queue would time clients out."""
+SHAPES_IN_USE = 8
+MAX_IN_FLIGHT = 64
 """On a slow machine this lowers the rate, so that overload does not look like a fault."""
 FINISH_BOUND_S = 150
 QUIET_S = 6
@@ -47,7 +48,7 @@ class Load:
         chance = random.Random(seed)
         while True:
             if len(self.tasks) < MAX_IN_FLIGHT:
-                shape = seed * SHAPES + chance.randrange(SHAPES)
+                shape = seed * 100_000 + len(self.evidences) // SAGAS_PER_SHAPE + chance.randrange(SHAPES_IN_USE)
                 saga = draw_real_time_saga(shape, f"s{shape}")
                 self.add(Evidence(f"{saga.name}-{len(self.evidences)}", saga))
             await asyncio.sleep(1 / rate)
