@@ -2,15 +2,20 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from unittest.mock import ANY
 
 import pytest
 from google.adk.agents import BaseAgent, LiveRequestQueue, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
+from google.adk.agents.run_config import RunConfig
+from google.adk.events import RequestInput
 from google.adk.models.base_llm_connection import BaseLlmConnection
 from google.adk.models.llm_response import LlmResponse
 from google.adk.runners import InMemoryRunner
+from google.adk.sessions.base_session_service import GetSessionConfig
 from google.adk.tools import LongRunningFunctionTool
 from google.adk.workflow import Workflow
 from google.genai import types
+from pydantic import BaseModel
 
 from amends.adk import saga_stage, saga_tool
 from tests.agents.apps import Custom
@@ -292,3 +297,82 @@ async def test_tool_may_run_agents_with_a_runner_of_its_own(chat, last, status):
     if chat.questions:
         await chat.answer(0)
     assert (chat.state["saga_status"], effects) == (status, [*"abc"] if status == "committed" else ["a", "undo a"])
+
+
+@rehearsed
+async def test_agents_transfer_back_and_forth_around_pauses(chat):
+    def transfer(name):
+        return ("transfer_to_agent", {"agent_name": name})
+
+    junior = agent("junior", confirm("b"), transfer("senior"), "d", confirm("e"))
+    senior = agent("senior", "a", transfer("junior"), confirm("c"), transfer("junior"), sub_agents=[junior])
+    await chat.start(Workflow(name="app", edges=[("START", chat.sequence(senior, agent("last", "f")), mail)]), True)
+    assert [await chat.answer(number) for number in range(3)] == [RUNNING, RUNNING, COMMITTED]
+    assert effects == [*"abcdef", "mail"]
+
+
+@pytest.mark.parametrize("confirmed", [True, False])
+@rehearsed
+async def test_workflow_that_is_a_tool_can_ask_and_call_steps(chat, confirmed):
+    class Order(BaseModel):
+        request: str
+
+    def ask():
+        return RequestInput(message="Sure?")
+
+    clerk = agent("clerk", "b", confirm("c"))
+    flow = Workflow(name="flow", input_schema=Order, edges=[("START", ask, clerk)])
+    sequence = chat.sequence(agent("boss", "a", ("flow", {"request": "go"}), "d", tool=None))
+    sequence.sub_agents[0].tools.append(flow)
+    assert await chat.start(Workflow(name="app", edges=[("START", sequence)]), True) == RUNNING
+    assert (await chat.resume(), await chat.answer(0), effects) == (RUNNING, RUNNING, ["a", "b"])
+    status, _ = await chat.answer(1, confirmed=confirmed)
+    assert (status, effects[2:]) == (("committed", ["c", "d"]) if confirmed else ("compensated", ["undo b", "undo a"]))
+
+
+@rehearsed
+async def test_user_can_cancel_a_paused_order(chat):
+    await chat.start(concierge(chat.sequence(agent("asking", "a", confirm("never")))), True)
+    outcome = await chat.answer(0, state_delta={"saga_abort": "changed my mind"})
+    assert (outcome, effects) == (("compensated", "changed my mind"), ["a", "undo a"])
+
+
+@pytest.mark.parametrize("place", ["root", "transfer"])
+@rehearsed
+async def test_resume_that_loads_only_recent_events_knows_every_question(chat, place):
+    asking = agent("asking", "a", [confirm("b"), confirm("c")])
+    await chat.start(PLACES[place](chat.sequence(asking, agent("last", "d"))), True)
+    config = RunConfig(get_session_config=GetSessionConfig(num_recent_events=3))
+    assert (await chat.answer(0, run_config=config), effects) == (RUNNING, ["a", "b"])
+    config.get_session_config.num_recent_events = 5
+    assert (await chat.answer(1, run_config=config), effects) == (COMMITTED, [*"abcd"])
+
+
+@rehearsed
+async def test_agent_that_an_outside_question_silences_does_not_count_as_finished(chat):
+    root = Custom(name="app", sub_agents=[agent("outside", ("approve", {})), chat.sequence(agent("inside", "a"))])
+    status, reason = await chat.start(root, True)
+    assert (status, effects) == ("compensated", [])
+    assert "ADK did not run inside" in reason
+
+
+@rehearsed
+async def test_two_orders_behind_a_transfer(chat):
+    transfer = ("transfer_to_agent", {"agent_name": "Pipeline"})
+    sequence = chat.sequence(agent("asking", confirm("a"), confirm("b")))
+    await chat.start(agent("concierge", transfer, transfer, sub_agents=[sequence]), True)
+    await chat.send("another order")
+    first, second = chat.values("saga_id")
+    assert (await chat.answer(0), chat.state["saga_id"], effects) == (COMMITTED, first, ["a"])
+    assert (await chat.answer(1), chat.state["saga_id"], effects) == (COMMITTED, second, ["a", "b"])
+
+
+@rehearsed
+async def test_parallel_sequences_pause_and_end_separately(chat):
+    orders = [chat.sequence(agent(f"asks_{name}", confirm(name)), name=name) for name in "ab"]
+    both = ParallelAgent(name="both", sub_agents=orders)
+    await chat.start(
+        SequentialAgent(name="app", sub_agents=[both, agent("last", before_agent_callback=lambda **_: mail())]), True
+    )
+    assert (await chat.answer(0), await chat.resume(), effects) == (COMMITTED, (ANY, ""), ["a"])
+    assert (await chat.answer(1), effects) == (COMMITTED, ["a", "b", "mail"])

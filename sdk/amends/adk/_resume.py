@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from google.adk.agents.base_agent import BaseAgent
+    from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
 
     from amends.adk._history import History, ToolCall
@@ -118,6 +119,16 @@ def arrange_events(history: History) -> dict[str | None, Event]:
     answers = _by_branch(next(each for each in reversed(events) if each.author == USER), unused) if unused else []
     history.session.events[:] = [*arranged, *last, *answers]
     return {each.branch: each for each in last if any(answer.branch == each.branch for answer in answers)}
+
+
+async def load_invocation(ctx: InvocationContext) -> None:
+    """Add this invocation's earlier events if `RunConfig.get_session_config` has left them out."""
+    if ctx.run_config is None or ctx.run_config.get_session_config is None:
+        return
+    whole = await ctx.session_service.get_session(app_name=ctx.app_name, user_id=ctx.user_id, session_id=ctx.session.id)
+    loaded = {each.id for each in ctx.session.events}
+    earlier = takewhile(lambda each: each.id not in loaded, whole.events if whole else [])
+    ctx.session.events[:0] = [each for each in earlier if each.invocation_id == ctx.invocation_id]
 
 
 def move_to_end(events: list[Event], event: Event) -> None:

@@ -41,6 +41,8 @@ class Turn:
     seen: bool = False
     """Whether one of its events has been observed. Only the first one shows whether a callback has skipped it."""
     skipped: bool = False
+    worked: bool = False
+    """Whether it has called a model, a tool or another agent."""
     streaming: bool = False
     """Whether its last event was partial."""
     tools: set[str] = field(default_factory=set[str])

@@ -28,6 +28,7 @@ from amends.adk._agents import asking, in_order, is_waiting, new_event, run_agen
 from amends.adk._arguments import InvalidInputError, problems_in
 from amends.adk._history import RUNNING, STEP, Link, Record, ToolCall, descendants, tool_calls
 from amends.adk._place import Place
+from amends.adk._resume import load_invocation
 from amends.adk._run import CURRENT, Run, labels_of
 from amends.adk._stage import SagaStage
 from amends.adk._state import FreshState, writers
@@ -109,6 +110,7 @@ class SagaSequence(BaseAgent):
 
     async def _run_impl(self, *, ctx: Context, node_input: Any) -> AsyncGenerator[Event]:
         """Implement ADK's hook for nodes. The route tells a workflow that this node has finished."""
+        await load_invocation(ctx.get_invocation_context())
         earlier = Place(self, ctx.get_invocation_context()).records
         branch = earlier[-1].start.branch if earlier else ctx.branch
         async with aclosing(super()._run_impl(ctx=ctx, node_input=node_input)) as events:
@@ -153,6 +155,7 @@ class SagaSequence(BaseAgent):
             yield self._end(ctx, {})
 
     async def _run_saga(self, ctx: InvocationContext, *, live: bool) -> AsyncGenerator[Event]:
+        await load_invocation(ctx)
         place, given = Place(self, ctx), self.coordinator
         if (record := place.enter()) and record.ended:
             return  # A resumed parent must not start a second saga.
@@ -205,8 +208,8 @@ class SagaSequence(BaseAgent):
             saga.detach()  # It was decided while the invocation was paused or its process was dead.
             saga.outcome = await run.client.handle(slug(self.name), saga.saga_id).wait()
             return
-        if record and place.is_cut(record):
-            await run.fail("the session was rewound")
+        if place.is_cut(record) if record else recorded.intents:
+            await run.fail("the session was rewound" if record else "the session has lost the events of this saga")
             return
         _keep_finished(run)
         async with aclosing(self._run_phase(run, place)) as events:

@@ -44,6 +44,7 @@ class Watcher(BasePlugin):
     async def before_agent_callback(self, *, agent: BaseAgent, callback_context: Context) -> types.Content | None:
         if (run := CURRENT.get()) is None:
             return None
+        _note_work(run, callback_context)
         marker = _hold(run, agent, callback_context) if _is_direct(run, callback_context) else None
         if marker is None and "@" in (callback_context.branch or "").rpartition(".")[2]:
             restore_input(callback_context.session.events, callback_context.branch)
@@ -69,6 +70,7 @@ class Watcher(BasePlugin):
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         if run := CURRENT.get():
+            _note_work(run, callback_context)
             run.agent_tools |= {name for name, tool in llm_request.tools_dict.items() if has_own_session(tool)}
 
     async def after_model_callback(self, *, callback_context: Context, llm_response: LlmResponse) -> None:
@@ -82,6 +84,7 @@ class Watcher(BasePlugin):
     async def before_tool_callback(self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context) -> None:
         if (run := CURRENT.get()) is None:
             return
+        _note_work(run, tool_context)
         confirmation = tool_context.tool_confirmation
         if confirmation and not confirmation.confirmed and (not isinstance(tool, SagaTool) or tool.abort_on_rejection):
             await run.fail(declined(tool.name))
@@ -180,6 +183,11 @@ def is_interruption(error: BaseException) -> bool:
     return type(error).__name__ == "NodeInterruptedError"
 
 
+def _note_work(run: Run, context: Context) -> None:
+    for (_, branch, _), turn in run.turns.items():
+        turn.worked |= not turn.ended and is_within(context.branch, branch)
+
+
 def _is_direct(run: Run, context: Context) -> bool:
     """Return whether an agent's events pass through the sequence. Those of a node or an `AgentTool` do not."""
     return context.session is run.ctx.session and context.node_path == (run.ctx.node_path or "")
@@ -232,9 +240,13 @@ def _unfinished(run: Run, turn: Turn) -> str:
     if turn.streaming and not run.live:
         return f"the response of {agent.name} ended before it was complete"
     last = "task_completed" if run.live else "finish_task" if agent.mode == "task" else ""
-    if last and last not in turn.tools and not any(each.owner == agent.name for each in run.history.questions()):
+    if (last in turn.tools if last else turn.worked) or any(
+        each.owner == agent.name for each in run.history.questions()
+    ):
+        return ""
+    if last:
         return f"{agent.name} ended without calling {last}"
-    return ""
+    return f"ADK did not run {agent.name}, because an earlier call in this invocation has no response"
 
 
 def _mode(tool: BaseTool) -> str | None:
