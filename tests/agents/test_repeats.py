@@ -9,6 +9,7 @@ from google.adk.tools import AgentTool
 from amends import Rejected
 from amends.adk import current_saga, saga_tool
 from tests.agents.chat import Job, agent, effects, hooks, jobs, record, rehearsed, work
+from tests.agents.processes import stored_session
 
 COMMITTED = ("committed", "")
 
@@ -156,3 +157,15 @@ async def test_value_that_a_callback_generates_does_not_make_a_new_call(chat):
     cashier.before_tool_callback = lambda tool, args, tool_context: args.update(stamp=uuid4().hex)
     await chat.start(chat.sequence(cashier), True)
     assert (await chat.resume(), effects) == (COMMITTED, ["a"])
+
+
+@rehearsed
+async def test_agent_tool_that_an_earlier_release_left_interrupted_keeps_one_choice(chat):
+    async def book(name: str):
+        await current_saga().call(f"book_{name}", work, Job(name))
+
+    helper, hooks["a"] = agent("helper", ("book", {"name": "a"}), ("book", {"name": "b"}), tool=book), chat.kill
+    await chat.start(chat.sequence(agent("boss", ("helper", {"request": "go"}), tool=AgentTool(helper))), True)
+    for event in stored_session(chat._store).events:
+        event.custom_metadata = None  # That release did not count the steps before the call.
+    assert ((await chat.resume())[0], sorted(effects)) == ("compensated", ["a", "b", "undo a", "undo b"])
