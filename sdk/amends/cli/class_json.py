@@ -9,6 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from typing import Any as Json
 
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from amends._payload_json import escaped
 from amends._payload_marks import add_marks, marks_of
 from amends._payload_reading import has_value
@@ -40,6 +43,7 @@ _NUMBER_TYPES: dict[object, tuple[str, ...]] = {
     float: ("float", "decimal"),
 }
 """The members of a union that a JSON number may select, best first."""
+_TIME_TYPES: dict[str, type[Timestamp | Duration]] = {each.DESCRIPTOR.full_name: each for each in (Timestamp, Duration)}
 
 
 def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
@@ -179,6 +183,11 @@ def _check_member(value: Json, field: FieldDescriptor, path: str) -> None:
             parsed(value, rule.value)
         except ValueError as error:
             raise InvalidFieldError(path, str(error)) from error
+    if kind is not None and kind.full_name in _TIME_TYPES and not is_repeated(field) and value is not None:
+        try:
+            _TIME_TYPES[kind.full_name]().FromJsonString(value)
+        except ValueError as error:
+            raise InvalidFieldError(path, f"expected a {kind.name}") from error
     if kind is not None and form_of(kind) not in (0, UNION) and not is_repeated(field) and value is not None:
         for each in kind.fields:
             keys = value.keys() & {each.name, each.json_name}

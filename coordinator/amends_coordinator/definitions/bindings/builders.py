@@ -23,6 +23,7 @@ from amends_coordinator.definitions.bindings.moves import Move, Write, clearer
 from amends_coordinator.definitions.bindings.python_targets import (
     forwarded_binding,
     is_python_target,
+    mark_default,
     mark_literals,
     python_move,
     python_writer,
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 
 Root: TypeAlias = "Callable[[Saga], Message | None]"
 Put: TypeAlias = "Callable[[Saga, Message], None]"
+_Copies: TypeAlias = "tuple[tuple[Root, Sequence[Move], Sequence[Target]], ...]"
 SagaValue: TypeAlias = "Callable[[Saga], str]"
 
 FAILURE_FIELDS: Mapping[pb.FailureField.ValueType, Callable[[Failure], str | None]] = {
@@ -96,7 +98,7 @@ class Builder:
     def __init__(self, template: pb.MessageTemplate, place: BindingTarget, scope: BindingScope) -> None:
         self._place = place
         self._new = _prototype(template, place.target)
-        self._copies: tuple[tuple[Root, tuple[Move, ...]], ...] = _copies(template, place, scope)
+        self._copies: _Copies = _copies(template, place, scope)
         self._puts: tuple[Put, ...] = tuple(
             _put(binding, place, scope.ledger_name)
             for binding in template.bindings
@@ -112,11 +114,14 @@ class Builder:
         """
         try:
             built = self._new()
-            for root, moves in self._copies:
+            for root, moves, targets in self._copies:
                 origin = root(saga)
                 if origin is not None:
                     for copy in moves:
                         copy(origin, built)
+                else:
+                    for target in targets:
+                        mark_default(target, built)
             for put in self._puts:
                 put(saga, built)
             if self._place.step is None:  # A missing required field in the output must not block the commit.
@@ -200,22 +205,25 @@ def _bindings(template: pb.MessageTemplate) -> Sequence[pb.Binding]:
     return template.bindings if whole is None else [whole]
 
 
-def _copies(
-    template: pb.MessageTemplate, place: BindingTarget, scope: BindingScope
-) -> tuple[tuple[Root, tuple[Move, ...]], ...]:
+def _copies(template: pb.MessageTemplate, place: BindingTarget, scope: BindingScope) -> _Copies:
     """Group the copies by source message, so that each message is parsed once."""
     moves: dict[tuple[str, str], list[Move]] = {}
+    targets: dict[tuple[str, str], list[Target]] = {}
     for binding in _bindings(template):
         found = source_of(binding)
         if found is not None and found[1] not in scope.flow.fan_outs:
             kind, step, path = found
             source = find_path(_source_type(kind, StepName(step), scope), path)
             if binding.target:
-                copy = _move(source, Target(place.target, binding.target), of_request=kind == "step_request")
+                targets.setdefault((kind, step), []).append(target := Target(place.target, binding.target))
+                copy = _move(source, target, of_request=kind == "step_request")
             else:
                 copy = _forward(source, of_request=kind == "step_request")
             moves.setdefault((kind, step), []).append(copy if place.step is not None else _best_effort(copy))
-    return tuple((_root(kind, StepName(step), place, scope), tuple(copies)) for (kind, step), copies in moves.items())
+    return tuple(
+        (_root(kind, StepName(step), place, scope), copies, targets.get((kind, step), ()))
+        for (kind, step), copies in moves.items()
+    )
 
 
 def source_of(binding: pb.Binding) -> tuple[str, str, str] | None:

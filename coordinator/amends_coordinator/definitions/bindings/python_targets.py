@@ -99,6 +99,14 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
             holder.MergeFromString(rule.default_value)
 
 
+def mark_default(target: Target, built: Message) -> None:
+    """Record that a field kept its default because its step did not run. Pydantic does not validate a default."""
+    last = target.segments[-1]
+    rule = field_rule(last.field) or PayloadField()
+    if rule.default_kind == PayloadField.DEFAULT_VALUE and not (rule.nullable or is_repeated(last.field)):
+        add_marks(target.holder(built), PayloadMarks(default_fields=[last.field.number]))
+
+
 def python_writer(target: Target) -> Write:
     """Return a function that overwrites a Python target with any value but None."""
     write, field = target.writer(), target.fields[-1]

@@ -10,6 +10,7 @@ from amends._payload_marks import has_undeclared_field, marks_of, set_marks, val
 from amends._payload_reading import has_value
 from amends._payload_rules import (
     DATACLASS,
+    MODEL,
     UNION,
     Absence,
     absence,
@@ -66,10 +67,9 @@ def complete(message: Message, place: str, *, from_sdk: bool = True) -> list[Gap
     return completion.gaps
 
 
-def check_field(
-    message: Any, field: FieldDescriptor, rule: PayloadField, place: str, *, constrained: bool = True
-) -> None:
-    """Check and normalise the values of one field, without entering messages. Raises `PayloadError`."""
+def check_field(message: Any, path: Path, rule: PayloadField, place: str, *, constrained: bool = True) -> None:
+    """Check and normalise the values of a path's last field, without entering messages. Raises `PayloadError`."""
+    field = path[-1]
     one, stored = value_field(field), getattr(message, field.name)
     at = place
     try:
@@ -87,7 +87,7 @@ def check_field(
             elif one.message_type is None:
                 setattr(message, field.name, value)
     except ValueError as error:
-        raise PayloadError(f"{field_name(field)}: {error}", path=at) from error
+        raise PayloadError(f"{_name(path)}: {error}", path=at) from error
 
 
 class _Completion:
@@ -99,7 +99,7 @@ class _Completion:
         rules, sent = class_rules(message.DESCRIPTOR), marks_of(message)
         assert rules is not None
         if rules.form == UNION and len(message.ListFields()) != 1:
-            raise PayloadError(f"expected one of {', '.join(rules.fields)}", path=place)
+            raise PayloadError(f"{_name(path)}: expected one of {', '.join(rules.fields)}", path=place)
         marks = PayloadMarks(
             validated=bool(sent and sent.validated), sets_attributes=bool(sent and sent.sets_attributes)
         )
@@ -119,7 +119,7 @@ class _Completion:
                 try:
                     check_item_count(len(getattr(message, field.name)), rule)
                 except ValueError as error:
-                    raise PayloadError(f"{field_name(field)}: {error}", path=at) from error
+                    raise PayloadError(f"{_name(inner)}: {error}", path=at) from error
         if rules.form != UNION:
             declared = message.DESCRIPTOR.fields_by_number  # A newer class's None must reach a reader that knows it.
             marks.null_fields.extend(each for each in (sent.null_fields if sent else ()) if each not in declared)
@@ -129,7 +129,7 @@ class _Completion:
     def _check(
         self, message: Any, field: FieldDescriptor, rule: PayloadField, path: Path, place: str, *, is_default: bool
     ) -> None:
-        check_field(message, field, rule, place, constrained=not is_default)
+        check_field(message, path, rule, place, constrained=not is_default)
         if form_of(value_field(field).message_type):
             is_list = is_repeated(field) and value_field(field) is field
             for index, inner in enumerate(values_of(message, field)):
@@ -139,7 +139,7 @@ class _Completion:
 
     def _fill(self, message: Any, sent: PayloadMarks | None, marks: PayloadMarks, path: Path, place: str) -> bool:
         """Record why a field has no value, and return whether it takes its default."""
-        field, name = path[-1], field_name(path[-1])
+        field, name = path[-1], _name(path)
         rules = class_rules(message.DESCRIPTOR)
         assert rules is not None
         rule = rules.fields[field.name]
@@ -173,6 +173,12 @@ class _Completion:
             and rule.default_kind in (PayloadField.DEFAULT_NULL, PayloadField.DEFAULT_EMPTY)
             and not is_ambiguous(field, rule)
         )
+
+
+def _name(path: Path) -> str:
+    """Name the field of a user's class, and not that of a message which only holds a union, tuple or collection."""
+    declared = [each for each in path if form_of(each.containing_type) in (DATACLASS, MODEL)]
+    return field_name((declared or path)[-1]) if path else "the payload"
 
 
 def _key(key: object, field: FieldDescriptor, rule: PayloadField, *, constrained: bool) -> object:

@@ -121,7 +121,7 @@ def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: 
         elif each.name not in bound and has_value(literals, each):
             try:
                 check_field(
-                    literals, each, rule, path, constrained=marks is None or each.number not in marks.default_fields
+                    literals, (each,), rule, path, constrained=marks is None or each.number not in marks.default_fields
                 )
             except PayloadError as error:
                 violations.add(f"{path}.literals", str(error))

@@ -64,11 +64,13 @@ class PayloadClass:
     Attributes:
         config: Pydantic's configuration, or None if the class ignores constraints in annotations.
         has_hooks: Building an object runs the user's code, even if that code reads no field.
+        validates_again: A Pydantic class that is given an object of this class runs the object's validators again.
     """
 
     form: PayloadForm.ValueType
     config: Mapping[str, Any] | None = None
     has_hooks = False
+    validates_again = False
 
     def __init__(self, cls: type[object], fields: Sequence[Declared]) -> None:
         self.cls, self.fields = cls, fields
@@ -90,9 +92,13 @@ class PayloadClass:
         """Return the attributes that the class's hooks have set and that are not fields."""
         return []
 
+    def arguments(self, values: Values) -> Values:
+        """Return values by the names that the constructor uses."""
+        return {each.alias or each.name: values[each.name] for each in self.fields if each.name in values}
+
     def validate(self, values: Values) -> object:
         """Build an object as the user's code would. Fields that `values` lacks get their defaults."""
-        return self.cls(**values)
+        return self.cls(**self.arguments(values))
 
     def restore(self, values: Values, given: Collection[str]) -> object:
         """Build an object from all its fields, without running a validator."""

@@ -31,9 +31,10 @@ _VARYING_MODULES = frozenset(
     {"uuid", "random", "secrets", "time", "ulid", "nanoid", "shortuuid", "uuid6", "uuid_utils"}
 )
 _VARYING_NAMES = _CLOCKS | {"next", "urandom", "uuid1", "uuid4", "uuid6", "uuid7"}
-_MUTATORS = frozenset({
-    "add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "remove", "reverse", "setdefault",
-    "shuffle", "sort", "update",
+_MUTATING_FUNCTIONS = frozenset({"heapify", "heappop", "heappush", "insort", "insort_left", "insort_right", "shuffle"})
+_MUTATORS = _MUTATING_FUNCTIONS | frozenset({
+    "add", "append", "clear", "difference_update", "discard", "extend", "insert", "intersection_update", "pop",
+    "popitem", "remove", "reverse", "setdefault", "sort", "symmetric_difference_update", "update",
 })  # fmt: skip
 _MUTATING_OPCODES = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
 _SETTERS = frozenset({"setattr", "__setattr__"})
@@ -57,7 +58,11 @@ class Effects:
 def is_constant(factory: object, is_constant_class: Callable[[type], bool], seen: tuple[object, ...] = ()) -> bool:
     """Return whether every call of a default factory surely returns an equal value."""
     if isinstance(factory, partial):
-        return is_constant(cast("Any", factory).func, is_constant_class, seen)
+        bound = cast("Any", factory)
+        arguments = (*bound.args, *bound.keywords.values())
+        return is_constant(bound.func, is_constant_class, seen) and all(
+            _is_constant_value(each, is_constant_class, seen) for each in arguments
+        )
     if isinstance(factory, type):
         kind = cast("type[object]", factory)
         return is_constant_class(kind) or kind in _PURE_CALLABLES or issubclass(kind, _DATA)
@@ -71,14 +76,34 @@ def is_constant(factory: object, is_constant_class: Callable[[type], bool], seen
     if any(each.opname in ("STORE_GLOBAL", "STORE_DEREF", "IMPORT_NAME") for each in steps):
         return False
     if not any(each.opname.startswith("CALL") for each in steps):
-        return True
+        return not _reads_property(factory, steps)
     return (_CLOCKS | _MUTATORS).isdisjoint(_names(steps)) and all(
-        isinstance(each, _DATA)
-        or each is None
-        or (isinstance(each, ModuleType) and each.__name__ in _PURE_MODULES)
-        or is_constant(each, is_constant_class, (*seen, factory))
-        for each in _loaded(factory, steps)
+        _is_constant_value(each, is_constant_class, (*seen, factory)) for each in _loaded(factory, steps)
     )
+
+
+def _is_constant_value(value: object, is_constant_class: Callable[[type], bool], seen: tuple[object, ...]) -> bool:
+    return (
+        isinstance(value, _DATA)
+        or value is None
+        or (isinstance(value, ModuleType) and value.__name__ in _PURE_MODULES)
+        or is_constant(value, is_constant_class, seen)
+    )
+
+
+def _reads_property(function: FunctionType, steps: list[dis.Instruction]) -> bool:
+    """Return whether code reads an attribute that is computed on access, as that of a request's context is."""
+    owner: object = None
+    for step in steps:
+        if step.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
+            owner = _lookup(function, step.argval)
+        elif not _is_attribute(step) or owner is None or isinstance(owner, (*_DATA, type, ModuleType)):
+            owner = getattr(owner, step.argval, None) if _is_attribute(step) else None
+        elif isinstance(inspect.getattr_static(owner, step.argval, property()), property):
+            return True
+        else:
+            owner = getattr(owner, step.argval, None)
+    return False
 
 
 def effects_of(hook: object, owner: type, fields: Collection[str], mutable: Collection[str]) -> Effects:
@@ -160,13 +185,28 @@ def _mutates(steps: list[dis.Instruction], subject: str | None = None) -> bool:
 
     With a `subject`, changes that begin with a global name, such as a counter, do not count.
     """
+    stores = [(before, step) for before, step in pairwise(steps) if step.opname.startswith("STORE_")]
+    # `items += more` changes a field if `items` is that field, but not if it is a new value, such as a sum.
+    fresh = {name for before, step in stores if _makes_value(before) for name in _arguments(step)}
+    if any(_is_augmented(before) and _arguments(step) - fresh for before, step in stores):
+        return True
     for before, step in pairwise(steps):
+        if step.opname == "LOAD_GLOBAL" and step.argval in _MUTATING_FUNCTIONS:
+            return True
         if step.opname == "STORE_ATTR" and "self" not in _arguments(before):
             return True
         in_place = step.opname in _MUTATING_OPCODES or (_is_attribute(step) and step.argval in _MUTATORS)
         if in_place and not (subject and before.opname == "LOAD_GLOBAL"):
             return True
     return False
+
+
+def _is_augmented(step: dis.Instruction) -> bool:
+    return step.opname == "BINARY_OP" and step.argrepr.endswith("=")
+
+
+def _makes_value(step: dis.Instruction) -> bool:
+    return step.opname.startswith(("LOAD_CONST", "BUILD_", "LIST_", "CALL", "BINARY_OP")) and not _is_augmented(step)
 
 
 def _loads_varying(function: FunctionType, step: dis.Instruction) -> bool:

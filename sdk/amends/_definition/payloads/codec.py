@@ -41,6 +41,16 @@ class Reading(Enum):
     """A client."""
 
 
+class Holder(Enum):
+    """What receives a decoded value."""
+
+    PLAIN = "plain"
+    PYDANTIC = "pydantic"
+    """The constructor of a Pydantic class, which validates it."""
+    UNION = "union"
+    """A union in such a constructor, which also selects its class."""
+
+
 @dataclass(slots=True)
 class FieldCodec:
     """Converts one field. `container` is list, tuple, set, frozenset, dict or None, and `key` is a dict's key type."""
@@ -68,6 +78,14 @@ class FieldCodec:
         """Whether the field has no value to fall back on if the step that fills it did not run."""
         return not (self.container or self.rule.nullable or self.declared.has_default)
 
+    def is_default(self, value: object) -> bool:
+        """Return whether a value is the field's constant default, with the same types and digits."""
+        is_constant = self.rule.default_kind in (PayloadField.DEFAULT_VALUE, PayloadField.DEFAULT_PRIVATE)
+        if not is_constant or self.declared.factory_reads_fields:
+            return False
+        default = self.declared.default_value({})
+        return bool(value == default) and repr(value) == repr(default)
+
     def encode(self, value: Any) -> Any:
         """Return the argument for the message's constructor, or raise one of `VALUE_ERRORS`."""
         if self.rule.nullable and value.__class__ is NoneType:
@@ -82,11 +100,11 @@ class FieldCodec:
         items = [self.item.checked(item) for item in value]
         return sorted(items, key=_sort_key) if self.container in SETS else items
 
-    def decode(self, stored: Any, reading: Reading) -> object:
+    def decode(self, stored: Any, reading: Reading, holder: Holder) -> object:
         item = self.item
 
         def one(value: Any) -> object:
-            return item.decode(value, reading) if isinstance(item, Codec) else item.decode(value)
+            return item.decode(value, reading, holder) if isinstance(item, Codec) else item.decode(value)
 
         if self.key:
             return {self.key.decode(key): one(stored[key]) for key in sorted(stored)}
@@ -108,9 +126,12 @@ class Codec:
     def __init__(self, kind: PayloadClass, fields: Mapping[str, FieldCodec], tag: str) -> None:
         self.kind, self.fields, self.tag, self.accepted = kind, fields, tag, (kind.cls,)
         self.is_class = kind.form in (DATACLASS, MODEL)
-        self.needs_marks = not self.is_class
+        self.needs_marks = kind.form != DATACLASS or any(each.rule.needs_marks for each in fields.values())
         self._numbers = {name: each.number for name, each in fields.items()}
-        self._has_validators = kind.has_hooks or any(each.declared.validator for each in fields.values())
+        self.has_validators: bool = kind.has_hooks or any(
+            each.declared.validator or (isinstance(each.item, Codec) and each.item.has_validators)
+            for each in fields.values()
+        )
         self.changed_fields = [name for name, each in fields.items() if each.declared.validator == CHANGES]
 
     @cached_property
@@ -130,7 +151,8 @@ class Codec:
         """Encode an object, or raise one of `VALUE_ERRORS`."""
         values = self.kind.values(instance)
         message, marks = self.encode_fields(values)
-        marks.default_fields.extend(sorted(self._numbers[name] for name in self.kind.default_fields(instance)))
+        defaults = {*self.kind.default_fields(instance), *self._likely_defaults(values)}
+        marks.default_fields.extend(sorted(self._numbers[name] for name in defaults))
         marks.validated = self.is_class and (self.kind.has_hooks or self.kind.config is not None)
         if attributes := self.kind.attributes(instance):
             marks.sets_attributes = True
@@ -167,12 +189,13 @@ class Codec:
         else:
             message.MergeFrom(self.message(**{name: encoded}))
 
-    def decode(self, message: Message, reading: Reading) -> object:
+    def decode(self, message: Message, reading: Reading, holder: Holder = Holder.PLAIN) -> object:
         """Build an object, or raise `UnreadablePayloadError`. Validators run unless they already have."""
         marks = marks_of(message)
         if marks is not None and marks.error:
             raise UnreadablePayloadError(marks.error)
-        values = self._decode_fields(message, marks, reading)
+        is_validated = marks is not None and marks.validated
+        values = self._decode_fields(message, marks, reading, self._inner_holder(holder, is_validated=is_validated))
         if self.kind.form == UNION:
             if len(values) != 1:
                 raise UnreadablePayloadError(f"expected one of {', '.join(self.fields)}")
@@ -183,17 +206,38 @@ class Codec:
             if self._has_own_default(message, name, values[name]):
                 del values[name]
         # Constraints alone are safe to check again, and the sender's class may have had looser ones.
-        repeats = marks is None or marks.sets_attributes or (reading is Reading.ACTION and not self._has_validators)
-        if marks is not None and marks.validated and not repeats:
+        repeats = marks is None or marks.sets_attributes or (reading is Reading.ACTION and not self.has_validators)
+        if is_validated and not repeats:
             return self._restore(values, given)
+        if holder is not Holder.PLAIN and self.kind.validates_again and self.changed_fields and not is_validated:
+            return self._left_to(holder, values)
         try:
             return self.kind.validate(values)
         except _VALIDATOR_ERRORS as error:
-            if reading is not Reading.UNDO or (self.changed_fields and not (marks and marks.validated)):
+            if reading is not Reading.UNDO or (self.changed_fields and not is_validated):
                 raise UnreadablePayloadError(self.kind.describe(error)) from error
         return self._restore(self._decode_fields(message, marks, reading), given)
 
-    def _decode_fields(self, message: Any, marks: PayloadMarks | None, reading: Reading) -> Values:
+    def _inner_holder(self, holder: Holder, *, is_validated: bool) -> Holder:
+        if self.is_class:
+            return Holder.PLAIN if is_validated or self.kind.config is None else Holder.PYDANTIC
+        return Holder.UNION if self.kind.form == UNION and holder is not Holder.PLAIN else holder
+
+    def _left_to(self, holder: Holder, values: Values) -> Values:
+        """Pydantic validates a dict once, but would run the validators of an object a second time."""
+        if holder is not Holder.UNION:
+            return self.kind.arguments(values)
+        tags = [each.declared for each in self.fields.values() if len(each.rule.value.choices) == 1]
+        if not tags:
+            raise ValueError(
+                f"a model validator of {self.kind.cls.__name__} would run twice: give each member of the union a "
+                "Literal field, or send the object from Python"
+            )
+        return self.kind.arguments({each.name: each.default_value({}) for each in tags if each.has_default} | values)
+
+    def _decode_fields(
+        self, message: Any, marks: PayloadMarks | None, reading: Reading, holder: Holder = Holder.PLAIN
+    ) -> Values:
         stored = {each.name: value for each, value in message.ListFields()}
         values: Values = {}
         lacking: list[str] = []
@@ -205,7 +249,7 @@ class Codec:
                 if why is Absence.NULL and not each.rule.nullable:
                     raise ValueError("the value is None, which the field's type does not allow")
                 if why is not Absence.OMITTED:
-                    values[name] = None if why is Absence.NULL else each.decode(stored.get(name, ()), reading)
+                    values[name] = None if why is Absence.NULL else each.decode(stored.get(name, ()), reading, holder)
             except VALUE_ERRORS as error:
                 raise UnreadablePayloadError(f"{self._prefix(name)}{error}") from error
         if self.kind.form != UNION:
@@ -231,10 +275,18 @@ class Codec:
                     f"the payload lacks {owner}.{name}, whose default would differ on each attempt: send it"
                 )
 
+    def _likely_defaults(self, values: Values) -> list[str]:
+        """A Pydantic dataclass does not record which fields took their default, which Pydantic has not validated."""
+        if self.kind.form != DATACLASS or self.kind.config is None:
+            return []
+        return [name for name, value in values.items() if self.fields[name].is_default(value)]
+
     def _has_own_default(self, message: Any, name: str, value: object) -> bool:
         rule = self.fields[name].rule
         if rule.default_kind == PayloadField.DEFAULT_VALUE:
             return bool(getattr(self.message.FromString(rule.default_value), name) == getattr(message, name))
+        if rule.default_kind == PayloadField.DEFAULT_PRIVATE:
+            return self.fields[name].is_default(value)
         if rule.default_kind == PayloadField.DEFAULT_EMPTY:
             return value is not None and not value
         return value is None and rule.default_kind == PayloadField.DEFAULT_NULL

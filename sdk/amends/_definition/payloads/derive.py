@@ -183,6 +183,7 @@ class _Resolver:
 
             # A plain dataclass runs no validator, so none is recorded for it.
             found = pydantic_type(hint, self._declared if self._config is not None else replace(self._declared))
+            found = found and replace(found, needs_marks=True)
         else:
             found = value_type(hint, enum_values=bool((self._owner.config or {}).get("use_enum_values")))
         if found is None:

@@ -58,9 +58,6 @@ _DATES: Mapping[object, type] = {
 class _Pydantic(PayloadClass):
     """What models and dataclasses share."""
 
-    def validate(self, values: Values) -> object:
-        return self.cls(**{each.alias or each.name: values[each.name] for each in self.fields if each.name in values})
-
     def describe(self, error: Exception) -> str:
         """Pydantic's own text quotes the input, which may be secret."""
         if not isinstance(error, pydantic.ValidationError):
@@ -80,7 +77,9 @@ class _Pydantic(PayloadClass):
                 if {field.name, "*"} & set(each.info.fields):
                     field.validates_default |= getattr(each.info, "always", False)
                     _add_function(field, each.func, is_after=each.info.mode == "after")
+        self.validates_again = (self.config or {}).get("revalidate_instances") == "always"
         for each in decorators.model_validators.values():
+            self.validates_again |= each.info.mode != "before"
             self.add_hook(each.func, opaque=each.info.mode != "after" or not only_checks(each.func))
         for each in decorators.root_validators.values():
             self.add_hook(each.func, opaque=True)

@@ -1,0 +1,1 @@
+"""Compares generated payload classes and sagas with plain Python."""
