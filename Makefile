@@ -135,6 +135,10 @@ simulate: $(VENV)/.ready ## Simulate three nodes under seeded faults; SEEDS=500 
 generated: $(VENV)/.ready ## Run random sagas under random faults on virtual time; SEEDS=3000 sets the number of runs
 	@$(RUN)/python -m tests.generated $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 
+.PHONY: differential
+differential: $(VENV)/.ready ## Compare generated payload classes, values and bindings with plain Python
+	@$(RUN)/python -m tests.differential $(ARGS)
+
 .PHONY: chaos
 chaos: $(VENV)/.ready ## Kill nodes, participants and PostgreSQL under load, then audit (minutes; or ARGS=--short)
 	@$(RUN)/python -m tests.e2e.chaos $(ARGS)
