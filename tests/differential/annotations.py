@@ -95,6 +95,7 @@ SCALARS = {
         scalar('Literal["a", "", "b"]', "a", "", "b"),
         scalar("Literal[0, 2]", 2, 0, first_format=False),
         scalar("Literal[Size.SMALL]", ("Size.SMALL", "s"), first_format=False),
+        scalar("Literal[Mode.FAST]", ("Mode.FAST", "fast"), first_format=False),
         scalar("UserId", "u", "", key="str"),
         scalar('Annotated[int, "cents"]', 3, 0, key="int"),
         scalar("Any", *_JSON, form="json", first_format=False),

@@ -3,9 +3,11 @@
 import base64
 import re
 import tempfile
+import time
 import traceback
 import zlib
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import count
@@ -19,6 +21,7 @@ from tests.differential.programs import Dice, draw_program
 from tests.differential.runner import Verdict, check_program
 
 PROGRAMS_PER_SEED = 150
+SHRINK_LIMIT_S = 60
 
 
 class MismatchError(AssertionError):
@@ -80,7 +83,7 @@ def replay(token, tally):
 
 def search(tally, *, cases, seed, shrink=True):
     """Run at least `cases` cases, or raise `MismatchError`."""
-    seen = set()
+    seen, found = set(), []
 
     @hypothesis.settings(
         max_examples=PROGRAMS_PER_SEED,
@@ -93,19 +96,24 @@ def search(tally, *, cases, seed, shrink=True):
     @hypothesis.given(_programs())
     def compare(drawn):
         program, rolls = drawn
-        if tally.mismatches:  # Hypothesis is shrinking.
-            _check(program, rolls, Tally())
-        elif tally.cases >= cases:
+        if not found and tally.cases >= cases:
             raise _Enough
-        elif (source := program.source()) not in seen:
-            seen.add(source)
-            _check(program, rolls, tally)
-
-    for batch in count():
-        try:
-            hypothesis.seed(f"{seed} {batch}")(compare)()
-        except _Enough:
+        if not found and program.source() in seen:
             return
+        if found and time.monotonic() > found[0][0] + SHRINK_LIMIT_S:
+            raise _Enough
+        seen.add(program.source())
+        try:
+            _check(program, rolls, Tally() if found else tally)
+        except MismatchError as error:
+            found.append((time.monotonic(), error))
+            raise
+
+    with suppress(_Enough, MismatchError):
+        for batch in count():
+            hypothesis.seed(f"{seed} {batch}")(compare)()
+    if found:
+        raise min((error for _, error in found), key=lambda error: len(str(error)))
 
 
 class _Enough(BaseException):

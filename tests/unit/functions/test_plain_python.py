@@ -4,7 +4,7 @@ import heapq
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, StrEnum
 from functools import partial
 from typing import Annotated, Any, Literal
 
@@ -16,6 +16,7 @@ from amends import DefinitionError, Saga, is_set
 from tests.unit.functions.stage import Cli, Grpcurl, Refused, Stage, numbers
 
 Size = Enum("Size", {"SMALL": "s"})
+Kind = StrEnum("Kind", "CARD")
 Upper = Annotated[str, StringConstraints(to_upper=True, min_length=2)]
 
 
@@ -95,15 +96,16 @@ def test_default_that_an_object_computes_is_not_frozen_into_a_definition(factory
 class Unvalidated:
     code: Upper = "a"
     size: Size = Size.SMALL
+    kind: Literal[Kind.CARD] = Kind.CARD
 
 
 class Hidden(BaseModel):
     code: Upper = Field("a", repr=False)
 
 
-@pytest.mark.parametrize("value", [Unvalidated(), Unvalidated("ab", Size.SMALL), Hidden()], ids=repr)
+@pytest.mark.parametrize("value", [Unvalidated(), Unvalidated("ab", Size.SMALL, Kind.CARD), Hidden()], ids=repr)
 def test_pydantic_default_is_not_validated_on_the_way(value):
-    assert forward(type(value), value) == value
+    assert repr(forward(type(value), value)) == repr(value)
 
 
 def test_default_that_stands_in_for_a_skipped_step_is_not_validated():

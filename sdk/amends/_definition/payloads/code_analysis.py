@@ -97,12 +97,14 @@ def _reads_property(function: FunctionType, steps: list[dis.Instruction]) -> boo
     for step in steps:
         if step.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
             owner = _lookup(function, step.argval)
-        elif not _is_attribute(step) or owner is None or isinstance(owner, (*_DATA, type, ModuleType)):
-            owner = getattr(owner, step.argval, None) if _is_attribute(step) else None
-        elif isinstance(inspect.getattr_static(owner, step.argval, property()), property):
-            return True
-        else:
+            continue
+        is_fixed = owner is None or issubclass(type(owner), (*_DATA, type, ModuleType))
+        if not _is_attribute(step):
+            owner = None
+        elif is_fixed or not isinstance(inspect.getattr_static(owner, step.argval, property()), property):
             owner = getattr(owner, step.argval, None)
+        else:
+            return True
     return False
 
 

@@ -147,7 +147,7 @@ def value_type(hint: Any, *, enum_values: bool = False) -> ValueType | None:
     With `enum_values`, a field holds a member's value instead of the member.
     """
     if get_origin(hint) is Literal:
-        return _literal(get_args(hint))
+        return _literal(get_args(hint), enum_values=enum_values)
     if not isinstance(hint, type):
         return None
     if hint in BUILTIN:
@@ -166,11 +166,14 @@ def stored_text(member: object) -> str:
     return str(member)
 
 
-def _literal(members: tuple[object, ...]) -> ValueType | None:
+def _literal(members: tuple[object, ...], *, enum_values: bool) -> ValueType | None:
     kind, *others = {type(each) for each in members}
     if others or not (kind in (str, int, bool) or issubclass(kind, Enum)):
         return None
-    found = _choice((kind,), members)
+    holds_values = enum_values and issubclass(kind, Enum)
+    if holds_values and not issubclass(kind, str | int):
+        return None  # Pydantic stores the member's value, and then refuses that value as input.
+    found = _choice((object,) if holds_values else (kind,), members, enum_values=holds_values)
     if found is None or kind is str:
         return found
     if issubclass(kind, Enum):
