@@ -50,6 +50,7 @@ def is_code(path: str) -> bool:
 
 
 ON_VIRTUAL_TIME = (
+    "tests/differential/",
     "tests/agents/",
     "tests/unit/engine/test_cluster.py",
     "tests/unit/engine/test_holds.py",
