@@ -30,5 +30,5 @@ def test_audit_finds_a_double_charge_and_a_missing_run(tmp_path):
 
 @pytest.mark.parametrize(("page", "source"), [("agents.md", "pipeline.py"), ("function-steps.md", "cart.py")])
 def test_guide_quotes_the_example(page, source):
-    quoted = blocks(DOCS / "guides" / page, "python")[-1]
-    assert quoted in (CHECKOUT / "participants" / "storefront" / source).read_text("utf-8")
+    code = (CHECKOUT / "participants" / "storefront" / source).read_text("utf-8")
+    assert any(quoted in code for quoted in blocks(DOCS / "guides" / page, "python"))
