@@ -110,6 +110,7 @@ class Session:
         request.saga_id = self.saga_id
         if hasattr(request, "driver"):
             request.driver = self._driver
+        limit_s = self._outage_limit_s
         while True:
             sent_s, timeout_s = self.now(), transport.timeouts.call_s
             if rpc is cast("object", self.rpcs.ExecuteStep):
@@ -121,7 +122,8 @@ class Session:
                 return await call, sent_s
             except CoordinatorUnavailableError as error:
                 outage = outage or Outage(transport.notices, transport.spare_count)
-                limit_s = max(self._outage_limit_s, MIN_BUSY_LIMIT_S if error.reason == "SAGA_BUSY" else 0.0)
+                if error.reason == "SAGA_BUSY":  # a later error of another kind must not lower the limit again
+                    limit_s = max(limit_s, MIN_BUSY_LIMIT_S)
                 if not await outage.back_off(error, limit_s=limit_s):
                     raise
 
