@@ -158,3 +158,11 @@ def test_text_that_is_no_timestamp_selects_the_other_member_of_a_union():
 def test_error_inside_a_tuple_names_the_field_of_the_class():
     with pytest.raises(Refused, match=r"Ordinary\d+\.pair: a number beyond"):
         forward(dataclass_of(("pair", tuple[Any, int])), Grpcurl('{"pair": {"item_0": 9007199254740993, "item_1": 1}}'))
+
+
+def test_item_that_is_none_is_refused_by_the_name_of_its_list():
+    cls = dataclass_of(("orders", list[Lines | None]))
+    stage, saga = Stage(), Saga("items", input=cls)
+    show, echo = stage.step("show", Lines), stage.step("echo", cls, cls, lambda given: given)
+    saga.for_each("show", saga.read_only("echo", echo(saga.input)).response.orders, show, kind="read_only")
+    assert "orders[1]" in stage.play(saga, cls([Lines([]), None])).failure.message

@@ -282,7 +282,16 @@ def _item_put(binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> P
         return lambda saga, built: write(built, items(saga.payloads)[int(index)])
     source = find_path(item_type, binding.item)
     copy = _move(source, Target(place.target, binding.target)) if binding.target else _forward(source)
-    return lambda saga, built: copy(items(saga.payloads)[int(index)], built)
+    listed = flow.fan_outs[step].step_response.path or flow.fan_outs[step].input
+
+    def put(saga: Saga, built: Message) -> None:
+        item = items(saga.payloads)[int(index)]
+        try:
+            copy(item, built)
+        except ValueError as error:  # An item that may be None is in a box, whose name the user does not know.
+            raise ValueError(f"{listed}[{index}]: {error}") from error
+
+    return put
 
 
 def _list_put(binding: pb.Binding, source: tuple[str, str, str], place: BindingTarget, flow: FlowReaders) -> Put:
