@@ -53,9 +53,15 @@ def _below(limit):
 
 
 @strategies.composite
-def _programs(draw):
+def _rolls(draw):
     dice = Dice(lambda limit: draw(_below(limit)))
-    return draw_program(dice), dice.rolls
+    draw_program(dice)
+    return dice.rolls
+
+
+def _program(rolls):
+    remaining = iter(rolls)
+    return draw_program(Dice(lambda _limit: next(remaining)))
 
 
 def _check(program, rolls, tally):
@@ -77,8 +83,7 @@ def _check(program, rolls, tally):
 def replay(token, tally):
     """Run the program that a mismatch printed."""
     rolls = [int(each) for each in zlib.decompress(base64.b32decode(token)).split(b",")]
-    remaining = iter(rolls)
-    _check(draw_program(Dice(lambda _limit: next(remaining))), rolls, tally)
+    _check(_program(rolls), rolls, tally)
 
 
 def search(tally, *, cases, seed, shrink=True):
@@ -93,9 +98,9 @@ def search(tally, *, cases, seed, shrink=True):
         suppress_health_check=list(hypothesis.HealthCheck),
         verbosity=hypothesis.Verbosity.quiet,
     )
-    @hypothesis.given(_programs())
-    def compare(drawn):
-        program, rolls = drawn
+    @hypothesis.given(_rolls())
+    def compare(rolls):
+        program = _program(rolls)
         if not found and tally.cases >= cases:
             raise _Enough
         if not found and program.source() in seen:

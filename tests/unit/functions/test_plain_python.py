@@ -12,7 +12,7 @@ import pydantic
 import pytest
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, SecretStr, StringConstraints
 
-from amends import DefinitionError, Saga, is_set
+from amends import DefinitionError, Rejected, Saga, is_set
 from tests.unit.functions.stage import Cli, Grpcurl, Refused, Stage, numbers
 
 Size = Enum("Size", {"SMALL": "s"})
@@ -166,3 +166,32 @@ def test_item_that_is_none_is_refused_by_the_name_of_its_list():
     show, echo = stage.step("show", Lines), stage.step("echo", cls, cls, lambda given: given)
     saga.for_each("show", saga.read_only("echo", echo(saga.input)).response.orders, show, kind="read_only")
     assert "orders[1]" in stage.play(saga, cls([Lines([]), None])).failure.message
+
+
+calendar = {"is_late": False}
+
+
+@dataclass
+class Slot:
+    day: int
+
+    def __post_init__(self):
+        if calendar["is_late"]:
+            raise ValueError("day must be in the future")
+
+
+class Booking(BaseModel):
+    slot: Slot = Field(default_factory=lambda: Slot(1))
+
+
+def test_default_that_has_become_invalid_reaches_the_compensation(monkeypatch):
+    def decline(_request):
+        monkeypatch.setitem(calendar, "is_late", value=True)
+        raise Rejected("declined")
+
+    stage, saga, booking = Stage(), Saga("late", input=Lines), Booking()
+    book, pay = stage.step("book", Booking, undo=True), stage.step("pay", Lines, None, decline)
+    saga.step("book", book(booking))
+    saga.pivot("pay", pay(saga.input))
+    stage.play(saga, Lines([]))
+    assert stage.calls[-1] == ("undo book", booking, None)

@@ -78,10 +78,18 @@ class FieldCodec:
         """Whether the field has no value to fall back on if the step that fills it did not run."""
         return not (self.container or self.rule.nullable or self.declared.has_default)
 
+    def has_valid_default(self) -> bool:
+        """Return False if the default is an object that its validator now refuses, such as one with a past date."""
+        try:
+            self.declared.default_value({})
+        except _VALIDATOR_ERRORS:
+            return False
+        return True
+
     def is_default(self, value: object) -> bool:
         """Return whether a value is the field's constant default, with the same types and digits."""
         is_constant = self.rule.default_kind in (PayloadField.DEFAULT_VALUE, PayloadField.DEFAULT_PRIVATE)
-        if not is_constant or self.declared.factory_reads_fields:
+        if not is_constant or self.declared.factory_reads_fields or not self.has_valid_default():
             return False
         default = self.declared.default_value({})
         return bool(value == default) and repr(value) == repr(default)
@@ -202,13 +210,13 @@ class Codec:
             return self.kind.validate(values)
         defaults = [name for name in values if marks is not None and self._numbers[name] in marks.default_fields]
         given = values.keys() - defaults
-        for name in defaults:  # Pydantic does not validate a default, and reports it as unset.
-            if self._has_own_default(message, name, values[name]):
-                del values[name]
+        # Pydantic does not validate a default, and reports it as unset.
+        dropped = {name: values.pop(name) for name in defaults if self._has_own_default(message, name, values[name])}
         # Constraints alone are safe to check again, and the sender's class may have had looser ones.
         repeats = marks is None or marks.sets_attributes or (reading is Reading.ACTION and not self.has_validators)
         if is_validated and not repeats:
-            return self._restore(values, given)
+            kept = {name: value for name, value in dropped.items() if not self.fields[name].has_valid_default()}
+            return self._restore(values | kept, given)
         if holder is not Holder.PLAIN and self.kind.validates_again and self.changed_fields and not is_validated:
             return self._left_to(holder, values)
         try:
