@@ -64,6 +64,7 @@ async def test_client_driven_saga_alternates_between_nodes(first, second):
     server.add(servicer)
     await server.start()
     try:
+        await server.announced()
         one, other = await RawClient(first.channel).open(), RawClient(second.channel)
         other.driver = one.driver
         await other.execute("a")
