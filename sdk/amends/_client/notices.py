@@ -108,7 +108,8 @@ class _Wait:
 def blocked_message(saga: Saga) -> str:
     """Describe the failing step that blocks the saga. Return "" if there is none."""
     for intent in saga.intents:
-        if intent.state == Intent.STATE_PENDING and intent.method and intent.last_error:
+        is_effect = saga.client_driven and not intent.method
+        if intent.state == Intent.STATE_PENDING and intent.last_error and not is_effect:
             error = f"{cut(intent.last_error, 1_000)} (attempt {intent.attempt_count})"
             return (
                 f"saga {saga.saga_id!r} is retrying step {intent.step!r}: {error}; see `amends saga get {saga.saga_id}`"
