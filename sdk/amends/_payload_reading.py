@@ -8,6 +8,7 @@ from amends._payload_json import read_json
 from amends._payload_marks import has_undeclared_field, marks_of
 from amends._payload_rules import (
     BOX,
+    TRANSFORMS,
     UNION,
     Absence,
     absence,
@@ -85,7 +86,7 @@ def tests_presence(leaf: FieldDescriptor) -> bool:
 
 def _read_field(message: Any, field: FieldDescriptor, *, needs_validation: bool) -> Any:
     rule = field_rule(field)
-    if needs_validation and rule is not None and rule.validator == PayloadField.VALIDATOR_CHANGES:
+    if needs_validation and rule is not None and _may_change(rule):
         marks = marks_of(message)
         if marks is None or not marks.validated:
             raise UnreadableFieldError(
@@ -107,6 +108,11 @@ def _read_field(message: Any, field: FieldDescriptor, *, needs_validation: bool)
     if why is Absence.OMITTED and rule is not None:
         return _default(message, field, rule)
     return getattr(message, field.name) if is_repeated(field) and (why is not Absence.NULL or rule is None) else None
+
+
+def _may_change(rule: PayloadField) -> bool:
+    transforms = (f'"{name}": true' in rule.value.constraints for name in TRANSFORMS)
+    return rule.validator == PayloadField.VALIDATOR_CHANGES or any(transforms)
 
 
 def _default(message: Any, field: FieldDescriptor, rule: PayloadField) -> Any:

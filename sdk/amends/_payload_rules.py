@@ -31,6 +31,9 @@ UNION = annotations_pb2.PAYLOAD_FORM_UNION
 BOX_KEY = "$value"
 """The JSON name of a box's field, which no dict that a box holds is likely to have as its only key."""
 
+TRANSFORMS = ("strip_whitespace", "to_lower", "to_upper")
+"""The constraints that change a string."""
+
 FORMATS: Mapping[int, tuple[Callable[[str], Any], str]] = {
     PayloadValue.FORMAT_DECIMAL: (Decimal, 'a decimal number such as "12.50"'),
     PayloadValue.FORMAT_UUID: (UUID, "a UUID"),

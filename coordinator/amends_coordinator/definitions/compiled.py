@@ -27,7 +27,7 @@ from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
 from amends_coordinator.definitions.bindings.entry import entry_checks
 from amends_coordinator.definitions.bindings.flow import FlowReaders
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
-from amends_coordinator.definitions.payloads.completion import complete
+from amends_coordinator.definitions.payloads.completion import Sender, complete
 from amends_coordinator.definitions.payloads.wire import comparable, request_to_send
 from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
@@ -139,10 +139,12 @@ class CompiledDefinition:
         """Build the saga's output, or return None if the definition has none."""
         return None if self._output is None else self._output.build(saga)
 
-    def canonical_input(self, type_name: str, value: bytes, *, from_sdk: bool = True, is_new: bool = True) -> bytes:
+    def canonical_input(
+        self, type_name: str, value: bytes, *, sender: Sender = Sender.SDK, is_new: bool = True
+    ) -> bytes:
         """Complete and reserialize an input. Raises `PayloadError` if it is invalid.
 
-        `from_sdk` is as in `complete`. Unless the input `is_new`, it only has to be compared with a stored one.
+        Unless the input `is_new`, it only has to be compared with a stored one.
         """
         if type_name != self.input_type:
             raise PayloadError(
@@ -151,7 +153,7 @@ class CompiledDefinition:
         try:
             parsed = self._parse_input(value)
             if self._has_python_input:
-                gaps = complete(parsed, "input", from_sdk=from_sdk)
+                gaps = complete(parsed, "input", sender=sender)
                 if is_new:
                     self._entry_checks[""].check(parsed, gaps, "input")
             self._scope.flow.check_item_counts(parsed)
@@ -168,7 +170,7 @@ class CompiledDefinition:
         return comparable(self._scope.input, canonical)
 
     def canonical_signal(
-        self, step: str, type_name: str, value: bytes, *, stored: bytes | None = None, from_sdk: bool = True
+        self, step: str, type_name: str, value: bytes, *, stored: bytes | None = None, sender: Sender = Sender.SDK
     ) -> bytes:
         """Complete and reserialize a signal, or return the `stored` one if it is equal. Raises `PayloadError`."""
         waits = [each.name for each in self.plan.steps if isinstance(each.form, SignalPlan)]
@@ -179,7 +181,7 @@ class CompiledDefinition:
             raise PayloadError(f"step {step} waits for a {wanted.full_name}, not {quote(type_name)}", path="payload")
         try:
             parsed = message_class(wanted).FromString(value)
-            gaps = complete(parsed, "payload", from_sdk=from_sdk)
+            gaps = complete(parsed, "payload", sender=sender)
             canonical = parsed.SerializeToString(deterministic=True)
         except (DecodeError, EncodeError) as error:
             raise PayloadError(f"the bytes are not a valid {wanted.full_name}", path="payload") from error
@@ -194,7 +196,7 @@ class CompiledDefinition:
         if not form_of(kind):
             return value
         parsed = message_class(kind).FromString(value)
-        complete(parsed, "response", from_sdk=False)
+        complete(parsed, "response", sender=Sender.PYTHON)
         return parsed.SerializePartialToString(deterministic=True)
 
     def request_to_send(self, step: StepName, direction: Direction, request: bytes) -> tuple[bytes, Metadata]:

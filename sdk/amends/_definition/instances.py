@@ -40,9 +40,9 @@ def computed_fields(value: Any) -> Iterator[str]:
     if (codec := _codec(value)) is not None:
         # A dataclass does not record which arguments its constructor was given.
         defaults = codec.kind.default_fields(value) if codec.kind.form == MODEL else codec.fields
-        for name in defaults:
-            is_computed = codec.fields[name].rule.default_kind == PayloadField.DEFAULT_COMPUTED
-            if is_computed and not holds_references(getattr(value, name)):
+        for name, field in codec.fields.items():
+            is_computed = name in defaults and field.rule.default_kind == PayloadField.DEFAULT_COMPUTED
+            if (is_computed or field.declared.varies) and not holds_references(getattr(value, name, None)):
                 yield f"{codec.kind.cls.__name__}.{name}"
     for part in _parts(value):
         yield from computed_fields(part)

@@ -267,6 +267,7 @@ class _References:
             self.computed += computed_fields(value)
             return codec.encode(value)
         if source is not None and (is_repeated(field) or source.shape.fits(shape)):
+            _check_enums(source, codec, f"{self.where}: {field.name}")
             self.add(field.name, source, shape)
             return None
         if not is_repeated(field):
@@ -325,6 +326,17 @@ def _takes_none(codec: FieldCodec) -> bool:
     return item.tag == JSON.tag or (
         isinstance(item, Codec) and item.kind.form == BOX and item.fields["value"].rule.nullable
     )
+
+
+def _check_enums(source: Source, target: FieldCodec | None, where: str) -> None:
+    """Members are stored by name, but Python converts one enum to another by value."""
+    rule = field_rule(source.fields[-1]) if source.fields else None
+    if rule is not None and target is not None:
+        ours, theirs = (
+            dict(zip(each.choices, each.choice_values, strict=False)) for each in (rule.value, target.rule.value)
+        )
+        if any(theirs.get(name, value) != value for name, value in ours.items()):
+            raise DefinitionError(f"{where} and {source} are enums whose members have different values")
 
 
 def _is_json_scalar(source: Source) -> bool:

@@ -6,6 +6,7 @@ become marks, and the others are put into the messages that hold them.
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 from typing import Any as Json
 
@@ -61,7 +62,11 @@ def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
     elif not form or shape is not dict:
         return value
     fields = _by_key(kind)
-    return {key: _field(item, fields[key], f"{path}.{key}") if key in fields else item for key, item in value.items()}
+    aliases = {alias: each.name for each in kind.fields for alias in (field_rule(each) or PayloadField()).aliases}
+    named = {aliases.get(key, key): item for key, item in value.items()}
+    if len(named) < len(value):
+        raise InvalidFieldError(path, "a field is given under two of its names")
+    return {key: _field(item, fields[key], f"{path}.{key}") if key in fields else item for key, item in named.items()}
 
 
 def mark_nulls(value: Json, message: Json) -> None:
@@ -121,7 +126,7 @@ def _inner_messages(value: Json, key: str, message: Json, field: FieldDescriptor
 
 
 def _field(value: Json, field: FieldDescriptor, path: str) -> Json:
-    one, rule = value_field(field), (field_rule(field) or PayloadField()).value
+    one, rule = value_field(field), field_rule(field) or PayloadField()
     if not is_repeated(field):
         return None if value is None else _value(value, one, rule, path)
     if one is field and value.__class__ is list:
@@ -131,13 +136,18 @@ def _field(value: Json, field: FieldDescriptor, path: str) -> Json:
     return value
 
 
-def _value(value: Json, field: FieldDescriptor, rule: PayloadValue, path: str) -> Json:
+def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: str) -> Json:
+    rule = declared.value
     if rule.format == PayloadValue.FORMAT_JSON:
         try:
             return escaped(value, tags_allowed=True)
         except ValueError as error:
             raise InvalidFieldError(path, str(error)) from error
-    if rule.format == PayloadValue.FORMAT_DECIMAL and value.__class__ in (int, WrittenFloat):
+    if rule.choice_values and value not in list(rule.choices) and (text := json.dumps(value)) in rule.choice_values:
+        return rule.choices[list(rule.choice_values).index(text)]
+    # A validator might read a number and a string differently.
+    takes_number = rule.format == PayloadValue.FORMAT_DECIMAL and declared.validator != PayloadField.VALIDATOR_CHANGES
+    if takes_number and value.__class__ in (int, WrittenFloat):
         return value.text if isinstance(value, WrittenFloat) else str(value)
     return value if field.message_type is None else proto_json(value, field.message_type, path)
 

@@ -315,6 +315,7 @@ class PayloadField(_message.Message):
     VALIDATES_DEFAULT_FIELD_NUMBER: _builtins.int
     NEEDS_MARKS_FIELD_NUMBER: _builtins.int
     VALIDATOR_TYPE_FIELD_NUMBER: _builtins.int
+    ALIASES_FIELD_NUMBER: _builtins.int
     nullable: _builtins.bool
     """The field may be `None`."""
     default_kind: Global___PayloadField.Default.ValueType
@@ -343,6 +344,10 @@ class PayloadField(_message.Message):
     def key(self) -> Global___PayloadValue:
         """The rule for each key of a map. Optional."""
 
+    @_builtins.property
+    def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names under which Pydantic reads the field from JSON, if they differ from the field's JSON name."""
+
     def __init__(
         self,
         *,
@@ -358,10 +363,11 @@ class PayloadField(_message.Message):
         validates_default: _builtins.bool = ...,
         needs_marks: _builtins.bool = ...,
         validator_type: _builtins.str = ...,
+        aliases: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_max_item_count", b"_max_item_count", "key", b"key", "max_item_count", b"max_item_count", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_item_count", b"_max_item_count", "default_kind", b"default_kind", "default_value", b"default_value", "key", b"key", "max_item_count", b"max_item_count", "min_item_count", b"min_item_count", "needs_marks", b"needs_marks", "nullable", b"nullable", "unique", b"unique", "validates_default", b"validates_default", "validator", b"validator", "validator_type", b"validator_type", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_item_count", b"_max_item_count", "aliases", b"aliases", "default_kind", b"default_kind", "default_value", b"default_value", "key", b"key", "max_item_count", b"max_item_count", "min_item_count", b"min_item_count", "needs_marks", b"needs_marks", "nullable", b"nullable", "unique", b"unique", "validates_default", b"validates_default", "validator", b"validator", "validator_type", b"validator_type", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_item_count: _TypeAlias = _typing.Literal["max_item_count"]  # noqa: Y015
     _WhichOneofArgType__max_item_count: _TypeAlias = _typing.Literal["_max_item_count", b"_max_item_count"]  # noqa: Y015
@@ -422,6 +428,7 @@ class PayloadValue(_message.Message):
     CHOICES_FIELD_NUMBER: _builtins.int
     FALSE_CHOICES_FIELD_NUMBER: _builtins.int
     CONSTRAINTS_FIELD_NUMBER: _builtins.int
+    CHOICE_VALUES_FIELD_NUMBER: _builtins.int
     format: Global___PayloadValue.Format.ValueType
     """The Python type behind the value."""
     constraints: _builtins.str
@@ -434,6 +441,10 @@ class PayloadValue(_message.Message):
     def false_choices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The choices that are false in Python."""
 
+    @_builtins.property
+    def choice_values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `FORMAT_ENUM`: the JSON of each choice's value, if all are numbers or strings."""
+
     def __init__(
         self,
         *,
@@ -441,10 +452,11 @@ class PayloadValue(_message.Message):
         choices: _abc.Iterable[_builtins.str] | None = ...,
         false_choices: _abc.Iterable[_builtins.str] | None = ...,
         constraints: _builtins.str = ...,
+        choice_values: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["choices", b"choices", "constraints", b"constraints", "false_choices", b"false_choices", "format", b"format"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice_values", b"choice_values", "choices", b"choices", "constraints", b"constraints", "false_choices", b"false_choices", "format", b"format"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

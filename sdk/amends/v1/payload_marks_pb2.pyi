@@ -62,12 +62,20 @@ class PayloadMarks(_message.Message):
     VALIDATED_FIELD_NUMBER: _builtins.int
     SETS_ATTRIBUTES_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    VALIDATOR_DIGEST_FIELD_NUMBER: _builtins.int
+    CHECKED_FIELDS_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELDS_FIELD_NUMBER: _builtins.int
+    ATTRIBUTES_FIELD_NUMBER: _builtins.int
     validated: _builtins.bool
-    """Python has run the class's validators on this value."""
+    """Python has run the validators of the sender's class on this value."""
     sets_attributes: _builtins.bool
-    """The validators also set attributes that are not fields, so a reader must run them again."""
+    """They set an attribute that is neither a field nor in `attributes`, so a reader must run them again."""
     error: _builtins.str
     """Only in a saga's output: why a field could not be filled."""
+    validator_digest: _builtins.int
+    """A digest of those validators and of the class's constraints. A reader with others also runs its own."""
+    attributes: _builtins.str
+    """The other attributes that they set, as a JSON object. Each value is a pair of a type's name and a text. Optional."""
     @_builtins.property
     def null_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The numbers of the fields that are `None`, unless they are set or listed in `empty_fields`."""
@@ -80,6 +88,14 @@ class PayloadMarks(_message.Message):
     def default_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The numbers of the fields that the sender left at their defaults."""
 
+    @_builtins.property
+    def checked_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of the fields that those validators read and leave as they are."""
+
+    @_builtins.property
+    def changed_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of the fields that those validators may have changed."""
+
     def __init__(
         self,
         *,
@@ -89,10 +105,14 @@ class PayloadMarks(_message.Message):
         validated: _builtins.bool = ...,
         sets_attributes: _builtins.bool = ...,
         error: _builtins.str = ...,
+        validator_digest: _builtins.int = ...,
+        checked_fields: _abc.Iterable[_builtins.int] | None = ...,
+        changed_fields: _abc.Iterable[_builtins.int] | None = ...,
+        attributes: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "null_fields", b"null_fields", "sets_attributes", b"sets_attributes", "validated", b"validated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "null_fields", b"null_fields", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -351,7 +351,7 @@ async def test_reasons_map_to_exception_types(client: SagaClient, coordinator: F
         (
             Refusal(code.INVALID_ARGUMENT, details=[error_info("INVALID_PAYLOAD")]),
             InvalidRequestError,
-            "Send a message",
+            "Correct the payload",
         ),
         (
             Refusal(code.INVALID_ARGUMENT, details=[bad, error_info("INVALID_DEFINITION")]),

@@ -1,5 +1,6 @@
 """A step gets the defaults, None and empty values that plain Python would give it, or the field is refused by name."""
 
+import os
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -12,6 +13,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from amends import DefinitionError, InvalidRequestError, Saga, UnreadableAnswerError, is_one_of, is_set, not_
+from amends._definition.payloads import message_class
 from amends.testing import Rehearsal, run
 from tests.unit.functions.stage import Cli, Grpcurl, OtherClass, Redeployed, Refused, Stage, numbers, state
 
@@ -76,8 +78,9 @@ ONE = Decimal(1)
         (OtherClass(version(("price", Decimal))(ONE)), Order(ONE)),
         (Order(ONE, coupon=None, tags=[], extras=[]), Order(ONE, coupon=None, tags=[], extras=[])),
         (Cli('{"price": "1", "coupon": null, "tags": [], "extras": []}'), Order(ONE, coupon=None, tags=[], extras=[])),
-        # These are also the bytes of a released SDK's None and empty list.
-        (Grpcurl('{"price": "1"}'), Order(ONE, coupon=None, tags=[])),
+        (Grpcurl('{"price": "1", "coupon": "A", "tags": ["b"]}'), Order(ONE, coupon="A", tags=["b"])),
+        # A released SDK sends None and an empty list as absent fields, without marks.
+        (message_class(Order)(price="1"), Order(ONE, coupon=None, tags=[])),
     ],
     ids=repr,
 )
@@ -94,6 +97,7 @@ def test_every_sender_gets_the_same_values(given, order):
         (Cli("{}"), "Order.price is required"),
         (Grpcurl("{}"), "Order.price is required"),
         (Grpcurl('{"price": "12,50"}'), "Order.price: expected a decimal number"),
+        (Grpcurl('{"price": "1", "coupon": "A"}'), "Order.tags is unset, and protobuf cannot tell"),
         (Cli('{"price": "1", "currency": null}'), "Order.currency must not be null"),
         (OtherClass(version(("price", Decimal), ("money", str))(ONE, "GBP")), "Order.coupon is missing, and the"),
     ],
@@ -151,9 +155,25 @@ def test_signal_is_completed_and_checked():
     assert state(stage.play(saga, Items([]), signals=both)) == "COMMITTED"
 
 
+class PaymentId(str):
+    __slots__ = ()
+
+    @classmethod
+    def new(cls):
+        return str(uuid4())
+
+
 @pytest.mark.parametrize(
     "factory",
-    [uuid4, lambda: str(uuid4()), date.today, lambda: datetime.now(UTC), lambda: next(serial), partial(next, serial)],
+    [
+        lambda: PaymentId.new()[:8],
+        uuid4,
+        lambda: str(uuid4()),
+        date.today,
+        lambda: datetime.now(UTC),
+        lambda: next(serial),
+        partial(next, serial),
+    ],
 )
 def test_computed_default_is_never_frozen_into_a_definition(factory):
     stage, cls = Stage(), version(("amount", int), ("token", type(factory()), field(default_factory=factory)))
@@ -167,7 +187,9 @@ def test_computed_default_is_never_frozen_into_a_definition(factory):
         stage.play(saga, Cli('{"amount": 1}'))
 
 
-@pytest.mark.parametrize("factory", [list, DEFAULT_TAGS.copy, lambda: list(DEFAULT_TAGS), partial(list, "ab")])
+@pytest.mark.parametrize(
+    "factory", [list, DEFAULT_TAGS.copy, lambda: list(DEFAULT_TAGS), partial(list, "ab"), lambda: [str(len("ab"))]]
+)
 def test_constant_factory_is_an_ordinary_default(factory):
     stage, cls = Stage(), version(("amount", int), ("tags", list[str], field(default_factory=factory)))
     show, saga = stage.step("show", cls), Saga("show", input=cls)
@@ -175,6 +197,18 @@ def test_constant_factory_is_an_ordinary_default(factory):
     saga.read_only("whole", show(saga.input))
     stage.play(saga, Cli('{"amount": 1}'))
     assert stage.calls == [("show", cls(1))] * 2
+
+
+def test_default_from_the_environment_is_fixed_but_private(monkeypatch):
+    monkeypatch.setenv("STAGE_REGION", "north")
+    cls = version(("amount", int), ("region", str, field(default_factory=lambda: os.environ["STAGE_REGION"])))
+    stage, saga = Stage(), Saga("region", input=cls)
+    show = stage.step("show", cls)
+    saga.read_only("whole", show(saga.input))
+    assert b"north" not in saga.definition().SerializeToString()
+    saga.read_only("bound", show(cls(saga.input.amount)))
+    stage.play(saga, Cli('{"amount": 1}'))
+    assert stage.calls == [("show", cls(1, "north"))] * 2
 
 
 def test_client_driven_step_may_use_a_computed_default():

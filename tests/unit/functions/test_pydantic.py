@@ -6,7 +6,7 @@ import sys
 from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, IntEnum
 from typing import Annotated, Any, Literal
 
 import pydantic
@@ -15,10 +15,10 @@ from google.protobuf.json_format import MessageToDict
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, HttpUrl, SecretStr, field_validator, model_validator
 
 from amends import DefinitionError, InvalidRequestError, Saga, WrongMessageError, is_one_of, nested
-from amends._definition.payloads import from_message, message_class, to_message
+from amends._definition.payloads import Reading, from_message, message_class, to_message
 from amends.cli.errors import CommandError
 from amends.cli.payloads import _payload_json, pool_of
-from tests.unit.functions.stage import Cli, Grpcurl, Refused, Stage, numbers, state
+from tests.unit.functions.stage import Cli, Grpcurl, OtherClass, Refused, Stage, numbers, state
 
 Size = Enum("Size", {"SMALL": "s", "LARGE": "l"})
 
@@ -230,6 +230,48 @@ def test_pydantic_dataclass():
         assert stage.calls == [("show", Visit(date.min, "https://example.com", Size.LARGE))]
 
 
+@dataclass
+class Stock:
+    count: Annotated[int, Field(gt=0)]
+
+
+class Taxed(BaseModel):
+    card: Card
+    is_card: bool = False
+
+    @model_validator(mode="before")
+    @classmethod
+    def read_kind(cls, data):
+        return {**data, "is_card": isinstance(data["card"], dict)}
+
+
+def test_model_sees_the_objects_inside_it_as_json_gives_them():
+    stage, saga = forward(Taxed)
+    stage.play(saga, Cli('{"card": {"number": "4"}}'))
+    assert stage.calls == [("show", Taxed.model_validate_json('{"card": {"number": "4"}}'))]
+    stage, saga = forward(model(stock=(Stock, ...)))
+    assert "stock: Input should be greater than 0" in stage.play(saga, Cli('{"stock": {"count": -5}}')).failure.message
+
+
+def test_action_checks_a_constraint_that_an_older_model_lacks():
+    newer = model(amount=(Annotated[int, AfterValidator(positive)], ...), tip=(int, Field(gt=0)))
+    older = model(amount=(int, ...), tip=(int, ...))
+    for field, value in (("amount", older(amount=0, tip=1)), ("tip", older(amount=1, tip=0))):
+        with pytest.raises(ValueError, match=rf"Model\d+\.{field}"):
+            from_message(newer, message_class(newer).FromString(OtherClass(value).data), Reading.ACTION)
+
+
+def test_cli_takes_every_alias_and_the_values_of_an_enum():
+    cls = model(
+        id=(str, Field(alias="_id")),
+        town=(str, Field(validation_alias=pydantic.AliasChoices("town", "city"))),
+        level=(IntEnum("Level", "LOW HIGH"), ...),
+    )
+    (stage, saga), text = forward(cls), '{"_id": "7", "city": "Oslo", "level": 2}'
+    stage.play(saga, Cli(text))
+    assert stage.calls == [("show", cls.model_validate_json(text))]
+
+
 class Cached(BaseModel):
     _cache: int = 0
 
@@ -242,6 +284,7 @@ class Tree(BaseModel):
     ("cls", "problem"),
     [
         (Cached, r"Cached\._cache is a private attribute"),
+        (model(HasField=(int, ...)), r"Model\d+\.HasField has the name"),
         (Tree, "Tree contains itself"),
         (pydantic.RootModel[int], "is a RootModel"),
         (model(at=(pydantic.NaiveDatetime, ...)), r"Model\d+\.at has the unsupported type"),

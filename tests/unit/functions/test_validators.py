@@ -3,15 +3,18 @@
 import asyncio
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from types import ModuleType
+from uuid import uuid4
 
 import pytest
 
 from amends import DefinitionError, Rejected, Retry, Saga, WrongMessageError
+from amends._definition.payloads import codec_of
 from amends.participant._dispatch import functions
 from amends.testing import Rehearsal, run
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
-from tests.unit.functions.stage import Cli, Grpcurl, Refused, Stage, state
+from tests.unit.functions.stage import Cli, Grpcurl, OtherClass, Refused, Stage, state
 
 calendar = {"today": 0}
 ONCE = Retry(maximum_attempts=1)
@@ -163,8 +166,6 @@ def test_constructor_with_references_is_refused_only_if_its_validator_would_run_
 
 
 def test_id_that_a_validator_makes_is_a_computed_default():
-    from uuid import uuid4
-
     @dataclass
     class Payment:
         amount: int
@@ -183,22 +184,122 @@ def test_id_that_a_validator_makes_is_a_computed_default():
     saga.pivot("pay", pay.bind(Payment)(amount=1, reference=saga.key_uuid))
 
 
-def test_attribute_that_is_not_a_field_is_set_again_or_refused():
+def test_attribute_that_is_not_a_field_travels_or_is_refused():
     @dataclass
-    class Doubled:
+    class Labelled:
         amount: int
         fee: int = 0
 
         def __post_init__(self):
             self.amount += self.fee
-            self.double = self.amount * 2
+            self.label = uuid4() if self.amount < 10 else [self.amount]
 
-    stage, saga = Stage(), Saga("attribute", input=Doubled)
-    saga.read_only("show", stage.step("show", Doubled)(saga.input))
-    stage.play(saga, Doubled(4))
-    assert stage.calls[0][1].double == 8
-    with pytest.raises(WrongMessageError, match=r"Doubled\.double: .* changes amount"):
-        stage.play(saga, Doubled(4, fee=1))
+    stage, saga = Stage(), Saga("attribute", input=Labelled)
+    saga.read_only("show", stage.step("show", Labelled)(saga.input))
+    for given in (Labelled(4, fee=1), Labelled(10)):
+        stage.play(saga, given)
+        assert vars(stage.calls[0][1]) == vars(given)
+    with pytest.raises(WrongMessageError, match=r"Labelled\.label: .* changes amount"):
+        stage.play(saga, Labelled(10, fee=1))
+
+
+def test_action_applies_the_rules_that_an_older_class_lacks():
+    @dataclass
+    class Older:
+        amount: int
+        currency: str
+
+        def __post_init__(self):
+            self.amount += 30
+
+    @dataclass
+    class Newer:
+        amount: int
+        currency: str
+
+        def __post_init__(self):
+            if self.amount > 1000:
+                raise DomainError("amount is too high")
+            self.amount += 30
+            self.currency = self.currency.upper()
+
+    stage, saga = Stage(), Saga("newer", input=Newer)
+    saga.pivot("pay", stage.step("pay", Newer)(saga.input))
+    stage.play(saga, OtherClass(Older(100, "eur")))
+    assert stage.calls == [("pay", Newer(100, "eur"))]
+    failure = stage.play(saga, OtherClass(Older(5000, "eur"))).failure
+    assert (failure.reason, failure.message) == ("UNREADABLE_PAYLOAD", "invalid Newer: DomainError: amount is too high")
+
+
+class DomainError(Exception):
+    pass
+
+
+@dataclass
+class Line:
+    price: int
+
+    def discount(self):
+        self.price -= 10
+
+
+def normalise(order):
+    order.currency = order.currency.upper()
+
+
+helpers = ModuleType("helpers")
+helpers.normalise = normalise
+
+
+@dataclass
+class Indirect:
+    currency: str
+    line: Line
+    notes: list[str]
+
+    def __post_init__(self):
+        helpers.normalise(self)
+        self.line.discount()
+
+
+@dataclass
+class Collecting:
+    notes: list[str]
+
+    def __post_init__(self):
+        errors = []
+        if not self.notes or None in self.__dict__.values():
+            errors.append("notes is empty")
+        if errors:
+            raise ValueError(errors)
+
+
+@pytest.mark.parametrize(
+    ("cls", "changed"), [(Indirect, ["currency", "line"]), (Collecting, []), (WithFee, ["amount"]), (Dated, [])]
+)
+def test_changes_are_found_in_other_modules_and_methods_but_not_in_local_lists(cls, changed):
+    assert codec_of(cls).changed_fields == changed
+
+
+def test_compensation_never_gets_another_id_than_its_action(monkeypatch):
+    @dataclass
+    class Upload:
+        name: str
+
+        def __post_init__(self):
+            self.name = f"{uuid4()}-{self.name}"
+
+    def lose_reply(_request):
+        raise ConnectionError
+
+    stage, saga = Stage(), Saga("upload", input=Plain)
+    saga.step(
+        "upload", stage.step("upload", Upload, None, lose_reply, undo=True).bind(Upload)(name=saga.id), retry=ONCE
+    )
+    assert state(stage.play(saga, Plain(1))) == "COMPENSATED"
+    assert stage.calls[0][1] == stage.calls[1][1]
+    monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", 0)
+    assert "Upload.name a new value" in stage.play(saga, Plain(1)).dead_letters[0].last_error
 
 
 async def refund():
@@ -211,6 +312,7 @@ async def refund():
         (lambda other, request: other(request), "only describes a call"),
         (lambda other, request: other(request) and None, "only describes a call"),
         (lambda other, request: refund(), "coroutine refund() without awaiting it"),
+        (lambda other, request: [refund()], "coroutine refund() without awaiting it"),
         (lambda other, request: refund, "a function, whose work has not run"),
         (lambda other, request: Rejected("no"), "Rejected instead of raising it"),
         (lambda other, request: asyncio.get_running_loop().create_future(), "future that has not succeeded"),

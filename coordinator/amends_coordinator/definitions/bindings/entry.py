@@ -97,15 +97,13 @@ class EntryChecks:
 
     def _problem(self, gap: Gap, read: _Read) -> str:
         field, reads_field = gap.path[-1], read.path[: len(gap.path)] == gap.path
+        reads_whole = gap.path[: len(read.path)] == read.path and not read.is_test
+        if gap.need is Need.TELL_ABSENCE and (reads_field or reads_whole):
+            advice = "send a value, or use the SDK or the amends command"
+            return f"{field_name(field)} is unset, and protobuf cannot {gap.need.value}; {advice}"
         if gap.need is not Need.RUN_VALIDATOR:
-            reads_whole = (
-                gap.need is Need.COMPUTE_DEFAULT and gap.path[: len(read.path)] == read.path and not read.is_test
-            )
-            return (
-                f"{field_name(field)} is missing, and only Python can {gap.need.value}; send it"
-                if reads_field or reads_whole
-                else ""
-            )
+            is_used = reads_field or (reads_whole and gap.need is Need.COMPUTE_DEFAULT)
+            return f"{field_name(field)} is missing, and only Python can {gap.need.value}; send it" if is_used else ""
         if not reads_field or self._is_validated_elsewhere(gap, read):
             return ""
         return (

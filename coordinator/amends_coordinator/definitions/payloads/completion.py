@@ -16,6 +16,7 @@ from amends._payload_rules import (
     absence,
     class_rules,
     field_name,
+    field_rule,
     form_of,
     is_ambiguous,
     is_repeated,
@@ -35,11 +36,20 @@ Path: TypeAlias = "tuple[FieldDescriptor, ...]"
 
 
 class Need(Enum):
-    """What only Python could do for a field."""
+    """What only Python, or the amends command, could do for a field."""
 
     COMPUTE_DEFAULT = "compute its default"
     SUPPLY_DEFAULT = "supply its default"
+    TELL_ABSENCE = "tell it from null or an empty list, which are not its default"
     RUN_VALIDATOR = "run its validator"
+
+
+class Sender(Enum):
+    """Who sent a payload. It matters only if the payload has no marks."""
+
+    SDK = "an SDK that predates marks, and whose classes have run their validators"
+    PYTHON = "another Python program, which may pass on such an SDK's bytes"
+    OTHER = "a client that has only protobuf, such as grpcurl"
 
 
 class Gap(NamedTuple):
@@ -50,18 +60,18 @@ class Gap(NamedTuple):
     place: str
 
 
-def complete(message: Message, place: str, *, from_sdk: bool = True) -> list[Gap]:
+def complete(message: Message, place: str, *, sender: Sender = Sender.SDK) -> list[Gap]:
     """Fill in defaults, check every field and put each value in its stored form.
 
     Args:
         message: The payload, which is changed in place. Any message without a Python class stays as it is.
         place: The payload's name in errors.
-        from_sdk: The sender is an SDK. If it sent no marks, it predates them, and it has run the validators.
+        sender: Who sent it.
 
     Raises:
         PayloadError: A field is missing or invalid.
     """
-    completion = _Completion(from_sdk=from_sdk and marks_of(message) is None)
+    completion = _Completion(sender if marks_of(message) is None else Sender.PYTHON)
     if form_of(message.DESCRIPTOR):  # type: ignore[arg-type]  # the stubs declare a union of two implementations
         completion.visit(message, (), place)
     return completion.gaps
@@ -91,8 +101,8 @@ def check_field(message: Any, path: Path, rule: PayloadField, place: str, *, con
 
 
 class _Completion:
-    def __init__(self, *, from_sdk: bool) -> None:
-        self._validated = from_sdk
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
         self.gaps: list[Gap] = []
 
     def visit(self, message: Any, path: Path, place: str) -> None:
@@ -100,9 +110,7 @@ class _Completion:
         assert rules is not None
         if rules.form == UNION and len(message.ListFields()) != 1:
             raise PayloadError(f"{_name(path)}: expected one of {', '.join(rules.fields)}", path=place)
-        marks = PayloadMarks(
-            validated=bool(sent and sent.validated), sets_attributes=bool(sent and sent.sets_attributes)
-        )
+        marks, validated = _kept_marks(message, sent), _validated_fields(message, sent)
         for field in message.DESCRIPTOR.fields:
             rule, inner, at = rules.fields[field.name], (*path, field), f"{place}.{field.name}"
             is_default = sent is not None and field.number in sent.default_fields
@@ -112,7 +120,7 @@ class _Completion:
                 is_default |= self._fill(message, sent, marks, inner, at)
             if is_default:
                 marks.default_fields.append(field.number)
-            is_validated = marks.validated or (self._validated and rules.form == DATACLASS)
+            is_validated = field.number in validated or (self._sender is Sender.SDK and rules.form == DATACLASS)
             if rule.validator and not is_validated and (rule.validates_default or not is_default):
                 self.gaps.append(Gap(Need.RUN_VALIDATOR, inner, at))
             if is_repeated(field) and not is_default and field.number not in marks.null_fields:
@@ -121,9 +129,6 @@ class _Completion:
                 except ValueError as error:
                     raise PayloadError(f"{_name(inner)}: {error}", path=at) from error
         if rules.form != UNION:
-            declared = message.DESCRIPTOR.fields_by_number  # A newer class's None must reach a reader that knows it.
-            marks.null_fields.extend(each for each in (sent.null_fields if sent else ()) if each not in declared)
-            marks.empty_fields.extend(each for each in (sent.empty_fields if sent else ()) if each not in declared)
             set_marks(message, marks)
 
     def _check(
@@ -149,11 +154,9 @@ class _Completion:
             raise PayloadError(
                 f"{problem}; if the field was renamed or retyped, use the definition's class", path=place
             )
-        if sent is None and is_ambiguous(field, rule) and (rules.form != DATACLASS or rule.needs_marks):
-            problem = (
-                f"{name} is unset, which protobuf cannot tell from null or an empty list, and its default is neither"
-            )
-            raise PayloadError(f"{problem}; send a value, or use the SDK or the amends command", path=place)
+        is_first_format = rules.form == DATACLASS and not rule.needs_marks and self._sender is not Sender.OTHER
+        if sent is None and is_ambiguous(field, rule) and not is_first_format:
+            self.gaps.append(Gap(Need.TELL_ABSENCE, path, place))
         if why is Absence.NULL and not rule.nullable:
             raise PayloadError(f"{name} must not be null", path=place)
         kind = rule.default_kind if why is Absence.OMITTED else None
@@ -179,6 +182,25 @@ def _name(path: Path) -> str:
     """Name the field of a user's class, and not that of a message which only holds a union, tuple or collection."""
     declared = [each for each in path if form_of(each.containing_type) in (DATACLASS, MODEL)]
     return field_name((declared or path)[-1]) if path else "the payload"
+
+
+def _kept_marks(message: Any, sent: PayloadMarks | None) -> PayloadMarks:
+    """Keep what the sender says of its validators, and of a newer class's fields, which a reader may know."""
+    marks, declared = PayloadMarks(), message.DESCRIPTOR.fields_by_number
+    marks.MergeFrom(sent or PayloadMarks())
+    marks.ClearField("error")
+    for numbers in (marks.null_fields, marks.empty_fields, marks.default_fields):
+        numbers[:] = [each for each in numbers if each not in declared]
+    return marks
+
+
+def _validated_fields(message: Any, sent: PayloadMarks | None) -> set[int]:
+    """Return the fields for which the sender's class has a validator of the kind that the definition's class has."""
+    if sent is None or not sent.validated:
+        return set()
+    rules = ((each.number, field_rule(each) or PayloadField()) for each in message.DESCRIPTOR.fields)
+    only_checked = {number for number, rule in rules if rule.validator == PayloadField.VALIDATOR_CHECKS}
+    return {*sent.changed_fields, *only_checked.intersection(sent.checked_fields)}
 
 
 def _key(key: object, field: FieldDescriptor, rule: PayloadField, *, constrained: bool) -> object:

@@ -13,6 +13,7 @@ from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_NAME
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import ACTION
+from amends_coordinator.definitions.payloads.completion import Sender
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
 from amends_coordinator.grpc_api.mapping import (
@@ -119,7 +120,7 @@ class SagaService:
 
     async def StartSaga(self, request: pb.StartSagaRequest, context: Context) -> pb.StartSagaResponse:
         trace = trace_context(context.invocation_metadata())
-        return await self._starts.start(request, trace, from_sdk=_is_sdk(context))
+        return await self._starts.start(request, trace, sender=_sender(context))
 
     async def GetSaga(self, request: pb.GetSagaRequest, _: Context) -> pb.GetSagaResponse:
         checks = Checks()
@@ -195,7 +196,7 @@ class SagaService:
             type_name(request.payload),
             request.payload.value,
             stored=None if earlier is None else earlier.response,
-            from_sdk=_is_sdk(context),
+            sender=_sender(context),
         )
         stored = await self._commands.signal(saga_id, actor, step=StepName(request.step), payload=payload)
         if stored is None:
@@ -221,6 +222,9 @@ class SagaService:
         return candidate
 
 
-def _is_sdk(context: Context) -> bool:
+def _sender(context: Context) -> Sender:
     """Every SDK release that has dataclass payloads states its receive limit."""
-    return any(key == LIMIT_KEY for key, _ in context.invocation_metadata() or ())
+    headers = dict(iter(context.invocation_metadata() or ()))
+    if LIMIT_KEY in headers:
+        return Sender.SDK
+    return Sender.PYTHON if "grpc-python" in str(headers.get("user-agent")) else Sender.OTHER

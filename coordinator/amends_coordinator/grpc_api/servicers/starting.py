@@ -10,6 +10,7 @@ from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.policy import require_start
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.definitions.errors import PayloadError
+from amends_coordinator.definitions.payloads.completion import Sender
 from amends_coordinator.engine.hashing import is_hash_of
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.mapping import write_summary, write_with_dead_letters
@@ -45,14 +46,14 @@ class StartHandler:
         self._propagators = propagators
 
     async def start(
-        self, request: pb.StartSagaRequest, trace: TraceContext, *, from_sdk: bool = True
+        self, request: pb.StartSagaRequest, trace: TraceContext, *, sender: Sender = Sender.SDK
     ) -> pb.StartSagaResponse:
         """Start a saga, or return an existing one with the same definition name and input. Safe to cancel."""
         caller = current_caller.get()
         require_start(caller.principal, request.definition_name)
         wait_s = self._check(request)
         with caller.usage.pending_starts:
-            started, definition = await self._store(request, trace.restricted_to(self._propagators), from_sdk=from_sdk)
+            started, definition = await self._store(request, trace.restricted_to(self._propagators), sender=sender)
         stored = started.stored
         response = pb.StartSagaResponse(started=started.started)
         if wait_s is None:
@@ -65,13 +66,13 @@ class StartHandler:
         return response
 
     async def _store(
-        self, request: pb.StartSagaRequest, trace: TraceContext, *, from_sdk: bool
+        self, request: pb.StartSagaRequest, trace: TraceContext, *, sender: Sender
     ) -> tuple[Started, CompiledDefinition]:
         payload = request.input
         definition = await self._definitions.get(request.definition_name, request.definition_version)
         compiled = self._definitions.compiled(definition)
         try:
-            canonical = compiled.canonical_input(type_name(payload), payload.value, from_sdk=from_sdk)
+            canonical = compiled.canonical_input(type_name(payload), payload.value, sender=sender)
             compiled.chosen_participants(canonical)
         except PayloadError:
             # This may repeat the start of a saga whose definition version had a different input type.

@@ -28,6 +28,9 @@ class Declared:
     Attributes:
         factory: Makes the default. With `factory_reads_fields`, it takes the values of the earlier fields.
         alias: The name that the class's constructor and JSON use.
+        aliases: All the names that JSON may use.
+        functions: The field's own validators.
+        takes_dicts: Pydantic must get the objects inside the field as dicts, as it does from JSON.
         varies: A validator gives the field a new id or the current time.
     """
 
@@ -38,6 +41,9 @@ class Declared:
     factory_reads_fields: bool = False
     redacted: bool = False
     alias: str = ""
+    aliases: tuple[str, ...] = ()
+    functions: tuple[object, ...] = ()
+    takes_dicts: bool = False
     validator: PayloadField.Validator.ValueType = PayloadField.VALIDATOR_UNSPECIFIED
     validator_type: str = ""
     validates_default: bool = False
@@ -64,12 +70,14 @@ class PayloadClass:
     Attributes:
         config: Pydantic's configuration, or None if the class ignores constraints in annotations.
         has_hooks: Building an object runs the user's code, even if that code reads no field.
+        hooks: The validators of the whole object.
         validates_again: A Pydantic class that is given an object of this class runs the object's validators again.
     """
 
     form: PayloadForm.ValueType
     config: Mapping[str, Any] | None = None
     has_hooks = False
+    hooks: tuple[object, ...] = ()
     validates_again = False
 
     def __init__(self, cls: type[object], fields: Sequence[Declared]) -> None:
@@ -88,9 +96,9 @@ class PayloadClass:
         """Return the fields that the constructor was not given, if the object records them."""
         return ()
 
-    def attributes(self, instance: Any) -> list[str]:
+    def attributes(self, instance: Any) -> Values:
         """Return the attributes that the class's hooks have set and that are not fields."""
-        return []
+        return {}
 
     def arguments(self, values: Values) -> Values:
         """Return values by the names that the constructor uses."""
@@ -112,13 +120,13 @@ class PayloadClass:
     def add_hook(self, hook: object, *, opaque: bool = False) -> None:
         """Record what a validator of the whole object does with each field."""
         names = frozenset(each.name for each in self.fields)
-        mutable = [each.name for each in self.fields if _is_mutable(each.hint)]
-        effects = effects_of(hook, self.cls, names, mutable) | (Effects(names, names) if opaque else Effects())
-        self.has_hooks = True
+        kinds = {each.name: mutable_classes(each.hint) for each in self.fields}
+        effects = effects_of(hook, self.cls, kinds) | (Effects(names, names) if opaque else Effects())
+        self.has_hooks, self.hooks = True, (*self.hooks, hook)
         for each in self.fields:
             if each.name in effects.read:
                 each.add_validator(CHANGES if each.name in effects.changed else CHECKS)
-                each.validates_default = True
+                each.validates_default, each.takes_dicts = True, each.takes_dicts or opaque
                 each.varies = each.varies or each.name in effects.varying
 
 
@@ -134,9 +142,10 @@ class Dataclass(PayloadClass):
         for hook in filter(None, hooks):
             self.add_hook(hook)
 
-    def attributes(self, instance: Any) -> list[str]:
+    def attributes(self, instance: Any) -> Values:
         found = getattr(instance, "__dict__", {}).keys() - {each.name for each in self.fields} if self.has_hooks else ()
-        return sorted(name for name in found if not isinstance(getattr(self.cls, name, None), cached_property))
+        own = (name for name in sorted(found) if not isinstance(getattr(self.cls, name, None), cached_property))
+        return {name: getattr(instance, name) for name in own}
 
     def restore(self, values: Values, given: Collection[str]) -> object:
         if not self.has_hooks and self.config is None:
@@ -240,8 +249,12 @@ def _is_handwritten(method: object) -> bool:
     return not method.__code__.co_qualname.startswith("__create_fn__.")
 
 
-def _is_mutable(hint: Any) -> bool:
-    kind, arguments = get_origin(hint) or hint, get_args(hint)
-    if kind in (list, dict, set, Any) or dataclasses.is_dataclass(kind) or hasattr(kind, "__pydantic_fields__"):
-        return True
-    return any(_is_mutable(each) for each in arguments if isinstance(each, type) or get_origin(each))
+def mutable_classes(hint: Any) -> list[type]:
+    """Return the classes in an annotation whose objects can change in place."""
+    kind: Any = get_origin(hint) or hint
+    is_mutable = (
+        kind in (list, dict, set, Any) or hasattr(kind, "__dataclass_fields__") or hasattr(kind, "__pydantic_fields__")
+    )
+    inner: list[Any] = [each for each in get_args(hint) if isinstance(each, type) or get_origin(each)]
+    own: list[Any] = [kind] if is_mutable else []
+    return [*own, *(found for each in inner for found in mutable_classes(each))]

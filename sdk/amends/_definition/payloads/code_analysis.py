@@ -1,30 +1,33 @@
 """Reads the bytecode of default factories and validators, to learn what they do without running them.
 
 The coordinator cannot run Python. It may store a factory's result only if every call returns the same value, and it may
-read a field that came from JSON only if no validator would have changed it. Where the code is unclear, the answer here
-is the one that leads to a refusal.
+read a field that came from JSON only if no validator would have changed it. A factory counts as constant only if all
+its code is known to be. A validator is followed through the application's own functions, methods and modules, and
+libraries are trusted not to change the object.
 """
 
 from __future__ import annotations
 
 import builtins
 import dis
+import hashlib
 import inspect
 import sys
+import sysconfig
 from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
 from itertools import pairwise
-from types import BuiltinMethodType, CodeType, FunctionType, ModuleType
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 
 from google.protobuf.message import Message
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator, Mapping
 
 _CLOCKS = frozenset({"now", "utcnow", "today"})
 _VARYING_MODULES = frozenset(
@@ -40,6 +43,8 @@ _MUTATING_OPCODES = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
 _SETTERS = frozenset({"setattr", "__setattr__"})
 _DATA = (str, bytes, int, float, Decimal, UUID, date, time, timedelta, tuple, list, dict, set, frozenset, Enum, Message)
 _PURE_CALLABLES = (range, sorted, len, min, max, sum, zip)
+_LIBRARY_FOLDERS = tuple({sysconfig.get_path(name) for name in ("purelib", "platlib")})
+_ENVIRONMENT_NAMES = frozenset({"os", "environ", "getenv", "get", "int", "float", "Decimal"})
 _PURE_MODULES = frozenset({"collections", "copy", "datetime", "decimal", "typing"})
 
 
@@ -65,7 +70,8 @@ def is_constant(factory: object, is_constant_class: Callable[[type], bool], seen
         )
     if isinstance(factory, type):
         kind = cast("type[object]", factory)
-        return is_constant_class(kind) or kind in _PURE_CALLABLES or issubclass(kind, _DATA)
+        constructors = (varies(each, kind) for each in _members(kind, {"__new__", "__init__"}))
+        return is_constant_class(kind) or kind in _PURE_CALLABLES or (issubclass(kind, _DATA) and not any(constructors))
     if isinstance(factory, BuiltinMethodType) and factory.__name__ == "copy":
         return True
     if getattr(factory, "__module__", "") in _PURE_MODULES or factory in _PURE_CALLABLES or factory in seen:
@@ -73,7 +79,9 @@ def is_constant(factory: object, is_constant_class: Callable[[type], bool], seen
     if not isinstance(factory, FunctionType):
         return False
     steps = list(_instructions(factory.__code__))
-    if any(each.opname in ("STORE_GLOBAL", "STORE_DEREF", "IMPORT_NAME") for each in steps):
+    members = (each for loaded in _loaded(factory, steps) for each in _members(loaded, _names(steps)))
+    has_state = any(each.opname in ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME") for each in steps)
+    if has_state or not all(is_constant(each, is_constant_class, (*seen, factory)) for each in members):
         return False
     if not any(each.opname.startswith("CALL") for each in steps):
         return not _reads_property(factory, steps)
@@ -108,28 +116,48 @@ def _reads_property(function: FunctionType, steps: list[dis.Instruction]) -> boo
     return False
 
 
-def effects_of(hook: object, owner: type, fields: Collection[str], mutable: Collection[str]) -> Effects:
-    """Analyse a method such as `__post_init__`, and the user's functions that it calls."""
+def reads_environment(factory: object) -> bool:
+    """Return whether a default factory only reads environment variables, which stay the same within a process."""
+    names = _names(list(_instructions(factory.__code__))) if isinstance(factory, FunctionType) else set[str]()
+    return bool(names & {"environ", "getenv"}) and names <= _ENVIRONMENT_NAMES
+
+
+def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]) -> Effects:
+    """Analyse a method such as `__post_init__`, and the application's code that it calls.
+
+    `fields` has the mutable classes in each field's annotation.
+    """
     everything = frozenset(fields)
-    functions = list(_reachable(hook, owner, set()))
+    functions = list(_reachable(hook, (owner, *(each for kinds in fields.values() for each in kinds)), set()))
     if not functions:
         return Effects(everything, everything)
     read, changed, varying, mutates = set[str](), set[str](), set[str](), False
     for function in functions:
         steps = list(_instructions(function.__code__))
-        names = _names(steps)
-        read |= everything if names & {"getattr", "asdict", "model_dump"} else names | _texts(steps)
-        changed |= everything if names & {"__dict__", "vars"} else set()
-        mutates = mutates or _mutates(steps)
-        for stored, varies in _stores(function, owner, steps, everything):
+        names, is_own = _names(steps), function is functions[0] or function in _members(owner, {function.__name__})
+        read |= everything if names & {"getattr", "asdict", "model_dump", "__dict__", "vars"} else names | _texts(steps)
+        changed |= everything if names & {"__dict__", "vars"} and _mutates(steps, is_own=True) else set()
+        mutates = mutates or _mutates(steps, is_own=is_own)
+        for stored, is_varying in _stores(function, owner, steps, everything):
             changed |= stored
-            varying |= stored if varies else set()
-    changed |= read.intersection(mutable) if mutates else set()
+            varying |= stored if is_varying else set()
+    changed |= {name for name in read & everything if mutates and fields[name]}
     return Effects(everything & (read | changed), everything & changed, everything & varying)
 
 
-def only_checks(validator: object) -> bool:
-    """Return whether a function surely returns its first argument as it is, or raises."""
+def digest_of(function: object, owner: type) -> bytes:
+    """Digest the names, constants and comparisons of a validator. They rarely differ between Python versions."""
+    parts: set[str] = set()
+    for each in _reachable(function, (owner,), set()):
+        steps = list(_instructions(each.__code__))
+        constants = [step.argval for step in steps if step.opname in ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP")]
+        constants += (_lookup(each, name) for name in _names(steps) if name.isupper())
+        parts |= _names(steps) | {_stable_text(value) for value in constants}
+    return hashlib.sha256(repr(sorted(parts)).encode()).digest()
+
+
+def only_checks(validator: object, kinds: Collection[type] = ()) -> bool:
+    """Return whether a function surely returns its first argument as it is, or raises. `kinds` are that value's."""
     function = inspect.unwrap(getattr(validator, "__func__", cast("Any", validator)))
     if not isinstance(function, FunctionType):
         return False
@@ -144,15 +172,15 @@ def only_checks(validator: object) -> bool:
         loads_value = before.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and before.argval == value
         if step.opname.startswith("RETURN") and (step.is_jump_target or not loads_value or step.arg is not None):
             return False
-    reached = _reachable(function, object, set())
-    return is_self or not any(_mutates(list(_instructions(each.__code__)), value) for each in reached)
+    reached = _reachable(function, (object, *kinds), set())
+    return is_self or not any(_mutates(list(_instructions(each.__code__)), is_own=False) for each in reached)
 
 
 def varies(function: object, owner: type = object) -> bool:
     """Return whether a function seems to make a new id or read the clock."""
     return any(
         _loads_varying(each, step)
-        for each in _reachable(function, owner, set())
+        for each in _reachable(function, (owner,), set())
         for step in _instructions(each.__code__)
     )
 
@@ -168,7 +196,11 @@ def _stores(
         if not step.opname.startswith(("STORE_", "POP_TOP", "RAISE", "RETURN")):
             continue
         names = _names(statement)
-        called = (each for name in names if (each := _function(function, owner, name)) not in (None, function))
+        called = (
+            each
+            for each in _callees(function, names, (owner,))
+            if each is not function and not _is_library(each, owner)
+        )
         is_varying = (
             any(_loads_varying(function, each) or varying_locals & _arguments(each) for each in statement[:-1])
             or any(varies(each, owner) for each in called)
@@ -182,24 +214,27 @@ def _stores(
         statement = []
 
 
-def _mutates(steps: list[dis.Instruction], subject: str | None = None) -> bool:
-    """Return whether code changes a collection, or an object other than `self`, in place.
+def _mutates(steps: list[dis.Instruction], *, is_own: bool) -> bool:
+    """Return whether code changes an object in place, other than a global or a collection that it has built itself.
 
-    With a `subject`, changes that begin with a global name, such as a counter, do not count.
+    In a method of the class under analysis, setting an attribute of `self` does not count.
     """
     stores = [(before, step) for before, step in pairwise(steps) if step.opname.startswith("STORE_")]
     # `items += more` changes a field if `items` is that field, but not if it is a new value, such as a sum.
     fresh = {name for before, step in stores if _makes_value(before) for name in _arguments(step)}
     if any(_is_augmented(before) and _arguments(step) - fresh for before, step in stores):
         return True
-    for before, step in pairwise(steps):
-        if step.opname == "LOAD_GLOBAL" and step.argval in _MUTATING_FUNCTIONS:
+    built = {name for before, step in stores if before.opname.startswith("BUILD_") for name in _parts(step.argval)[:1]}
+    for index, step in enumerate(steps):
+        if (step.opname == "LOAD_GLOBAL" or _is_attribute(step)) and step.argval in _MUTATING_FUNCTIONS:
             return True
-        if step.opname == "STORE_ATTR" and "self" not in _arguments(before):
+        if step.opname == "STORE_ATTR" and not (is_own and "self" in _arguments(steps[index - 1])):
             return True
-        in_place = step.opname in _MUTATING_OPCODES or (_is_attribute(step) and step.argval in _MUTATORS)
-        if in_place and not (subject and before.opname == "LOAD_GLOBAL"):
-            return True
+        if step.opname in _MUTATING_OPCODES or (_is_attribute(step) and step.argval in _MUTATORS):
+            end = index - 1 if step.opname in _MUTATING_OPCODES else index  # A simple key takes one instruction.
+            root = next(each for each in reversed(steps[:end]) if not _is_attribute(each))
+            if root.opname != "LOAD_GLOBAL" and not built & _arguments(root):
+                return True
     return False
 
 
@@ -221,24 +256,58 @@ def _loads_varying(function: FunctionType, step: dis.Instruction) -> bool:
     return step.argval in _VARYING_NAMES or (is_source and module in _VARYING_MODULES)
 
 
-def _reachable(given: object, owner: type, seen: set[CodeType]) -> Iterator[FunctionType]:
-    """Yield a function, and the functions and methods that it names, except the standard library's and Pydantic's."""
-    function = getattr(given, "fget", None) or getattr(given, "__func__", given)
-    if not isinstance(function, FunctionType) or function.__code__ in seen:
-        return
-    package = (function.__globals__.get("__name__") or "").partition(".")[0]
-    if package in sys.stdlib_module_names or package == "pydantic":
+def _reachable(given: object, owners: tuple[type, ...], seen: set[CodeType]) -> Iterator[FunctionType]:
+    """Yield a function, and the application's functions and methods that it names."""
+    function = _unbound(given)
+    if function is None or function.__code__ in seen or _is_builtin(function):
         return
     seen.add(function.__code__)
     yield function
-    for name in sorted(_names(list(_instructions(function.__code__)))):
-        for each in (_lookup(function, name), *(vars(base).get(name) for base in owner.__mro__)):
-            yield from _reachable(each, owner, seen)
+    for each in _callees(function, _names(list(_instructions(function.__code__))), owners):
+        if _package(each) == _package(function) or not _is_library(each, owners[0]):
+            yield from _reachable(each, owners, seen)
 
 
-def _function(function: FunctionType, owner: type, name: str) -> object:
-    found = _lookup(function, name) or inspect.getattr_static(owner, name, None)
-    return found if isinstance(getattr(found, "__func__", found), FunctionType) else None
+def _is_library(function: FunctionType, owner: type) -> bool:
+    """An installed application is no library to its own classes."""
+    is_installed = function.__code__.co_filename.startswith(_LIBRARY_FOLDERS)
+    return is_installed and _package(function) != owner.__module__.partition(".")[0]
+
+
+def _is_builtin(function: FunctionType) -> bool:
+    return _package(function) in sys.stdlib_module_names or _package(function) == "pydantic"
+
+
+def _package(function: FunctionType) -> str:
+    return str(function.__globals__.get("__name__")).partition(".")[0]
+
+
+def _callees(function: FunctionType, names: set[str], owners: tuple[type, ...]) -> Iterator[FunctionType]:
+    """Yield what the names may refer to: a global, or a member of a global or of one of the `owners`."""
+    loaded = [_lookup(function, name) for name in sorted(names)]
+    loaded += [vars(each).get(name) for each in loaded if isinstance(each, ModuleType) for name in sorted(names)]
+    yield from filter(None, map(_unbound, loaded))
+    for each in (*owners, *loaded):
+        yield from _members(each, names)
+
+
+def _members(holder: object, names: set[str]) -> Iterator[FunctionType]:
+    """Yield the methods and properties with these names that a class, or an object's class, has."""
+    kind = cast("type[object]", holder) if isinstance(holder, type) else type(holder)
+    found = (_unbound(vars(base).get(name)) for base in kind.__mro__ for name in sorted(names))
+    return (each for each in found if each is not None and not _is_builtin(each))
+
+
+def _unbound(given: Any) -> FunctionType | None:
+    if issubclass(type(given), (property, classmethod, staticmethod, MethodType)):
+        given = getattr(given, "fget", None) or getattr(given, "__func__", None)
+    return given if type(given) is FunctionType else None
+
+
+def _stable_text(value: Any) -> str:
+    if issubclass(value.__class__, (tuple, list, set, frozenset)):
+        return repr(sorted(map(_stable_text, value)))
+    return repr(value) if isinstance(value, str | bytes | int | float | Decimal | date | timedelta) else ""
 
 
 def _lookup(function: FunctionType, name: str) -> object:

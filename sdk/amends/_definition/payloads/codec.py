@@ -13,6 +13,8 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 from google.protobuf.message import DecodeError, Message
 
 from amends._definition.payloads.classes import CHANGES, Declared, PayloadClass, Values
+from amends._definition.payloads.code_analysis import digest_of
+from amends._definition.payloads.value_types import attributes_in, attributes_text
 from amends._payload_marks import add_marks, has_undeclared_field, marks_of
 from amends._payload_rules import DATACLASS, FIELD_NUMBERS, MODEL, UNION, Absence, absence
 from amends.errors import UnreadablePayloadError, WrongMessageError
@@ -25,8 +27,6 @@ if TYPE_CHECKING:
     from amends._definition.payloads.value_types import ValueType
 
 VALUE_ERRORS = (TypeError, ValueError, ArithmeticError, DecodeError)
-_VALIDATOR_ERRORS = (TypeError, ValueError, ArithmeticError, AssertionError, LookupError, AttributeError)
-"""What a validator raises because of a value. Any other exception may be temporary, so the call is retried."""
 SETS = (set, frozenset)
 
 
@@ -47,6 +47,8 @@ class Holder(Enum):
     PLAIN = "plain"
     PYDANTIC = "pydantic"
     """The constructor of a Pydantic class, which validates it."""
+    DICTS = "dicts"
+    """Such a constructor, if it has rules that must see the value as JSON would give it."""
     UNION = "union"
     """A union in such a constructor, which also selects its class."""
 
@@ -82,7 +84,7 @@ class FieldCodec:
         """Return False if the default is an object that its validator now refuses, such as one with a past date."""
         try:
             self.declared.default_value({})
-        except _VALIDATOR_ERRORS:
+        except Exception:  # noqa: BLE001 - a validator may raise anything
             return False
         return True
 
@@ -136,10 +138,6 @@ class Codec:
         self.is_class = kind.form in (DATACLASS, MODEL)
         self.needs_marks = kind.form != DATACLASS or any(each.rule.needs_marks for each in fields.values())
         self._numbers = {name: each.number for name, each in fields.items()}
-        self.has_validators: bool = kind.has_hooks or any(
-            each.declared.validator or (isinstance(each.item, Codec) and each.item.has_validators)
-            for each in fields.values()
-        )
         self.changed_fields = [name for name, each in fields.items() if each.declared.validator == CHANGES]
 
     @cached_property
@@ -147,6 +145,35 @@ class Codec:
         """Whether building a value, or a value inside it, may run a validator or change a field."""
         inner = (each.item for each in self.fields.values() if isinstance(each.item, Codec))
         return self.kind.has_hooks or self.kind.config is not None or any(each.validates for each in inner)
+
+    @cached_property
+    def varies(self) -> bool:
+        """Whether a validator, at any depth, may make an id or read the clock."""
+        fields = self.fields.values()
+        return any(each.declared.varies or (isinstance(each.item, Codec) and each.item.varies) for each in fields)
+
+    @cached_property
+    def _validated_marks(self) -> PayloadMarks:
+        """The marks that say which validators have run on an object of this class."""
+        if not (self.is_class and (self.kind.has_hooks or self.kind.config is not None)):
+            return PayloadMarks()
+        functions = (*self.kind.hooks, *(each for declared in self.kind.fields for each in declared.functions))
+        digest = hashlib.sha256(b"".join(sorted({digest_of(each, self.kind.cls) for each in functions})))
+        marks = PayloadMarks(validated=True)
+        for name, each in self.fields.items():
+            rule = each.rule
+            limits = (
+                rule.value.constraints,
+                rule.min_item_count,
+                rule.max_item_count,
+                rule.validator_type,
+                rule.validator,
+            )
+            digest.update(repr((name, limits)).encode() if any(limits) else b"")
+            if rule.validator:
+                (marks.changed_fields if rule.validator == CHANGES else marks.checked_fields).append(each.number)
+        marks.validator_digest = int.from_bytes(digest.digest()[:4])
+        return marks
 
     @cached_property
     def holds_secrets(self) -> bool:
@@ -161,10 +188,12 @@ class Codec:
         message, marks = self.encode_fields(values)
         defaults = {*self.kind.default_fields(instance), *self._likely_defaults(values)}
         marks.default_fields.extend(sorted(self._numbers[name] for name in defaults))
-        marks.validated = self.is_class and (self.kind.has_hooks or self.kind.config is not None)
+        marks.MergeFrom(self._validated_marks)
         if attributes := self.kind.attributes(instance):
-            marks.sets_attributes = True
-            self._require_repeatable(message, marks, attributes[0])
+            marks.attributes = "" if self.holds_secrets else attributes_text(attributes)
+            marks.sets_attributes = not marks.attributes
+        if marks.sets_attributes:
+            self._require_repeatable(message, marks, next(iter(attributes)))
         if self.kind.form != UNION:
             add_marks(message, marks)
         return message
@@ -212,24 +241,56 @@ class Codec:
         given = values.keys() - defaults
         # Pydantic does not validate a default, and reports it as unset.
         dropped = {name: values.pop(name) for name in defaults if self._has_own_default(message, name, values[name])}
-        # Constraints alone are safe to check again, and the sender's class may have had looser ones.
-        repeats = marks is None or marks.sets_attributes or (reading is Reading.ACTION and not self.has_validators)
-        if is_validated and not repeats:
+        if marks is not None and is_validated and not marks.sets_attributes:
             kept = {name: value for name, value in dropped.items() if not self.fields[name].has_valid_default()}
-            return self._restore(values | kept, given)
-        if holder is not Holder.PLAIN and self.kind.validates_again and self.changed_fields and not is_validated:
+            attributes = attributes_in(marks.attributes)
+            if reading is Reading.ACTION and marks.validator_digest != self._validated_marks.validator_digest:
+                attributes = self._apply_own_rules(message, marks, values) | attributes
+            return self._restore(kept | values, given, attributes)
+        runs_twice = self.kind.validates_again and self.changed_fields
+        is_deferred = holder is Holder.DICTS or (holder is not Holder.PLAIN and runs_twice)
+        if self.is_class and is_deferred and not is_validated:
             return self._left_to(holder, values)
         try:
-            return self.kind.validate(values)
-        except _VALIDATOR_ERRORS as error:
+            return self._validate(values)
+        except UnreadablePayloadError:
             if reading is not Reading.UNDO or (self.changed_fields and not is_validated):
-                raise UnreadablePayloadError(self.kind.describe(error)) from error
+                raise
         return self._restore(self._decode_fields(message, marks, reading), given)
 
+    def _validate(self, values: Values) -> object:
+        try:
+            return self.kind.validate(values)
+        except OSError:  # The validator could not reach something, so the call is retried.
+            raise
+        except Exception as error:
+            raise UnreadablePayloadError(self.kind.describe(error)) from error
+
+    def _apply_own_rules(self, message: Message, marks: PayloadMarks, values: Values) -> Values:
+        """Validate what a class with other rules has built. Update `values`, and return the object's attributes.
+
+        The sender's validators may be an older form of these, so the fields that they changed stay as they are.
+        """
+        copies = self._decode_fields(message, marks, Reading.ACTION)
+        checked = self._validate({name: copies[name] for name in values})
+        for name, each in self.fields.items():
+            is_rebuilt = isinstance(each.item, Codec) and each.item.validates and name in values
+            if self._numbers[name] not in marks.changed_fields and not is_rebuilt:
+                values[name] = getattr(checked, name)
+        return self.kind.attributes(checked)
+
     def _inner_holder(self, holder: Holder, *, is_validated: bool) -> Holder:
-        if self.is_class:
+        if self.is_class and (is_validated or holder is not Holder.DICTS):
             return Holder.PLAIN if is_validated or self.kind.config is None else Holder.PYDANTIC
         return Holder.UNION if self.kind.form == UNION and holder is not Holder.PLAIN else holder
+
+    def _holder_of(self, field: FieldCodec, holder: Holder) -> Holder:
+        """A set cannot hold a dict, and strict mode refuses one for a dataclass."""
+        if holder not in (Holder.PYDANTIC, Holder.DICTS):
+            return holder
+        takes_dicts = field.declared.takes_dicts or holder is Holder.DICTS
+        is_possible = field.container not in SETS and not (self.kind.config or {}).get("strict")
+        return Holder.DICTS if takes_dicts and is_possible else Holder.PYDANTIC
 
     def _left_to(self, holder: Holder, values: Values) -> Values:
         """Pydantic validates a dict once, but would run the validators of an object a second time."""
@@ -257,7 +318,11 @@ class Codec:
                 if why is Absence.NULL and not each.rule.nullable:
                     raise ValueError("the value is None, which the field's type does not allow")
                 if why is not Absence.OMITTED:
-                    values[name] = None if why is Absence.NULL else each.decode(stored.get(name, ()), reading, holder)
+                    values[name] = (
+                        None
+                        if why is Absence.NULL
+                        else each.decode(stored.get(name, ()), reading, self._holder_of(each, holder))
+                    )
             except VALUE_ERRORS as error:
                 raise UnreadablePayloadError(f"{self._prefix(name)}{error}") from error
         if self.kind.form != UNION:
@@ -299,11 +364,14 @@ class Codec:
             return value is not None and not value
         return value is None and rule.default_kind == PayloadField.DEFAULT_NULL
 
-    def _restore(self, values: Values, given: Collection[str]) -> object:
+    def _restore(self, values: Values, given: Collection[str], attributes: Values | None = None) -> object:
         whole: Values = {}
         for each in self.kind.fields:
             whole[each.name] = values[each.name] if each.name in values else each.default_value(whole)
-        return self.kind.restore(whole, given)
+        instance = self.kind.restore(whole, given)
+        if attributes and self.kind.form == DATACLASS and hasattr(instance, "__dict__"):
+            vars(instance).update({name: value for name, value in attributes.items() if name not in self.fields})
+        return instance
 
     def _require_repeatable(self, message: Message, marks: PayloadMarks, attribute: str) -> None:
         """Only the hooks can set the attribute again, so running them twice must change no field."""

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Union, cast, get_args, 
 
 from google.protobuf import message_factory
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto
+from google.protobuf.message import Message
 
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads.classes import CHANGES, CHECKS, Box, Choice, Dataclass, FixedTuple
-from amends._definition.payloads.code_analysis import is_constant
+from amends._definition.payloads.code_analysis import is_constant, reads_environment
 from amends._definition.payloads.codec import SETS, Codec, FieldCodec
 from amends._definition.payloads.value_types import JSON, SUPPORTED, ValueType, value_type
 from amends._definition.proto_files import camel_case, new_file, register
@@ -29,8 +30,6 @@ from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-
-    from google.protobuf.message import Message
 
     from amends._definition.payloads.classes import Declared, PayloadClass
 
@@ -71,14 +70,16 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
     else:
         kind = Dataclass(cls)
     declared = sorted(kind.fields, key=lambda each: each.name)
+    for name in (each.name for each in declared if hasattr(Message, each.name)):
+        raise DefinitionError(f"{cls.__name__}.{name} has the name of a protobuf message's own attribute: rename it")
     codec = Codec(kind, {each.name: _Resolver(kind, each, parents).resolve() for each in declared}, "dataclass")
+    what = f"{'dataclass' if kind.form == DATACLASS else 'model'} {cls.__name__}"
     if defaulted := [each for each in codec.fields.values() if each.declared.has_default]:
         # The descriptor holds the encoded defaults, so a copy without them must come first.
-        codec.message = _wrapper_class(codec, "Defaults")
+        codec.message = _wrapper_class(codec, "Defaults", what)
         for each in defaulted:
             _describe_default(codec, each, parents)
-    what = "dataclass" if kind.form == DATACLASS else "model"
-    codec.message = _message_class(codec, _full_name(cls), f"{what} {cls.__name__}")
+    codec.message = _message_class(codec, _full_name(cls), what)
     return codec
 
 
@@ -166,11 +167,14 @@ class _Resolver:
             found = JSON if hint is Any else codec_of(hint, self._parents) or self._value(hint)
         if self._config is None:
             return found
+        from amends._definition.payloads.pydantic_classes import constrains_dataclass, value_constraints
+
         if isinstance(found, Codec):
             self._declared.add_validator(CHECKS if constraints else PayloadField.VALIDATOR_UNSPECIFIED)
+            if found.is_class and found.kind.config is None and constrains_dataclass(found.kind.cls, self._config):
+                self._declared.add_validator(CHANGES)
+                self._declared.takes_dicts = True
             return found
-        from amends._definition.payloads.pydantic_classes import value_constraints
-
         if not (checked := value_constraints(found, constraints, self._config, self._declared)):
             return found
         rule = PayloadValue(constraints=json.dumps(checked, sort_keys=True))
@@ -224,7 +228,7 @@ class _Resolver:
         self._depth -= 1
         tag = "union" if kind.form == UNION else f"{name}({', '.join(each.signature for each in fields.values())})"
         codec = Codec(kind, fields, tag)
-        codec.message = _wrapper_class(codec, name)
+        codec.message = _wrapper_class(codec, name, name)
         return codec
 
     def _constraints(self, metadata: tuple[object, ...]) -> dict[str, Any]:
@@ -263,6 +267,9 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
     if not declared.has_default:
         return
     factory = declared.factory
+    if not declared.varies and reads_environment(factory):
+        rule.default_kind = PayloadField.DEFAULT_PRIVATE
+        return
     if declared.varies or (factory is not None and not is_constant(factory, lambda cls: _is_constant(cls, parents))):
         rule.default_kind = PayloadField.DEFAULT_COMPUTED
         return
@@ -304,10 +311,10 @@ def _full_name(cls: type) -> str:
     return ".".join(re.sub(r"\W|^(?=\d)", "_", part, flags=re.ASCII) for part in parts)
 
 
-def _wrapper_class(codec: Codec, name: str) -> type[Message]:
+def _wrapper_class(codec: Codec, name: str, what: str) -> type[Message]:
     """Name a message after its content, so that equal annotations can be bound to each other."""
     content = _descriptor(codec, f"{WRAPPERS}.{name}").SerializeToString(deterministic=True)
-    return _message_class(codec, f"{WRAPPERS}.{name}_{hashlib.sha256(content).hexdigest()[:10]}", name)
+    return _message_class(codec, f"{WRAPPERS}.{name}_{hashlib.sha256(content).hexdigest()[:10]}", what)
 
 
 def _message_class(codec: Codec, full_name: str, what: str) -> type[Message]:
@@ -324,8 +331,9 @@ def _descriptor(codec: Codec, full_name: str) -> DescriptorProto:
         message.oneof_decl.add(name="one_of")
     for name, field in codec.fields.items():
         added = _add_value(message, name, field.number, field.item)
-        if field.declared.alias not in ("", name):
+        if field.declared.alias and field.declared.alias not in _taken_names(codec, name):
             added.json_name = field.declared.alias
+        field.rule.aliases[:] = [each for each in field.declared.aliases if each not in (name, added.json_name)]
         if field.declared.redacted or field.item.secret:
             added.options.debug_redact = True
         if field.rule.ListFields():
@@ -344,6 +352,15 @@ def _descriptor(codec: Codec, full_name: str) -> DescriptorProto:
             added.proto3_optional, added.oneof_index = True, len(message.oneof_decl)
             message.oneof_decl.add(name=f"X{name}" if name.startswith("_") else f"_{name}")  # as protoc names it
     return message
+
+
+def _taken_names(codec: Codec, name: str) -> set[str]:
+    """protobuf refuses a JSON name that another field or a oneof has, such as "_id" for the field `id`."""
+    taken = {name, f"_{name}"}
+    for other in codec.fields.keys() - {name}:
+        first, _, rest = other.partition("_")
+        taken |= {other, f"_{other}", first + camel_case(rest), codec.fields[other].declared.alias}
+    return taken
 
 
 def _add_value(message: DescriptorProto, name: str, number: int, value: ValueType | Codec) -> FieldDescriptorProto:

@@ -10,17 +10,25 @@ from dataclasses import MISSING, replace
 from datetime import date, datetime
 from decimal import Decimal
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 
 import annotated_types
 import pydantic
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from amends._definition.payloads.classes import CHANGES, CHECKS, Dataclass, Declared, PayloadClass, Values
+from amends._definition.payloads.classes import (
+    CHANGES,
+    CHECKS,
+    Dataclass,
+    Declared,
+    PayloadClass,
+    Values,
+    mutable_classes,
+)
 from amends._definition.payloads.code_analysis import only_checks, varies
 from amends._definition.payloads.value_types import BUILTIN, JSON, ValueType
-from amends._payload_rules import MODEL
+from amends._payload_rules import MODEL, TRANSFORMS
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
@@ -28,7 +36,6 @@ if TYPE_CHECKING:
 
 _BOUNDS = ("gt", "ge", "lt", "le")
 LENGTHS = ("min_length", "max_length")
-TRANSFORMS = ("strip_whitespace", "to_lower", "to_upper")
 _CONSTRAINTS = {
     "str": (*LENGTHS, *TRANSFORMS, "pattern"),
     "bytes": LENGTHS,
@@ -174,6 +181,12 @@ def pydantic_type(hint: Any, field: Declared) -> ValueType | None:
     return None
 
 
+def constrains_dataclass(cls: type, config: Mapping[str, Any]) -> bool:
+    """Return whether a model applies rules to a plain dataclass inside it, which its descriptor cannot carry."""
+    hints = get_type_hints(cls, include_extras=True).values()
+    return any(name.startswith("str_") for name in config) or any("Annotated[" in repr(each) for each in hints)
+
+
 def constraints_in(metadata: Iterable[object], field: Declared) -> dict[str, Any]:
     """Return the constraints in an annotation, and record its validators."""
     found: dict[str, Any] = {}
@@ -221,6 +234,7 @@ def _fields(cls: type, fields: Mapping[str, FieldInfo], config: Mapping[str, Any
             default, factory = MISSING, partial(deepcopy, info.default)  # as Pydantic copies it
         else:
             default = MISSING if info.default is PydanticUndefined else info.default
+        aliases = _aliases(f"{cls.__name__}.{name}", info, config)
         yield Declared(
             name=name,
             hint=Annotated[(info.annotation, *info.metadata)] if info.metadata else info.annotation,
@@ -228,7 +242,8 @@ def _fields(cls: type, fields: Mapping[str, FieldInfo], config: Mapping[str, Any
             factory=factory,
             factory_reads_fields=info.default_factory is not None and _takes_argument(factory),
             redacted=not info.repr,
-            alias=_alias(f"{cls.__name__}.{name}", info, config),
+            alias=next(iter(aliases), ""),
+            aliases=aliases,
             validates_default=bool(config.get("validate_default") or info.validate_default),
         )
 
@@ -242,20 +257,21 @@ def _takes_argument(factory: Any) -> bool:
     return first is not None and first.default is first.empty and first.kind <= first.POSITIONAL_OR_KEYWORD
 
 
-def _alias(name: str, info: FieldInfo, config: Mapping[str, Any]) -> str:
+def _aliases(name: str, info: FieldInfo, config: Mapping[str, Any]) -> tuple[str, ...]:
     alias = info.validation_alias
     if alias is None or config.get("validate_by_alias") is False:
-        return ""
+        return ()
     choices = alias.choices if isinstance(alias, pydantic.AliasChoices) else [alias]
-    found = next((each for each in choices if isinstance(each, str)), "")
+    found = tuple(each for each in choices if isinstance(each, str))
     if not (found or config.get("populate_by_name") or config.get("validate_by_name")):
         raise DefinitionError(f"{name} has only an AliasPath: set populate_by_name=True in the model's configuration")
     return found
 
 
 def _add_function(field: Declared, function: object, *, is_after: bool) -> None:
-    changes = not (is_after and only_checks(function))
+    changes = not (is_after and only_checks(function, mutable_classes(field.hint)))
     field.add_validator(CHANGES if changes else CHECKS)
+    field.functions, field.takes_dicts = (*field.functions, function), field.takes_dicts or not is_after
     field.varies = field.varies or (changes and field.validates_default and varies(function))
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
+from types import NoneType
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 from uuid import UUID
 
@@ -20,7 +22,7 @@ from amends._payload_rules import parsed
 from amends.v1.annotations_pb2 import PayloadValue
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping
 
 
 def _unchanged(value: object) -> object:
@@ -135,6 +137,14 @@ JSON = ValueType(
     needs_marks=True,
 )
 
+ATTRIBUTES_LIMIT_BYTES = 512
+_ATTRIBUTE_TYPES: dict[str, tuple[type, Callable[[str], object]]] = {
+    "NoneType": (NoneType, {"None": None}.get),
+    "bool": (bool, "True".__eq__),
+    **{each.__name__: (each, each) for each in (str, int, float, Decimal, UUID)},
+    **{each.__name__: (each, each.fromisoformat) for each in (date, datetime)},
+}
+
 SUPPORTED = (
     f"{', '.join(each.__name__ for each in BUILTIN)}, Any for JSON, an Enum, a Literal, a dataclass, a Pydantic model "
     "or a protobuf message, either alone or in a union, list, tuple, set or dict"
@@ -157,6 +167,19 @@ def value_type(hint: Any, *, enum_values: bool = False) -> ValueType | None:
     if issubclass(hint, Message) and hint is not Message:
         return ValueType(hint.DESCRIPTOR.full_name, (hint,), Field.TYPE_MESSAGE, message=hint)
     return None
+
+
+def attributes_text(attributes: Mapping[str, object]) -> str:
+    """Store the attributes that are not fields, or return "" unless all of them are small and plain."""
+    if not all(_ATTRIBUTE_TYPES.get(type(each).__name__, (None,))[0] is type(each) for each in attributes.values()):
+        return ""
+    text = json.dumps({name: (type(value).__name__, str(value)) for name, value in attributes.items()})
+    return text if len(text) <= ATTRIBUTES_LIMIT_BYTES else ""
+
+
+def attributes_in(text: str) -> dict[str, object]:
+    """Read what `attributes_text` stored."""
+    return {name: _ATTRIBUTE_TYPES[kind][1](value) for name, (kind, value) in json.loads(text or "{}").items()}
 
 
 def stored_text(member: object) -> str:
@@ -194,6 +217,9 @@ def _choice(accepted: tuple[type, ...], choices: Iterable[Any], *, enum_values: 
     rule = PayloadValue(choices=sorted(members), false_choices=sorted(text for text in members if not members[text]))
     if not all(isinstance(each, str) for each in members.values()):
         rule.format = PayloadValue.FORMAT_ENUM
+        values = [getattr(members[text], "value", members[text]) for text in rule.choices]
+        if all(type(each) in (int, float, str) for each in values):
+            rule.choice_values.extend(map(json.dumps, values))
 
     def encode(value: object) -> str:
         for member in listed:

@@ -34,7 +34,7 @@ from amends.participant.context import current_step
 from amends.participant.errors import NotInStep, Rejected
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from google.protobuf.message import Message
 
@@ -46,9 +46,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("amends.participant")
 
-ACCEPTED_LIMIT_BYTES = 64 << 10
-"""A larger request is validated again instead, so that it cannot push a response past the payload limit."""
-REMEMBERED_REQUESTS = 256
+ACCEPTED_LIMIT_BYTES = 256 << 10
+"""A larger request does not go back with the response, which it could push past the payload limit."""
+REMEMBERED_REQUESTS, REMEMBERED_BYTES = 256, 8 << 20
 
 
 def service_handler(service: Service) -> grpc.GenericRpcHandler:
@@ -115,7 +115,11 @@ class _Calls:
 
     def _response(self, accepted: bytes | None, result: object) -> Message:
         response = to_message(self._step.response, result, f"the result of {self._step.name}")
-        return response if accepted is None else with_accepted_request(response, accepted)
+        return (
+            response
+            if accepted is None or len(accepted) > ACCEPTED_LIMIT_BYTES
+            else with_accepted_request(response, accepted)
+        )
 
     def _request(self, message: Message, reading: Reading) -> tuple[object, bytes | None]:
         """Return the request, and its bytes if validation has added anything to the message."""
@@ -134,13 +138,26 @@ class _Calls:
             accepted = self._codec.encode(request).SerializeToString(deterministic=True)
         except WrongMessageError:  # A validator has returned another type. The function still gets its result.
             return request, None
-        if accepted == received or len(accepted) > ACCEPTED_LIMIT_BYTES:
+        if accepted == received:
             return request, None
+        if reading is Reading.UNDO and self._codec.varies:
+            self._require_same(request, _decode(self._step.request, message, reading))
         with self._lock:
             self._accepted[key] = accepted
-            if len(self._accepted) > REMEMBERED_REQUESTS:
+            while (
+                len(self._accepted) > REMEMBERED_REQUESTS or sum(map(len, self._accepted.values())) > REMEMBERED_BYTES
+            ):
                 del self._accepted[next(iter(self._accepted))]
         return request, accepted
+
+    def _require_same(self, first: object, second: object) -> None:
+        for name in self._codec.fields if self._codec else ():
+            if getattr(first, name) != getattr(second, name):
+                raise Rejected(
+                    f"a validator gives {type(first).__name__}.{name} a new value each time, and the action's is lost",
+                    reason="UNREADABLE_PAYLOAD",
+                    code=grpc.StatusCode.INVALID_ARGUMENT,
+                )
 
 
 def _adapt(function: Callable[..., Any], prepare: Callable[[Message], _Invocation]) -> Behaviour:
@@ -182,6 +199,9 @@ def _finish(
 
 
 def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
+    if type(result) in (list, tuple, set) and not unused:
+        problems = [_unfinished_work(each, []) for each in cast("Iterable[object]", result)]
+        return next(filter(None, problems), "")
     if unused:
         return f"calling the step {unused[0][1]} only describes a call for a saga; run {unused[0][1]}.function(...)"
     if isinstance(result, Call | FunctionStep):

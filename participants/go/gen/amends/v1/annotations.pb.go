@@ -609,6 +609,8 @@ type PayloadField struct {
 	NeedsMarks bool `protobuf:"varint,11,opt,name=needs_marks,json=needsMarks,proto3" json:"needs_marks,omitempty"`
 	// The Pydantic type, such as "EmailStr", that is the field's only validator. Optional.
 	ValidatorType string `protobuf:"bytes,12,opt,name=validator_type,json=validatorType,proto3" json:"validator_type,omitempty"`
+	// The names under which Pydantic reads the field from JSON, if they differ from the field's JSON name.
+	Aliases       []string `protobuf:"bytes,13,rep,name=aliases,proto3" json:"aliases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -727,6 +729,13 @@ func (x *PayloadField) GetValidatorType() string {
 	return ""
 }
 
+func (x *PayloadField) GetAliases() []string {
+	if x != nil {
+		return x.Aliases
+	}
+	return nil
+}
+
 // The values that a field accepts.
 type PayloadValue struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -737,7 +746,9 @@ type PayloadValue struct {
 	// The choices that are false in Python.
 	FalseChoices []string `protobuf:"bytes,3,rep,name=false_choices,json=falseChoices,proto3" json:"false_choices,omitempty"`
 	// Pydantic's constraints as a JSON object, such as `{"gt": 0}`. Optional.
-	Constraints   string `protobuf:"bytes,4,opt,name=constraints,proto3" json:"constraints,omitempty"`
+	Constraints string `protobuf:"bytes,4,opt,name=constraints,proto3" json:"constraints,omitempty"`
+	// With `FORMAT_ENUM`: the JSON of each choice's value, if all are numbers or strings.
+	ChoiceValues  []string `protobuf:"bytes,5,rep,name=choice_values,json=choiceValues,proto3" json:"choice_values,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -798,6 +809,13 @@ func (x *PayloadValue) GetConstraints() string {
 		return x.Constraints
 	}
 	return ""
+}
+
+func (x *PayloadValue) GetChoiceValues() []string {
+	if x != nil {
+		return x.ChoiceValues
+	}
+	return nil
 }
 
 var file_amends_v1_annotations_proto_extTypes = []protoimpl.ExtensionInfo{
@@ -867,7 +885,7 @@ const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\x15nothing_to_undo_codes\x18\b \x01(\v2\x16.amends.v1.StatusCodesR\x12nothingToUndoCodes\x12H\n" +
 	"\x12idempotency_window\x18\t \x01(\v2\x19.google.protobuf.DurationR\x11idempotencyWindow\":\n" +
 	"\vStatusCodes\x12+\n" +
-	"\x05codes\x18\x01 \x03(\x0e2\x15.amends.v1.StatusCodeR\x05codes\"\xfc\x05\n" +
+	"\x05codes\x18\x01 \x03(\x0e2\x15.amends.v1.StatusCodeR\x05codes\"\x96\x06\n" +
 	"\fPayloadField\x12\x1a\n" +
 	"\bnullable\x18\x01 \x01(\bR\bnullable\x12B\n" +
 	"\fdefault_kind\x18\x02 \x01(\x0e2\x1f.amends.v1.PayloadField.DefaultR\vdefaultKind\x12#\n" +
@@ -882,7 +900,8 @@ const file_amends_v1_annotations_proto_rawDesc = "" +
 	" \x01(\bR\x10validatesDefault\x12\x1f\n" +
 	"\vneeds_marks\x18\v \x01(\bR\n" +
 	"needsMarks\x12%\n" +
-	"\x0evalidator_type\x18\f \x01(\tR\rvalidatorType\"\x85\x01\n" +
+	"\x0evalidator_type\x18\f \x01(\tR\rvalidatorType\x12\x18\n" +
+	"\aaliases\x18\r \x03(\tR\aaliases\"\x85\x01\n" +
 	"\aDefault\x12\x17\n" +
 	"\x13DEFAULT_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fDEFAULT_NULL\x10\x01\x12\x11\n" +
@@ -894,12 +913,13 @@ const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\x15VALIDATOR_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10VALIDATOR_CHECKS\x10\x01\x12\x15\n" +
 	"\x11VALIDATOR_CHANGES\x10\x02B\x11\n" +
-	"\x0f_max_item_count\"\xb3\x02\n" +
+	"\x0f_max_item_count\"\xd8\x02\n" +
 	"\fPayloadValue\x126\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x1e.amends.v1.PayloadValue.FormatR\x06format\x12\x18\n" +
 	"\achoices\x18\x02 \x03(\tR\achoices\x12#\n" +
 	"\rfalse_choices\x18\x03 \x03(\tR\ffalseChoices\x12 \n" +
-	"\vconstraints\x18\x04 \x01(\tR\vconstraints\"\x89\x01\n" +
+	"\vconstraints\x18\x04 \x01(\tR\vconstraints\x12#\n" +
+	"\rchoice_values\x18\x05 \x03(\tR\fchoiceValues\"\x89\x01\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eFORMAT_DECIMAL\x10\x01\x12\x0f\n" +
