@@ -13,7 +13,7 @@ from amends.testing import Rehearsal, run
 from shop.payments.v1.payments_pb2 import AuthorizeRequest
 from storefront.pipeline import cancel_order
 from storefront.scripted import ScriptedModel
-from tests.agents.processes import Process, answer, questions_in, stored_session
+from tests.agents.processes import KillableSessions, Process, answer, questions_in, stored_session
 
 SERVICES = [jobs := Service("agents.Jobs")]
 effects = []
@@ -123,6 +123,11 @@ class Chat:
         for each in self._sequences:
             each.coordinator = self.process.client
         return self.process.runner(self.root, self.resumable, self.plugins)
+
+    async def seed(self, state):
+        """Create the session with an initial state."""
+        sessions = KillableSessions(self._store)
+        await sessions.create_session(app_name="app", user_id="u", session_id="s", state=state)
 
     async def send(self, *parts, until=never, kill=never, **options):
         """Run until the end, or an event at which to stop reading or to die. Return the status and the reason."""

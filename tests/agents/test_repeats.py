@@ -4,10 +4,12 @@ from dataclasses import dataclass, field
 from uuid import uuid4
 
 import pytest
+from google.adk.agents import BaseAgent
+from google.adk.events import Event, EventActions
 from google.adk.tools import AgentTool
 
 from amends import Rejected
-from amends.adk import current_saga, saga_tool
+from amends.adk import current_saga, saga_stage, saga_tool
 from tests.agents.chat import Job, agent, effects, hooks, jobs, record, rehearsed, work
 from tests.agents.processes import stored_session
 
@@ -132,7 +134,7 @@ async def test_agent_tool_that_chooses_differently_after_a_crash_rolls_back(chat
         assert (status, effects) == ("committed", ["x", "1A"])
     else:
         assert (status, sorted(effects)) == ("compensated", ["1A", "2B", "undo 1A", "undo 2B", "undo x", "x"])
-        assert "helper ran again after a crash" in reason
+        assert ("helper ran again after a crash" if tool == "work" else "book_1a") in reason
 
 
 @pytest.mark.parametrize(("second", "status"), [("1A", "committed"), ("2B", "compensated")])
@@ -169,3 +171,67 @@ async def test_agent_tool_that_an_earlier_release_left_interrupted_keeps_one_cho
     for event in stored_session(chat._store).events:
         event.custom_metadata = None  # That release did not count the steps before the call.
     assert ((await chat.resume())[0], sorted(effects)) == ("compensated", ["a", "b", "undo a", "undo b"])
+
+
+@pytest.mark.parametrize("chooser", ["custom agent", "tool", "callback"])
+@pytest.mark.parametrize("second", ["tea", "cup"])
+@rehearsed
+async def test_own_code_that_chooses_differently_after_a_crash_rolls_back(chat, chooser, second):
+    choices, hooks["tea"] = iter(["tea", second]), chat.kill
+
+    async def buy(callback_context=None):
+        await current_saga().call(f"buy_{(name := next(choices))}", work, Job(name))
+
+    async def buy_cheapest():
+        await buy()
+
+    class Buyer(BaseAgent):
+        async def _run_async_impl(self, ctx):
+            await buy()
+            yield Event(author=self.name, invocation_id=ctx.invocation_id)
+
+    buyer = {
+        "custom agent": Buyer(name="buyer"),
+        "tool": agent("buyer", ("buy_cheapest", {}), tool=buy_cheapest),
+        "callback": agent("buyer", before_agent_callback=buy),
+    }[chooser]
+    await chat.start(chat.sequence(buyer), True)
+    status, _ = await chat.resume()
+    undone = ("compensated", ["cup", "tea", "undo cup", "undo tea"])
+    assert (status, sorted(effects)) == (("committed", ["tea"]) if second == "tea" else undone)
+
+
+@pytest.mark.parametrize("second", ["tea", "cup"])
+@rehearsed
+async def test_resume_keeps_the_own_steps_of_finished_work(chat, second):
+    def calls(name):
+        async def callback(**_):
+            await current_saga().call(name, work, Job(name))
+
+        return callback
+
+    class Buyer(BaseAgent):
+        async def _run_async_impl(self, ctx):
+            if not ctx.session.state.get("bought"):
+                await calls("saved")()
+                actions = EventActions(state_delta={"bought": True})
+                yield Event(author=self.name, invocation_id=ctx.invocation_id, actions=actions)
+            await calls(next(choices))()
+            yield Event(author=self.name, invocation_id=ctx.invocation_id)
+
+    choices, hooks["tea"] = iter(["tea", second]), chat.kill
+    first = agent("first", before_model_callback=calls("before"), after_agent_callback=calls("after"))
+    await chat.start(chat.sequence(first, Buyer(name="buyer")), True)
+    status, reason = await chat.resume()
+    assert (status, reason.rpartition(": ")[2]) == (COMMITTED if second == "tea" else ("compensated", "tea"))
+
+
+@pytest.mark.parametrize("killed", [False, True])
+@rehearsed
+async def test_retry_of_an_invocation_that_cannot_resume_does_not_repeat_a_commit(chat, killed):
+    root = chat.sequence(
+        saga_stage(work, request=lambda state: Job("a")),
+        after_commit=[saga_stage(work, request=lambda state: Job("mail"), name="mail")],
+    )
+    await chat.start(root, kill=lambda event: killed and event.author == "mail")
+    assert (await chat.send("go", invocation_id=chat.events[0].invocation_id), effects) == (COMMITTED, ["a", "mail"])

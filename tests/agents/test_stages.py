@@ -6,13 +6,14 @@ import pytest
 from google.adk.agents import LoopAgent, ParallelAgent
 from google.adk.models.llm_response import LlmResponse
 from google.adk.tools import AgentTool
+from google.adk.workflow import Workflow
 from google.genai import types
 from google.protobuf.empty_pb2 import Empty
 from pydantic import BaseModel
 
 from amends import DefinitionError, Rejected, StepRejected
 from amends.adk import saga_stage
-from tests.agents.chat import Job, agent, effects, hooks, jobs, record, rehearsed, work
+from tests.agents.chat import Job, Model, agent, effects, hooks, jobs, record, rehearsed, work
 
 COMMITTED = ("committed", "")
 
@@ -247,3 +248,30 @@ async def test_stage_can_wait_for_approval(chat, confirmed):
 async def test_stage_reads_an_earlier_invocations_result_only_from_a_lasting_key(chat, key, status):
     await chat.start(agent("other", says=["a"], output_key=key))
     assert (await chat.start(chat.sequence(saga_stage(work, request=lambda state: Job(state[key])))))[0] == status
+
+
+@rehearsed
+async def test_saga_after_the_outcome_has_the_name_of_the_sequence(chat):
+    await chat.start(chat.sequence(stage("a"), after_commit=letter("thanks")))
+    assert [each.definition_name async for each in chat.rehearsal.client.list()] == ["client:pipeline"] * 2
+
+
+@pytest.mark.parametrize("end", [{"partial": True}, {"finish_reason": "MAX_TOKENS"}, {"finish_reason": "SAFETY"}])
+@pytest.mark.parametrize("place", ["direct", "agent tool", "single turn", "after_commit"])
+@rehearsed
+async def test_incomplete_response_is_neither_committed_nor_sent(chat, place, end):
+    class Cut(Model):
+        async def generate_content_async(self, llm_request, stream=False):
+            yield LlmResponse(content=types.ModelContent("Dear"), **end)
+
+    writer, sender = letter("writer", **{"mode": "single_turn"} if place == "single turn" else {})
+    writer.model, call = Cut(calls=[]), ("writer", {"request": "go"})
+    if place == "agent tool":
+        writer = agent("boss", call, tool=AgentTool(writer))
+    elif place == "single turn":
+        writer = agent("boss", call, sub_agents=[writer])
+    is_after = place == "after_commit"
+    root = chat.sequence(stage("a"), *[writer][is_after:], after_commit=[writer, sender] if is_after else [])
+    _, reason = await chat.start(Workflow(name="flow", edges=[("START", root)]))
+    assert effects == (["a"] if is_after else ["a", "undo a"])
+    assert "ended before it was complete" in (reason or chat.state["saga_after_error"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 
 from amends.errors import CoordinatorUnavailableError
@@ -19,6 +19,8 @@ class Claims:
     """
 
     def __init__(self) -> None:
+        self.listener: Callable[[str], None] | None = None
+        """Called with each claimed step, in the task that claims it."""
         self._claimed: set[str] = set()
         self._unseen: dict[str, None] = {}
         self._running: Counter[str] = Counter()
@@ -33,7 +35,10 @@ class Claims:
         self._unseen |= dict.fromkeys(steps_with_effects(opened))
 
     def claim(self, names: Iterable[str]) -> None:
-        self._claimed.update(names)
+        for name in names:
+            self._claimed.add(name)
+            if self.listener:
+                self.listener(name)
 
     @contextmanager
     def requesting(self, name: str, *, may_outlive: bool) -> Generator[None]:

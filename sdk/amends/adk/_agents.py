@@ -12,6 +12,7 @@ from google.adk.plugins.plugin_manager import PluginManager
 from google.genai import types
 
 from amends.adk._history import RESTORED, descendants
+from amends.adk._own_steps import record_steps
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
 from amends.adk._watcher import SKIP, WAIT, WATCHER, ended_invocation, is_interruption, model_failure, observe
 
@@ -53,6 +54,7 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
                         break
                     continue
                 must_stop = await _must_stop(run, event)
+                record_steps(run, event)
                 if restored and not event.partial:
                     keys = sorted(restored.keys() - event.actions.state_delta.keys())
                     event.custom_metadata = {**(event.custom_metadata or {}), RESTORED: keys}

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, NewType, cast
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
-from pydantic import ConfigDict, TypeAdapter, ValidationError
+from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads import from_message, message_class, to_message
 from amends.adk._messages import Json, message_schema
-from amends.adk._values import canonical, chosen_json, fields_of, prepared, to_json
+from amends.adk._values import as_shown, canonical, chosen_json, fields_of, holds_secrets, prepared, to_json
 from amends.errors import AmendsError, WrongMessageError
 
 if TYPE_CHECKING:
@@ -61,6 +61,29 @@ class Arguments:
     def key(self, message: Message, written: object) -> str:
         """Return equal text for two requests that differ only in generated defaults that `written` omits."""
         return canonical(chosen_json(from_message(self._request, message), written))
+
+    def shown(self, message: Message) -> Json:
+        """Return a request as the user sees it in a confirmation."""
+        content = to_json(from_message(self._request, message))
+        return cast("Json", content) if isinstance(content, dict) else {"value": content}
+
+    def approved(self, message: Message, shown: Json) -> Message | None:
+        """Return the request that the user saw, given the one that was built after the answer, or None if it is lost.
+
+        The session does not keep sensitive fields. They come from `message`, so a request that has them may differ from
+        `shown` only in generated defaults.
+        """
+        if canonical(self.shown(message)) == canonical(shown):
+            return message
+        value = from_message(self._request, message)
+        try:
+            if self._fields is not None:
+                message = to_message(self._request, as_shown(value, shown, only_generated=holds_secrets(value)))
+            elif not holds_secrets(value):
+                message = self.parse(shown)
+        except (ValueError, TypeError, PydanticUserError, AmendsError):
+            return None
+        return message if canonical(self.shown(message)) == canonical(shown) else None
 
     def from_text(self, text: str, *, allow_prose: bool) -> object:
         """Read a model's text as JSON. With `allow_prose`, other text fills the request's one required field."""

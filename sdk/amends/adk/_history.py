@@ -19,6 +19,10 @@ RUNNING = "running"
 CONFIRMATION, CREDENTIAL = "adk_request_confirmation", "adk_request_credential"
 RESTORED = "amends.restored"
 """On any event: the state keys that it only sets back to their earlier values."""
+TEMPORARY = "amends.temporary"
+"""On any event: the `temp:` state keys that it wrote. ADK removes them from the stored event."""
+STATE_KEYS = "amends.state_keys"
+"""On a saga's first event: the keys that the state had. Earlier releases did not record them."""
 STEP = "amends.step"
 """On a stage's event: the name of the step that it ran."""
 
@@ -70,7 +74,8 @@ def descendants(agents: Iterable[BaseAgent]) -> Iterable[BaseAgent]:
 
 
 def writes(event: Event, key: str) -> bool:
-    return key in event.actions.state_delta and key not in (event.custom_metadata or {}).get(RESTORED, ())
+    metadata = event.custom_metadata or {}
+    return key in (*event.actions.state_delta, *metadata.get(TEMPORARY, ())) and key not in metadata.get(RESTORED, ())
 
 
 def text_of(event: Event) -> str:
@@ -173,6 +178,10 @@ class Record:
     decision: Event | None = None
     """The event that first reported the outcome."""
     ended: bool = False
+
+    @property
+    def is_committed(self) -> bool:
+        return self.decision is not None and self.decision.actions.state_delta["saga_status"] == "committed"
 
 
 def records(events: Iterable[Event], author: str) -> list[Record]:

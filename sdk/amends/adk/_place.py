@@ -52,6 +52,10 @@ class Place:
     def enter(self) -> Record | None:
         """Return the saga that this run continues or has already ended, or None if it needs a new one."""
         found, ctx = self.records, self._ctx
+        if not (ctx.is_resumable or ctx.node_path):  # A retry of the invocation passes the sagas that it committed.
+            committed, count = [each for each in found if each.ended and each.is_committed], self._count_entry("")
+            if count < len(committed):
+                return committed[count]
         if self.is_node or not (ctx.is_resumable or ctx.node_path):
             return found[-1] if found and not self._runs_again(found[-1]) else None
         # A resumed parent calls the sequence again, from its last recorded state or, in a node, from its start.
@@ -61,12 +65,18 @@ class Place:
             if is_parent and event.actions.agent_state is not None:
                 later = {each.id for each in self._active[number:]}
                 found, since = [each for each in found if each.start.id in later], event.id
-        entries = ctx.agent_states.setdefault(f"amends:{self._sequence.name}:{self._path}:{ctx.branch}:{since}", {})
-        count: int = entries.get("count", 0)
-        entries["count"] = count + 1
+        count = self._count_entry(since)
         if found and not found[-1].ended:
             return found[-1]
         return found[count] if count < len(found) else None
+
+    def _count_entry(self, since: str) -> int:
+        """Return how often this call of the runner has entered the sequence before."""
+        key = f"amends:{self._sequence.name}:{self._path}:{self._ctx.branch}:{since}"
+        entries = self._ctx.agent_states.setdefault(key, {})
+        count: int = entries.get("count", 0)
+        entries["count"] = count + 1
+        return count
 
     def new_saga_id(self) -> str:
         ctx, name = self._ctx, self._sequence.name
@@ -103,7 +113,7 @@ class Place:
         if not last.ended or last.decision is None:
             return False
         if self.is_node:
-            return bool(self._path) and last.decision.actions.state_delta["saga_status"] != "committed"
+            return bool(self._path) and not last.is_committed
         parts = (self._ctx.user_content.parts or []) if self._ctx.user_content else []
         return not any(each.function_response for each in parts)
 

@@ -122,13 +122,21 @@ def arrange_events(history: History) -> dict[str | None, Event]:
 
 
 async def load_invocation(ctx: InvocationContext) -> None:
-    """Add this invocation's earlier events if `RunConfig.get_session_config` has left them out."""
+    """Add the events that `RunConfig.get_session_config` has left out. Other invocations add only state changes."""
     if ctx.run_config is None or ctx.run_config.get_session_config is None:
         return
     whole = await ctx.session_service.get_session(app_name=ctx.app_name, user_id=ctx.user_id, session_id=ctx.session.id)
     loaded = {each.id for each in ctx.session.events}
     earlier = takewhile(lambda each: each.id not in loaded, whole.events if whole else [])
-    ctx.session.events[:0] = [each for each in earlier if each.invocation_id == ctx.invocation_id]
+    ctx.session.events[:0] = [
+        each if each.invocation_id == ctx.invocation_id else _state_change(each) for each in earlier
+    ]
+
+
+def _state_change(event: Event) -> Event:
+    rewind = event.actions.rewind_before_invocation_id
+    actions = EventActions(state_delta=event.actions.state_delta, rewind_before_invocation_id=rewind)
+    return event.model_copy(update={"content": None, "actions": actions, "long_running_tool_ids": None})
 
 
 def move_to_end(events: list[Event], event: Event) -> None:

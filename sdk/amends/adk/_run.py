@@ -8,8 +8,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, cast
 
 from amends._client.effect import describe
+from amends.adk._history import STATE_KEYS
 from amends.adk._resume import Progress
 from amends.adk._steps import call_digest
+from amends.adk._values import secrets_in
 from amends.errors import AmendsError, CoordinatorUnavailableError, DriverReplacedError
 
 if TYPE_CHECKING:
@@ -18,13 +20,16 @@ if TYPE_CHECKING:
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.context import Context
     from google.adk.agents.invocation_context import InvocationContext
-    from google.adk.events import Event
+    from google.adk.events import Event, EventActions
     from google.adk.sessions import Session
 
     from amends._client.client import SagaClient
     from amends._client.open_saga import OpenSaga
     from amends.adk._history import History
     from amends.adk._steps import Steps
+
+
+_SHORTEST_SECRET = 3  # Shorter texts occur in any sentence.
 
 
 class NotInSagaError(AmendsError):
@@ -56,6 +61,8 @@ class Delegate:
 
     call: str
     """The digest of the outermost call. A crash loses the other session, and with it the identity of inner calls."""
+    actions: EventActions
+    """The actions of that call's response."""
     events: list[Event] = field(default_factory=list["Event"])
 
 
@@ -83,12 +90,10 @@ class Run:
     """The latest turn of each agent, by invocation, branch and name."""
     delegated: list[Event] = field(default_factory=list["Event"])
     """The events of the agents that tools have run in other sessions."""
-    delegates: set[str] = field(default_factory=set[str])
-    """The digests of the outermost `AgentTool` calls that have not returned."""
-    agent_tools: set[str] = field(default_factory=set[str])
-    """The names of the `AgentTool`s that a model has been offered."""
-    has_own_steps: bool = False
-    """Whether the user's code may have added steps."""
+    unrecorded: dict[str, BaseAgent | None] = field(default_factory=dict[str, "BaseAgent | None"])
+    """The steps of custom agents and callbacks that no event lists under `OWN_STEPS` yet, with the custom agent."""
+    sensitive_error: Exception | None = None
+    """An exception whose text may quote a sensitive field."""
 
     @property
     def sequence(self) -> BaseAgent:
@@ -103,6 +108,18 @@ class Run:
         if self.is_decided:
             raise NotInSagaError("the saga has ended: in after_commit and after_rollback, call steps with saga_stage")
         return self.steps.saga
+
+    @property
+    def lists_own_steps(self) -> bool:
+        """Whether the events list the steps of the user's code. Those of an earlier release do not."""
+        return STATE_KEYS in (self.whole.first.custom_metadata or {})
+
+    def redact(self, text: str) -> str:
+        """Mask the responses' sensitive values in a text that a model may read."""
+        secrets = {each for response in self.steps.responses().values() for each in secrets_in(response)}
+        for secret in sorted((each for each in secrets if len(each) >= _SHORTEST_SECRET), key=len, reverse=True):
+            text = text.replace(secret, "***")
+        return text
 
     def delegate_of(self, session: Session) -> Delegate | None:
         return None if session is self.ctx.session else DELEGATE.get()
@@ -141,9 +158,7 @@ def current_run() -> Run:
 
 def current_saga() -> OpenSaga:
     """Return the saga of the enclosing `SagaSequence`, for your own tools, callbacks and agents."""
-    run = current_run()
-    run.has_own_steps = True
-    return run.saga
+    return current_run().saga
 
 
 def labels_of(ctx: InvocationContext) -> dict[str, str]:

@@ -9,8 +9,9 @@ from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from itertools import takewhile
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.context import Context
@@ -26,14 +27,15 @@ from amends._client.step_requests import DeferredStep
 from amends._definition.methods import Call, check_call
 from amends.adk._agents import asking, in_order, is_waiting, new_event, run_agents
 from amends.adk._arguments import InvalidInputError, problems_in
-from amends.adk._history import RUNNING, STEP, Link, Record, ToolCall, descendants, tool_calls
+from amends.adk._history import RUNNING, STATE_KEYS, STEP, USER, Link, Record, ToolCall, descendants, tool_calls
+from amends.adk._own_steps import recorded_steps, step_claimed
 from amends.adk._place import Place
 from amends.adk._resume import load_invocation
 from amends.adk._run import CURRENT, Run, labels_of
 from amends.adk._stage import SagaStage
-from amends.adk._state import FreshState, writers
+from amends.adk._state import FreshState, output_keys
 from amends.adk._steps import Steps, call_digest, call_of, read_saga, slug
-from amends.adk._watcher import EARLIER_STEPS, WATCHER, has_own_session, model_failure, observe_delegated
+from amends.adk._watcher import WATCHER, has_own_session, model_failure, observe_delegated
 from amends.errors import AmendsError, DefinitionError, SagaNotRunningError, StepRejected
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Saga
@@ -194,9 +196,8 @@ class SagaSequence(BaseAgent):
     def _start(self, ctx: InvocationContext, saga_id: str) -> Event:
         state = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": None}
         state |= {"saga_after_error": None} if ctx.session.state.get("saga_after_error") else {}
-        return new_event(
-            ctx, EventActions(state_delta=state, agent_state={"finished": []} if ctx.is_resumable else None)
-        )
+        actions = EventActions(state_delta=state, agent_state={"finished": []} if ctx.is_resumable else None)
+        return new_event(ctx, actions, custom_metadata={STATE_KEYS: list(ctx.session.state)})
 
     async def _decide(self, run: Run, record: Record | None, place: Place) -> AsyncGenerator[Event]:
         """Run the agents, then commit, abort or pause the saga."""
@@ -212,6 +213,7 @@ class SagaSequence(BaseAgent):
             await run.fail("the session was rewound" if record else "the session has lost the events of this saga")
             return
         _keep_finished(run)
+        run.steps.on_claim(partial(step_claimed, run))
         async with aclosing(self._run_phase(run, place)) as events:
             async for event in events:
                 yield event
@@ -225,15 +227,21 @@ class SagaSequence(BaseAgent):
     async def _commit(self, run: Run) -> None:
         saga = run.saga
         called = {name.rpartition("_")[0] for name in run.steps.succeeded()}
-        if missing := [name for name in self.required_tools if slug(name) not in called]:
+        staged = {
+            each.author for each in (*run.history.events(), *run.delegated) if STEP in (each.custom_metadata or {})
+        }
+        if missing := [name for name in self.required_tools if slug(name) not in called and name not in staged]:
             called = {each.rpartition("_")[0] for each in Steps(saga, await read_saga(saga)).succeeded()}
             missing = [name for name in missing if slug(name) not in called]
         if missing:
             await run.fail(f"required tools did not succeed: {', '.join(missing)}")
             return
-        state = FreshState(run, run.ctx)
-        then = [_defer(saga, call, number) for number, call in enumerate(self.then(state) if self.then else (), 1)]
-        await saga.commit(pivot=_defer(saga, self.pivot(state), 0) if self.pivot else None, then=then)
+        fresh = FreshState(run, run.ctx)
+        with fresh.hiding_secrets():
+            state = fresh.copy() if self.then or self.pivot else dict[str, Any]()
+            calls, pivot = list(self.then(state)) if self.then else [], self.pivot(state) if self.pivot else None
+        then = [_defer(saga, call, number) for number, call in enumerate(calls, 1)]
+        await saga.commit(pivot=_defer(saga, cast("Call[Any, Any]", pivot), 0) if self.pivot else None, then=then)
 
     async def _run_phase(self, run: Run, place: Place) -> AsyncGenerator[Event]:
         """Run agents. If they wait for the user, leave the saga open and make the sequence's parents wait too."""
@@ -266,7 +274,7 @@ class SagaSequence(BaseAgent):
         error = run.failure if isinstance(run.failure, Exception) else None
         agents = {"committed": self.after_commit, "compensated": self.after_rollback}.get(status, [])
         decision = record.decision if record else None
-        reason = decision.actions.state_delta["saga_reason"] if decision else _reason(outcome, error)
+        reason = decision.actions.state_delta["saga_reason"] if decision else _reason(run, outcome, error)
         state: dict[str, Any] = {
             "saga_id": outcome.saga_id,
             "saga_status": status,
@@ -288,7 +296,7 @@ class SagaSequence(BaseAgent):
                 async for event in events:
                     yield event
             if after.failure:  # An exception would suggest that the outcome does not stand.
-                state["saga_after_error"] = _describe(after.failure)
+                state["saga_after_error"] = _describe(after, after.failure)
                 log.warning("an agent failed after saga %s had ended: %s", outcome.saga_id, state["saga_after_error"])
             elif after.history.questions():
                 return
@@ -336,30 +344,36 @@ def _open_tasks(run: Run) -> list[str]:
 
 
 def _keep_finished(run: Run) -> None:
-    """Claim the steps of earlier runs. Only an interrupted call or stage must request its steps again."""
+    """Claim the steps of earlier runs. Only interrupted work must request its steps again."""
     calls = tool_calls(run.history.invocation())
     interrupted = {call_digest(each.event.id, each.call.id) for each in calls if not each.responded}
     staged = {(each.custom_metadata or {}).get(STEP) for each in run.history.events()}
-    limits = (_steps_before(run, each) for each in run.history.calls() if not each.responded)
-    limit = min(limits, default=len(run.steps.inherited))
-    for number, name in enumerate(run.steps.inherited):
+    own = recorded_steps(run)
+    # An earlier release listed no steps. Any of them may belong to an interrupted `AgentTool`.
+    if not run.lists_own_steps and not any(
+        _is_agent_tool(run, each) for each in run.history.calls() if not each.responded
+    ):
+        own = {name for name in run.steps.inherited if not call_of(name)}
+    for name in run.steps.inherited:
         call = call_of(name)
-        run.has_own_steps |= not call
-        if name in staged or (call.startswith("t") and call not in interrupted) or (not call and number < limit):
+        if name in staged or name in own or (call.startswith("t") and call not in interrupted):
             run.saga.keep(name)
 
 
-def _steps_before(run: Run, call: ToolCall) -> int:
-    """Return how many steps certainly do not belong to an interrupted `AgentTool`. Earlier releases did not count."""
+def _is_agent_tool(run: Run, call: ToolCall) -> bool:
     tools: list[Any] = getattr(run.sequence.find_agent(call.event.author), "tools", [])
-    is_agent_tool = any(has_own_session(each) and each.name == call.call.name for each in tools)
-    return int((call.event.custom_metadata or {}).get(EARLIER_STEPS, 0 if is_agent_tool else len(run.steps.inherited)))
+    return any(has_own_session(each) and each.name == call.call.name for each in tools)
 
 
 def _restore_state(run: Run) -> dict[str, Any]:
-    """Put back this run's outputs and status, if another invocation has replaced them during a pause."""
-    keys = {"saga_id", "saga_status", "saga_reason", *writers([*run.sequence.sub_agents, *run.agents])}
+    """Put back this run's inputs, outputs and status, if another invocation has replaced them during a pause."""
+    keys = {"saga_id", "saga_status", "saga_reason", *output_keys([*run.sequence.sub_agents, *run.agents])}
     own: dict[str, Any] = {}
+    before = takewhile(lambda each: each.id != run.whole.first.id, run.whole.invocation())
+    for key in {key for each in before if each.author == USER for key in each.actions.state_delta if ":" not in key}:
+        changes = [each for each in run.ctx.session.events if key in each.actions.state_delta]
+        last = next(each for each in reversed(changes) if each.invocation_id == run.whole.first.invocation_id)
+        own |= {} if last is changes[-1] else {key: last.actions.state_delta[key]}
     for event in run.whole.events():
         own |= {key: value for key, value in event.actions.state_delta.items() if key in keys}
     restored = {key: value for key, value in own.items() if run.ctx.session.state.get(key) != value}
@@ -367,19 +381,21 @@ def _restore_state(run: Run) -> dict[str, Any]:
     return restored
 
 
-def _reason(outcome: Outcome, error: Exception | None) -> str:
+def _reason(run: Run, outcome: Outcome, error: Exception | None) -> str:
     if isinstance(outcome, Committed):
         return ""
     if error is None or (isinstance(error, AmendsError) and not isinstance(error, StepRejected | InvalidInputError)):
-        return outcome.failure.message or outcome.reason
+        return run.redact(outcome.failure.message or outcome.reason)
     if not isinstance(error, AmendsError):
         log.warning("saga %s rolled back after an exception", outcome.saga_id, exc_info=error)
-    return _describe(error)  # The ledger may have only its type, because a message can hold secrets.
+    return _describe(run, error)  # The ledger may have only its type, because a message can hold secrets.
 
 
-def _describe(failure: Exception | str) -> str:
+def _describe(run: Run, failure: Exception | str) -> str:
     text = problems_in(failure) if isinstance(failure, ValidationError) else str(failure)
-    return text if isinstance(failure, str) else f"{type(failure).__name__}: {text}"
+    if failure is run.sensitive_error and not isinstance(failure, ValidationError):
+        text = "its message is left out, because it may quote a sensitive field"
+    return run.redact(text if isinstance(failure, str) else f"{type(failure).__name__}: {text}")
 
 
 def _defer(saga: OpenSaga, call: Call[Any, Any], number: int) -> DeferredStep[Any]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.base_agent import BaseAgent
@@ -20,17 +22,19 @@ from amends.adk._agents import new_event
 from amends.adk._arguments import InvalidInputError
 from amends.adk._history import CONFIRMATION, STEP
 from amends.adk._messages import Json
+from amends.adk._outputs import SOURCE, output_delta
 from amends.adk._run import Run, current_run, labels_of
 from amends.adk._state import FreshState, StaleInputError, is_run_of
 from amends.adk._steps import Action, Request, Result, digest, read_saga, slug, stage_digest
 from amends.adk._tool import declined
-from amends.adk._values import canonical, to_json
+from amends.adk._values import canonical
 from amends.errors import DefinitionError
 from amends.v1.saga_pb2 import Saga
 
 if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
 
+    from amends._client.open_saga import OpenSaga
     from amends._definition.methods import MethodLike
 
 FOLLOW_UP_WAIT = timedelta(minutes=1)
@@ -94,10 +98,11 @@ class SagaStage(BaseAgent):
         """Implement ADK's hook for custom agents."""
         run = current_run()
         try:
-            request = self._request(run, ctx)
-            event = self._question(run, ctx, request) or await self._call(run, ctx, request)
+            await _load_follow_ups(run)
+            request = self._confirmed(run, ctx, self._request(run, ctx))
+            event = request if isinstance(request, Event) else await self._call(run, ctx, request)
         except (InvalidInputError, StaleInputError) as error:
-            await run.fail(invalid := InvalidInputError(f"stage {self.name} did not run: {error}"))
+            await run.fail(invalid := InvalidInputError(run.redact(f"stage {self.name} did not run: {error}")))
             raise invalid from None
         except Exception as error:
             await run.fail(error)
@@ -106,21 +111,21 @@ class SagaStage(BaseAgent):
 
     _run_live_impl = _run_async_impl
 
-    def _question(self, run: Run, ctx: InvocationContext, request: Request) -> Event | None:
-        """Return a request for confirmation in ADK's format, unless the user has approved this input."""
-        if not self.require_confirmation:
-            return None
-        key = f"adk-{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
-        if answer := next((each.answer for each in run.history.calls() if each.call.id == key), None):
-            if not ToolConfirmation.from_response_dict(answer.response or {}).confirmed:
-                raise declined(self.name)
-            return None
-        shown = to_json(from_message(self.action.method.request, request.build()))
-        call: Json = {
-            "id": f"{key}-call",
-            "name": self.name,
-            "args": shown if isinstance(shown, dict) else {"value": shown},
-        }
+    def _confirmed(self, run: Run, ctx: InvocationContext, request: Request) -> Request | Event:
+        """Return the request that the user has approved, or else a request for confirmation in ADK's format."""
+        if not self.require_confirmation or run.steps.has_step(request):
+            return request
+        first = f"adk-{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
+        answered = {each.call.id: each for each in run.history.calls() if each.answer}
+        keys = list(takewhile(answered.__contains__, (f"{first}-{number}" for number in count())))
+        last = answered[keys[-1]] if keys else None
+        if last and last.answer and not ToolConfirmation.from_response_dict(last.answer.response or {}).confirmed:
+            raise declined(self.name)
+        message, key = request.build(), f"{first}-{len(keys)}"
+        shown = (last.call.args or {})["originalFunctionCall"]["args"] if last else None
+        if shown is not None and (approved := self.action.arguments.approved(message, shown)) is not None:
+            return replace(request, build=lambda: approved)
+        call: Json = {"id": f"{key}-call", "name": self.name, "args": self.action.arguments.shown(message)}
         confirmation = {"hint": f"Approve or decline the call of {self.name}.", "confirmed": False}
         arguments = {"originalFunctionCall": call, "toolConfirmation": confirmation}
         part = types.Part(function_call=types.FunctionCall(id=key, name=CONFIRMATION, args=arguments))
@@ -131,7 +136,7 @@ class SagaStage(BaseAgent):
         assert result is not None
         if ctx.is_resumable:
             ctx.set_agent_state(self.name, end_of_agent=True)
-        state = {self.output_key: to_json(result.response)} if self.output_key else {}
+        state = output_delta(self.output_key, result, ctx.session.state) if self.output_key else {}
         actions = EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None)
         return new_event(ctx, actions, custom_metadata={STEP: result.step})
 
@@ -147,7 +152,8 @@ class SagaStage(BaseAgent):
 
     def _input(self, run: Run, state: FreshState) -> object:
         if self.request:
-            return self.request(state)
+            with state.hiding_secrets():
+                return self.request(state)
         if not self.input_key:
             return dict[str, Any]()
         state.write_of(self.input_key, required=True)
@@ -158,11 +164,10 @@ class SagaStage(BaseAgent):
         """Commit a saga that has only this step. Its id is derived, so a resumed run finds it and sends nothing."""
         method, name, parent = self.action.method, slug(self.action.name), run.steps.saga.saga_id
         options = {key: value for key, value in self.action.options.items() if key in _FOLLOW_UP_OPTIONS}
-        number, attempt, labels = run.steps.number(request), 0, {**labels_of(run.ctx), "adk.follows": parent}
+        number, attempt = run.steps.number(request), 0
         while True:  # A crash before the commit leaves an empty saga, which rolls back.
             saga_id = f"{parent}-{digest(request.call, self.name, number, attempt := attempt + 1)}"
-            opening = run.client.open(saga_id, name=name, labels=labels, wait_timeout=FOLLOW_UP_WAIT, resume=True)
-            async with opening as saga:
+            async with _open_follow_up(run, saga_id) as saga:
                 found = await read_saga(saga)
                 if found.state == Saga.STATE_RUNNING and not found.point_of_no_return_passed:
                     value = from_message(method.request, request.build())
@@ -170,6 +175,24 @@ class SagaStage(BaseAgent):
                 else:
                     saga.detach()
                 if found.state in (Saga.STATE_RUNNING, Saga.STATE_COMMITTED):
-                    await run.client.handle(name, saga_id).result(FOLLOW_UP_WAIT)
-                    response = action_intent(await read_saga(saga), name).response
-                    return Result(name, unpack(response, method.response, f"the response of stage {self.name}"))
+                    await run.client.handle(slug(run.sequence.name), saga_id).result(FOLLOW_UP_WAIT)
+                    intent = run.steps.follow_ups[saga_id] = action_intent(await read_saga(saga), name)
+                    return Result(
+                        saga_id, unpack(intent.response, method.response, f"the response of stage {self.name}")
+                    )
+
+
+def _open_follow_up(run: Run, saga_id: str) -> OpenSaga:
+    """Use the sequence's saga name, so that one grant in a token covers both sagas."""
+    name, labels = slug(run.sequence.name), {**labels_of(run.ctx), "adk.follows": run.steps.saga.saga_id}
+    return run.client.open(saga_id, name=name, labels=labels, wait_timeout=FOLLOW_UP_WAIT, resume=True)
+
+
+async def _load_follow_ups(run: Run) -> None:
+    """Fetch the responses with sensitive fields that stages stored after the outcome and before a resume."""
+    changes = (each.actions.state_delta for each in run.history.events() if run.is_decided)
+    sources = {value for each in changes for key, value in each.items() if key.endswith(SOURCE) and value}
+    for saga_id in sources - run.steps.follow_ups.keys():
+        async with _open_follow_up(run, saga_id) as saga:
+            run.steps.follow_ups[saga_id] = (await read_saga(saga)).intents[0]
+            saga.detach()

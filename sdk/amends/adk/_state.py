@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from copy import deepcopy
-from functools import partial, reduce
+from functools import cached_property, partial, reduce
 from typing import TYPE_CHECKING, Any, cast
 
 from google.adk.tools.agent_tool import AgentTool
-from pydantic import PydanticUserError, TypeAdapter, ValidationError
+from pydantic import PydanticUserError, TypeAdapter
 
 from amends.adk._arguments import without_fence
-from amends.adk._history import STEP, USER, ancestors, descendants, text_of, writes
+from amends.adk._history import STATE_KEYS, STEP, USER, ancestors, descendants, text_of, writes
+from amends.adk._outputs import SOURCE, UnknownValueError, with_secrets
 from amends.adk._resume import is_loop
-from amends.adk._steps import Action
-from amends.adk._values import canonical, fields_of, to_json
-from amends.errors import DefinitionError
+from amends.adk._values import canonical, fields_of, holds_secrets
+from amends.errors import AmendsError, DefinitionError
 
 if TYPE_CHECKING:
     from google.adk.agents.base_agent import BaseAgent
@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from amends.adk._values import PayloadField
 
 
+_Path = list[tuple[int, Any]]
+
+
 class StaleInputError(KeyError):
     """A state key has no value from this run. The message says why."""
 
@@ -34,23 +37,41 @@ class StaleInputError(KeyError):
         return str(self.args[0])
 
 
-def writers(agents: Iterable[BaseAgent]) -> dict[str, list[object]]:
-    """Return the agents, stages and tools that have an `output_key`, by that key."""
-    found: dict[str, list[object]] = {}
+def output_keys(agents: Iterable[BaseAgent]) -> set[str]:
+    """Return the `output_key` of each agent, stage and tool."""
+    found: set[str] = set()
     pending, seen = list(descendants(agents)), set[int]()
     while pending:
         agent = pending.pop()
         tools: list[object] = [] if id(agent) in seen else getattr(agent, "tools", [])
         seen.add(id(agent))
         pending += descendants(each.agent for each in tools if isinstance(each, AgentTool))
-        for each in (agent, *tools):
-            if key := getattr(each, "output_key", None):
-                found.setdefault(key, []).append(each)
+        found |= {key for each in (agent, *tools) if (key := getattr(each, "output_key", None))}
     return found
 
 
+class StateCopy(dict[str, Any]):
+    """The state for `pivot` and `then`, as a real `dict`. Reading a key that was left out raises the reason."""
+
+    def __init__(self, state: FreshState, keys: Iterable[str]) -> None:
+        super().__init__()
+        self._state = state
+        for key in keys:
+            with suppress(KeyError, UnknownValueError):
+                self[key] = state[key]
+
+    def __missing__(self, key: str) -> Any:
+        return self._state[key]
+
+    def get(self, key: str, default: Any = None, /) -> Any:
+        try:
+            return self[key]
+        except KeyError:
+            return default
+
+
 class FreshState(Mapping[str, Any]):
-    """A view of the state. A key that an agent or a tool should have written, but did not, is missing.
+    """A view of the state. It has nothing that a later invocation wrote, and no output of an earlier order.
 
     Attributes:
         read: The values that were read, without sensitive fields.
@@ -59,15 +80,16 @@ class FreshState(Mapping[str, Any]):
     def __init__(self, run: Run, ctx: InvocationContext, stage: BaseAgent | None = None) -> None:
         sequence = run.sequence
         self._run, self._state, self._stage, self._root = run, ctx.session.state, stage, sequence.root_agent
-        self._in_phase, self._in_saga = writers(run.agents), writers(sequence.sub_agents)
-        self._session = ctx.session
+        self._in_phase, self._in_saga = output_keys(run.agents), output_keys(sequence.sub_agents)
+        self._events = [*run.ctx.session.events, *_nested(run, ctx)]
         invocation, whole = run.whole.invocation(), run.whole.events()
         before = invocation[: next(number for number, each in enumerate(invocation) if each.id == run.whole.first.id)]
         self._phase, self._whole = [*run.history.events(), *_nested(run, ctx)], [*whole, *_nested(run, ctx)]
-        self._all = [*before, *self._whole]
+        self._before, self._all, self._invocation = before, [*before, *self._whole], run.whole.first.invocation_id
+        self._has_secrets = False
         self.read: dict[str, object] = {}
         self._values: dict[str, Any] = {}
-        self._sources: list[tuple[object, str, Callable[[], object]]] = []
+        self._sources: list[tuple[object, str, Callable[[_Path, object], object]]] = []
 
     def __getitem__(self, key: str) -> Any:
         if key not in self._values:
@@ -75,23 +97,82 @@ class FreshState(Mapping[str, Any]):
         return self._values[key]
 
     def _load(self, key: str) -> Any:
-        last = next((each for each in reversed(self._session.events) if key in each.actions.state_delta), None)
-        is_output = key in self._in_phase or key in self._in_saga
-        # A stage reads no agent's result from another invocation, unless a prefix such as `user:` makes it last.
-        is_result = self._stage is not None and last is not None and last.author != USER and ":" not in key
-        event = self.write_of(key, required=is_output or is_result)
-        is_current = event is None or (event is last and not is_output)  # A custom agent can change it in place.
-        value = self.read[key] = self._state[key] if event is None or is_current else event.actions.state_delta[key]
-        if (response := self._response_in(key, value)) is not None:
-            value = to_json(response, sensitive=True)
-            self._sources.append((value, canonical(value), lambda: response))
-        elif event and (schema := getattr(self._root.find_agent(event.author), "output_schema", None)):
-            source, value = partial(_output, schema, text_of(event), value), deepcopy(value)
-            self._sources.append((value, canonical(value), source))
+        event, value = self._stored(key)
+        self.read[key], author = value, event and self._root.find_agent(event.author)
+        if event and text_of(event) and getattr(author, "output_key", None) == key:
+            if schema := getattr(author, "output_schema", None):
+                value = deepcopy(value)
+                self._sources.append((value, canonical(value), partial(_planned, schema, text_of(event), value)))
+            return value
+        source = self._source(key, event)
+        if source or (value.__class__ is dict and (event.author != USER if event else key.startswith("temp:"))):
+            whole, responses = with_secrets(key, value, source, self._responses)
+            self._sources += [(whole, canonical(whole), partial(_responded, each)) for each in responses]
+            self._has_secrets |= bool(source) or any(map(holds_secrets, responses))
+            return whole
         return value
 
+    def _stored(self, key: str) -> tuple[Event | None, Any]:
+        """Return the event of this run that wrote a key, and the value. A custom agent can change it in place."""
+        last = next((each for each in reversed(self._events) if key in each.actions.state_delta), None)
+        is_output = key in self._in_phase or key in self._in_saga
+        event = self.write_of(key, required=False)
+        is_result = event is not None and event.author != USER and ":" not in key
+        if self._stage is not None and (is_output or is_result):
+            self.write_of(key, required=True)
+        if key.startswith("temp:") or last is None or last is event:
+            return event, self._state[key]
+        if canonical(self._state.get(key)) != canonical(last.actions.state_delta[key]):
+            if event and last.invocation_id == self._invocation and last not in self._all:
+                raise UnknownValueError(key, "a parallel agent wrote it too, and it was then changed in place")
+            return event, self._state[key]
+        if event is not None:
+            return event, event.actions.state_delta[key]
+        return None, self._state[key] if ":" in key else self._inherited(key, is_output=is_output)
+
+    def _inherited(self, key: str, *, is_output: bool) -> Any:
+        """Return the value of a key that this run did not write, as it was before any later invocation."""
+        start = next(number for number, each in enumerate(self._events) if each.invocation_id == self._invocation)
+        own = (each for each in self._events[start:] if each.invocation_id == self._invocation)
+        write = _last_write([*self._events[:start], *own], key)
+        if write is None:
+            if key in (self._run.whole.first.custom_metadata or {}).get(STATE_KEYS, [key]):
+                raise UnknownValueError(key, "a later invocation has replaced its initial value")
+            raise StaleInputError(f"only a later invocation wrote the state key {key!r}")
+        is_default = write in self._before and self._run.sequence.find_sub_agent(write.author) is None
+        if write.author != USER and not is_default and (is_output or self._stage is not None):
+            raise StaleInputError(f"no agent wrote the state key {key!r} in this run")
+        return write.actions.state_delta[key]
+
+    def _source(self, key: str, event: Event | None) -> str | None:
+        """Return the step whose response a key holds, if that response has sensitive fields."""
+        if key.startswith("temp:") or (event is None and ":" in key):
+            return cast("str | None", self._state.get(key + SOURCE))
+        write = _last_write(self._all, key + SOURCE)
+        return write.actions.state_delta[key + SOURCE] if write and event and event.author != USER else None
+
+    @cached_property
+    def _responses(self) -> dict[str, object]:
+        return self._run.steps.responses()
+
     def __iter__(self) -> Iterator[str]:
-        return iter([key for key in self._state if key in self])
+        return iter([key for key in self._keys() if key in self])
+
+    def _keys(self) -> list[str]:
+        return [key for key in self._state if not key.endswith(SOURCE)]
+
+    def copy(self) -> StateCopy:
+        return StateCopy(self, self._keys())
+
+    @contextmanager
+    def hiding_secrets(self) -> Generator[None]:
+        """Keep the text of an exception out of `saga_reason` if the code that raised it has read sensitive fields."""
+        try:
+            yield
+        except Exception as error:
+            if self._has_secrets and not isinstance(error, AmendsError | StaleInputError):
+                self._run.sensitive_error = error
+            raise
 
     def __len__(self) -> int:
         return len(list(iter(self)))
@@ -103,9 +184,12 @@ class FreshState(Mapping[str, Any]):
             StaleInputError: The key is `required`, and its value was not written for this run.
         """
         events = self._phase if key in self._in_phase else self._whole if key in self._in_saga else self._all
-        event = next((each for each in reversed(events) if writes(each, key)), None)
-        if not required or (key.startswith("temp:") and key in self._state):  # A temp: key ends with its invocation.
+        event = _last_write(events, key)
+        is_untracked = key.startswith("temp:") and key in self._state and _last_write(self._all, key) is None
+        if not required or is_untracked:  # A temp: key ends with its invocation.
             return event
+        if key.startswith("temp:") and key not in self._state:
+            raise StaleInputError(f"the state key {key!r} is not set, and ADK drops a temp: key at each pause")
         if event is None:
             raise StaleInputError(f"no agent wrote the state key {key!r} in this run")
         if self._is_used(event):
@@ -119,19 +203,10 @@ class FreshState(Mapping[str, Any]):
         same value again. Anything else is returned as it is.
         """
         for value, snapshot, source in self._sources:
-            if (path := _path_to(given, value)) is not None and canonical(value) == snapshot:
-                found = reduce(_child, path, source())
-                return found if type(found) is request else given
+            path = _path_to(given, value) if canonical(value) == snapshot else None
+            if path is not None and type(found := source(path, given)) is request:
+                return found
         return given
-
-    def _response_in(self, key: str, value: object) -> object:
-        """Return the step response that a key holds, if it holds one."""
-        for writer in (*self._in_phase.get(key, ()), *self._in_saga.get(key, ())):
-            if isinstance(action := getattr(writer, "action", None), Action):
-                for response in reversed(self._run.steps.responses(action)):
-                    if to_json(response) == value:
-                        return response
-        return None
 
     def _is_used(self, write: Event) -> bool:
         """Return whether the stage has already run on this value, although its writer has had another turn since."""
@@ -148,13 +223,17 @@ class FreshState(Mapping[str, Any]):
         return any(each.author == write.author != self._stage.name for each in events[runs[0] :])
 
 
+def _last_write(events: list[Event], key: str) -> Event | None:
+    return next((each for each in reversed(events) if writes(each, key)), None)
+
+
 def _parts(value: Any) -> list[tuple[Any, Any]]:
     if isinstance(value, dict):
         return list(cast("dict[str, object]", value).items())
     return list(enumerate(cast("list[object]", value))) if isinstance(value, list) else []
 
 
-def _path_to(wanted: object, value: object) -> list[tuple[int, Any]] | None:
+def _path_to(wanted: object, value: object) -> _Path | None:
     """Return the position and the key of each container that leads to a dict inside JSON."""
     if value is wanted and isinstance(value, dict):
         return []
@@ -178,14 +257,24 @@ def _payload_fields(value: object) -> tuple[PayloadField, ...]:
     return ()
 
 
-def _output(schema: Any, text: str, stored: object) -> object:
-    """Rebuild an agent's validated output from its text, because ADK stores only a dict."""
-    try:
+def _responded(response: object, path: _Path, _given: object) -> object:
+    return reduce(_child, path, response)
+
+
+def _planned(schema: Any, text: str, stored: object, path: _Path, given: object) -> object:
+    """Rebuild a part of an agent's validated output from its text, because ADK stores only a dict.
+
+    Return None unless that part equals `given`: a callback, a plugin or an agent may have changed the stored value.
+    """
+    with suppress(ValueError, LookupError, AttributeError, PydanticUserError):
         output: object = TypeAdapter(schema).validate_json(without_fence(text))
         _copy_generated(output, stored)
-    except (ValidationError, PydanticUserError):
-        return None  # A callback wrote the value, or the schema is not a class.
-    return output
+        part = reduce(_child, path, output)
+        adapter = TypeAdapter(part.__class__)
+        for mode in ("python", "json"):  # A session service may have stored the dict as JSON.
+            if canonical(adapter.dump_python(part, mode=mode, exclude_none=True)) == canonical(given):
+                return part
+    return None
 
 
 def _copy_generated(output: object, stored: object) -> None:

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from amends._definition.methods import MethodLike
 
 _NAME = re.compile(r"(?P<tool>.+)_(?P<value>[a-z2-7]{8})(?P<written>[a-z2-7]{8})(?P<call>[st][a-z2-7]{6})")
+_RESPONSE_TYPES: dict[str, type[object]] = {}
+"""By method. A toolset's tools are not in the agent tree, so a resumed run cannot find their methods there."""
 _DONE = (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)
 
 
@@ -85,6 +87,7 @@ class Action:
             function = cast("FunctionStep[Any, Any]", step).function  # type: ignore[redundant-cast]  # for pyright
             self.name, self.description = name or step.name, inspect.getdoc(function) or self.description
         self.arguments = Arguments(self.method.request)
+        _RESPONSE_TYPES[self.method.full_name] = self.method.response
 
     def check_compensation(self) -> None:
         declared = step_options(self.method.descriptor).compensation
@@ -114,6 +117,7 @@ class Request:
 @dataclass(frozen=True, slots=True)
 class Result:
     step: str
+    """The step's name. After the outcome, the id of the saga that has only this step."""
     response: object
     repeated: bool = False
     """Whether an earlier call had this result, and nothing ran."""
@@ -124,11 +128,14 @@ class Steps:
 
     def __init__(self, saga: OpenSaga, recorded: Saga | None) -> None:
         self.saga = saga
+        self._claims = saga._claims  # noqa: SLF001 - same package  # pyright: ignore[reportPrivateUsage]
         actions = [each for each in recorded.intents if each.direction == DIRECTION_ACTION] if recorded else []
         self.inherited = {each.step: each for each in actions}
         self._requests = {each.step: each.request for each in actions}
         self._rejected = {each.step for each in actions if each.state == Intent.STATE_REJECTED}
         self._responses: dict[str, object] = {}
+        self.follow_ups: dict[str, Intent] = {}
+        """The steps of the stages after the outcome, by the id of their saga."""
         self._counts: Counter[tuple[str, str]] = Counter()
 
     def number(self, request: Request) -> int:
@@ -168,21 +175,25 @@ class Steps:
         inherited = {name for name, each in self.inherited.items() if each.state in _DONE}
         return [name for name in self._requests if name in self._responses or name in inherited]
 
-    def responses(self, action: Action) -> list[object]:
-        """Return the responses to an action, oldest first."""
-        return [
-            self._responses[name]
-            if name in self._responses
-            else unpack(self.inherited[name].response, action.method.response, f"the response of step {name!r}")
-            for name in self.succeeded()
-            if name.rpartition("_")[0] == slug(action.name)
-            and (name not in self.inherited or self.inherited[name].method == action.method.full_name)
-        ]
+    def has_step(self, request: Request) -> bool:
+        """Return whether an earlier run has added the step of this call."""
+        return any(name.endswith(self._written(request) + request.call) for name in self._requests)
+
+    def responses(self) -> dict[str, object]:
+        """Return the responses whose type this process knows, by `Result.step`."""
+        recorded = {name: each for name, each in self.inherited.items() if each.state in _DONE and call_of(name)}
+        return {
+            name: unpack(each.response, _RESPONSE_TYPES[each.method], f"the response of step {each.step!r}")
+            for name, each in (recorded | self.follow_ups).items()
+            if name not in self._responses and each.method in _RESPONSE_TYPES and each.HasField("response")
+        } | self._responses
 
     def unclaimed(self) -> list[str]:
         """Return the steps of earlier runs that may have an effect, and that this run has not kept or requested."""
-        claims = self.saga._claims  # noqa: SLF001 - same package  # pyright: ignore[reportPrivateUsage]
-        return [name for name in claims.unclaimed() if name not in self._rejected]
+        return [name for name in self._claims.unclaimed() if name not in self._rejected]
+
+    def on_claim(self, listener: Callable[[str], None]) -> None:
+        self._claims.listener = listener
 
     def _written(self, request: Request, number: int = 0) -> str:
         return _short(request.agent, request.action.name, canonical(request.written), number)

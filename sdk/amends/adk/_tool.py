@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from google.adk.tools.base_tool import BaseTool
@@ -9,6 +11,7 @@ from google.genai import types
 
 from amends.adk._arguments import InvalidInputError
 from amends.adk._history import tool_calls
+from amends.adk._outputs import output_delta
 from amends.adk._run import call_event, current_run, identify
 from amends.adk._steps import Action, Request
 from amends.adk._values import to_json
@@ -17,6 +20,7 @@ from amends.results import SagaFailure
 
 if TYPE_CHECKING:
     from google.adk.tools.tool_context import ToolContext
+    from google.protobuf.message import Message
 
     from amends._definition.methods import MethodLike
 
@@ -102,7 +106,7 @@ class SagaTool(BaseTool):
             tool_context.agent_name,
             identify(tool_context),
             _written(args, tool_context),
-            lambda: self.action.arguments.parse(args),
+            cache(lambda: self._build(args, tool_context)),
             repeatable=self._repeatable,
             delegated=run.delegate_of(tool_context.session) is not None,
         )
@@ -122,14 +126,30 @@ class SagaTool(BaseTool):
             await run.fail(error)
             raise
         if result is None:
-            tool_context.request_confirmation(hint=f"Approve or decline the call of {self.name}.")
+            shown = self.action.arguments.shown(request.build())
+            changed = "" if args == request.written else f" A callback changed its request to {json.dumps(shown)}."
+            hint = f"Approve or decline the call of {self.name}.{changed}"
+            tool_context.request_confirmation(hint=hint, payload=shown)
             tool_context.actions.skip_summarization = True
             return {"error": "This call has not run yet. It waits for the user's confirmation."}
         response = to_json(result.response)
         if self.output_key and not (result.repeated and _has_written(tool_context, self.output_key)):
-            tool_context.state[self.output_key] = response
+            tool_context.state.update(output_delta(self.output_key, result, tool_context.session.state))
         response = {"status": "done"} if response in (None, {}) else response
         return {"already_done": True, "result": response} if result.repeated else response
+
+    def _build(self, arguments: dict[str, Any], context: ToolContext) -> Message:
+        """Validate the arguments. After a confirmation, return the request that the question showed."""
+        message = self.action.arguments.parse(arguments)
+        if not (self._require_confirmation and context.tool_confirmation):
+            return message
+        calls = (each for each in reversed(tool_calls(context.session.events)) if each.event.branch == context.branch)
+        questions = (each.call for each in calls if each.target and each.target.call.id == context.function_call_id)
+        asked = ((each.args or {}).get("toolConfirmation") for each in questions)
+        shown = next(filter(None, asked), dict[str, Any]()).get("payload")
+        if (approved := message if shown is None else self.action.arguments.approved(message, shown)) is None:
+            raise InvalidInputError(f"the request of {self.name} changed after the user had approved it")
+        return approved
 
 
 def _written(arguments: dict[str, Any], context: ToolContext) -> dict[str, Any]:

@@ -1,7 +1,8 @@
 """Converts payloads to JSON for a model, and prepares a model's JSON for validation.
 
 The two directions are inverses. Bytes are Base64. An integer beyond 2^53 is text, because model APIs carry numbers as
-doubles. A class's own serializers and computed fields are not used: they may be irreversible or reveal secrets.
+doubles. Computed fields are not used, because they may reveal secrets. A class's own serializer is used only where its
+output does not read back as the value, because it may be a mask.
 """
 
 from __future__ import annotations
@@ -10,15 +11,27 @@ import base64
 import dataclasses
 import json
 import math
-from collections.abc import Mapping, MutableSequence, Set
+from collections.abc import Callable, Mapping, MutableSequence, Set
+from contextlib import suppress
+from copy import copy
 from enum import Enum
 from functools import cache
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Union, cast, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Union, cast, get_args, get_origin, get_type_hints
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
-from pydantic import EncodedBytes, JsonValue, SecretBytes, SecretStr
+from pydantic import (
+    EncodedBytes,
+    JsonValue,
+    PlainSerializer,
+    PydanticUserError,
+    SecretBytes,
+    SecretStr,
+    TypeAdapter,
+    WrapSerializer,
+)
+from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
 from amends._definition.payloads import codec_of
@@ -26,8 +39,6 @@ from amends._payload_json import INT
 from amends.adk._messages import message_json
 
 if TYPE_CHECKING:
-    from pydantic.fields import FieldInfo
-
     from amends._definition.payloads.codec import Codec
 
 _EXACT_LIMIT = 2**53
@@ -49,6 +60,8 @@ class PayloadField:
     is_generated: bool
     """Whether its default, or a validator's replacement for its default, can differ between two calls."""
     default: Any = dataclasses.field(compare=False)
+    exclude_if: tuple[Callable[[Any], bool], ...]
+    has_serializer: bool
 
     def given_in(self, content: Mapping[str, Any]) -> str | None:
         return next((each for each in (self.key, self.name) if each in content), None)
@@ -61,23 +74,66 @@ def fields_of(cls: object) -> tuple[PayloadField, ...] | None:
 
 @cache
 def _fields(codec: Codec) -> tuple[PayloadField, ...]:
-    infos: dict[str, FieldInfo] = getattr(codec.kind.cls, "__pydantic_fields__", {})
-    return tuple(
-        PayloadField(
-            each.name,
-            each.alias or each.name,
-            each.hint,
-            is_hidden=each.redacted or any(map(_is_secret, _leaves(each.hint))) or _is_excluded(infos.get(each.name)),
-            is_required=not each.has_default,
-            is_generated=each.varies or each.factory not in (None, dict, *_COLLECTIONS),
-            default=each.default,
-        )
-        for each in codec.kind.fields
+    cls, found = codec.kind.cls, list[PayloadField]()
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    serialized = (
+        {name for each in decorators.field_serializers.values() for name in each.info.fields}
+        if decorators
+        else set[str]()
     )
+    serialized |= {"*"} if decorators and decorators.model_serializers else set()
+    for each in codec.kind.fields:
+        marks = _marks_of(cls, each.name, each.hint)
+        infos = [mark for mark in marks if isinstance(mark, FieldInfo)]
+        is_marked = each.redacted or any(info.exclude or not info.repr for info in infos)
+        found.append(
+            PayloadField(
+                each.name,
+                each.alias or each.name,
+                each.hint,
+                is_hidden=is_marked or any(map(_is_secret, _leaves(each.hint))),
+                is_required=not each.has_default,
+                is_generated=each.varies or each.factory not in (None, dict, *_COLLECTIONS),
+                default=each.default,
+                exclude_if=tuple(filter(None, (getattr(info, "exclude_if", None) for info in infos))),
+                has_serializer=bool(serialized & {each.name, "*"})
+                or any(isinstance(mark, PlainSerializer | WrapSerializer) for mark in marks),
+            )
+        )
+    return tuple(found)
 
 
-def _is_excluded(info: FieldInfo | None) -> bool:
-    return info is not None and bool(info.exclude)
+def _marks_of(cls: type, name: str, hint: Any) -> list[object]:
+    """Return a field's `Field(...)` objects and `Annotated` metadata, wherever they stand."""
+    if (info := getattr(cls, "__pydantic_fields__", {}).get(name)) is not None:
+        return [info, *info.metadata, *_metadata(info.annotation)]
+    with suppress(NameError):
+        hint = get_type_hints(cls, include_extras=True).get(name, hint)
+    return [getattr(cls, name, None), *_metadata(hint)]
+
+
+def _metadata(hint: Any, aliases: tuple[object, ...] = ()) -> list[object]:
+    if get_origin(hint) is Annotated:
+        return [*get_args(hint)[1:], *_metadata(get_args(hint)[0], aliases)]
+    inner = getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
+    parts = () if hint in aliases else (*get_args(hint), *filter(None, [inner]))
+    return [mark for each in parts for mark in _metadata(each, (*aliases, hint))]
+
+
+def holds_secrets(value: object) -> bool:
+    """Return whether `to_json` leaves out or changes any part of a payload."""
+    return bool(to_json(value) != to_json(value, sensitive=True))
+
+
+def secrets_in(value: object) -> set[str]:
+    """Return the texts in a payload that `to_json` leaves out."""
+    return _texts(to_json(value, sensitive=True)) - _texts(to_json(value))
+
+
+def _texts(content: Any) -> set[str]:
+    if content.__class__ in (dict, list):
+        return {text for each in (content.values() if content.__class__ is dict else content) for text in _texts(each)}
+    return {str(content)} if content.__class__ in (str, int) else set()
 
 
 def to_json(value: object, *, sensitive: bool = False) -> Any:
@@ -124,9 +180,50 @@ def _dump_fields(value: Any, fields: tuple[PayloadField, ...], sensitive: bool, 
     for each in fields:
         given = each.given_in(cast("Any", written)) if isinstance(written, Mapping) else None
         is_chosen = written is _UNKNOWN or not each.is_generated or (given and _part(written, given) != each.default)
-        if is_chosen and (sensitive or not each.is_hidden):
-            content[each.key] = _dump(getattr(value, each.name), each.hint, sensitive, _part(written, given))
+        part = getattr(value, each.name, None)
+        if is_chosen and (sensitive or not (each.is_hidden or any(test(part) for test in each.exclude_if))):
+            content[each.key] = _dump(part, each.hint, sensitive, _part(written, given))
+            if each.has_serializer and not sensitive:
+                content |= _serialized(value, each, content.pop(each.key))
     return content
+
+
+def _serialized(value: Any, field: PayloadField, plain: Any) -> dict[str, Any]:
+    """Return a field's plain JSON if its serializer loses nothing, else the serializer's text, or nothing."""
+    try:
+        shown = TypeAdapter(value.__class__).dump_python(value, mode="json", include={field.name}, by_alias=False)[
+            field.name
+        ]
+    except (ValueError, LookupError, TypeError, PydanticUserError):
+        return {}
+    with suppress(ValueError, PydanticUserError):
+        if shown == plain or _read_back(shown, field.hint) == getattr(value, field.name):
+            return {field.key: plain}
+    return {} if isinstance(shown, dict | list) else {field.key: shown}  # A container may hold sensitive fields.
+
+
+def _read_back(content: Any, hint: Any) -> Any:
+    """Convert the JSON of one field to its type, without the field's validators."""
+    bare: Any = cast("Any", Union)[tuple(_options(hint))]
+    return TypeAdapter(bare).validate_python(prepared(content, hint, ""))
+
+
+def as_shown(value: Any, shown: Any, *, only_generated: bool, hint: Any = Any) -> Any:
+    """Copy a payload, and give its fields the values that they have in `shown`, an earlier result of `to_json`."""
+    if canonical(_dump(value, hint, False, _UNKNOWN)) == canonical(shown):
+        return value
+    if (fields := fields_of(value.__class__)) is not None and shown.__class__ is dict:
+        value = copy(value)
+        for each in (each for each in fields if each.key in shown):
+            is_fixed = only_generated and not each.is_generated
+            part = as_shown(getattr(value, each.name), shown[each.key], only_generated=is_fixed, hint=each.hint)
+            object.__setattr__(value, each.name, part)
+        return value
+    elements = cast("list[Any]", value) if value.__class__ in (list, tuple) and shown.__class__ is list else []
+    if elements and len(elements) == len(shown) and all(fields_of(each.__class__) for each in elements):
+        pairs = zip(elements, shown, strict=True)
+        return type(elements)(as_shown(each, part, only_generated=only_generated) for each, part in pairs)
+    return value if only_generated else _read_back(shown, hint)
 
 
 def _dump_scalar(value: Any, hint: Any, sensitive: bool) -> Any:

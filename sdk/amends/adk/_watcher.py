@@ -14,7 +14,18 @@ from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.tools.agent_tool import AgentTool
 from google.genai import types
 
-from amends.adk._history import CREDENTIAL, STEP, Link, ancestors, descendants, is_under_call, is_within, text_of
+from amends.adk._history import (
+    CREDENTIAL,
+    STEP,
+    TEMPORARY,
+    Link,
+    ancestors,
+    descendants,
+    is_under_call,
+    is_within,
+    text_of,
+)
+from amends.adk._own_steps import agent_ended, agent_started
 from amends.adk._resume import is_loop, restore_input
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
 from amends.adk._steps import call_of
@@ -31,8 +42,7 @@ if TYPE_CHECKING:
     from google.adk.models.llm_response import LlmResponse
     from google.adk.tools.base_tool import BaseTool
 
-EARLIER_STEPS = "amends.earlier_steps"
-"""On the call of an `AgentTool`: how many steps the saga had. A resumed call must repeat any later ones."""
+_COMPLETE = (types.FinishReason.STOP, types.FinishReason.FINISH_REASON_UNSPECIFIED)
 SKIP = types.Content(role="model", parts=[types.Part(text="", thought=True)])
 WAIT = types.Content(role="model", parts=[types.Part(text="", thought=True)])
 """A plugin can hold an agent back only by giving it content. The sequence takes these events out again."""
@@ -51,6 +61,7 @@ class Watcher(BasePlugin):
         if marker is None:
             key = (callback_context.invocation_id, callback_context.branch, agent.name)
             run.turns[key] = Turn(agent, callback_context)
+            agent_started(agent)
         elif marker is SKIP:
             _exit_loop(run, agent, callback_context)
         return marker
@@ -63,6 +74,9 @@ class Watcher(BasePlugin):
         if turn is None:
             return
         turn.ended, is_direct = True, _is_direct(run, callback_context)
+        agent_ended(agent, callback_context.actions)
+        if isinstance(agent, LlmAgent) and turn.streaming and not run.live:
+            await run.fail(f"the response of {agent.name} ended before it was complete")
         if is_direct and (reason := _unfinished(run, turn)):
             await run.fail(reason)
         if is_direct and _exit_loop(run, agent, callback_context):
@@ -71,15 +85,12 @@ class Watcher(BasePlugin):
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         if run := CURRENT.get():
             _note_work(run, callback_context)
-            run.agent_tools |= {name for name, tool in llm_request.tools_dict.items() if has_own_session(tool)}
 
     async def after_model_callback(self, *, callback_context: Context, llm_response: LlmResponse) -> None:
-        run, parts = CURRENT.get(), llm_response.content and llm_response.content.parts
-        if run is None or run.is_decided or callback_context.session is not run.ctx.session or llm_response.partial:
-            return
-        if any(part.function_call and part.function_call.name in run.agent_tools for part in parts or []):
-            count = len((await run.client.get(run.saga.saga_id)).intents) if run.has_own_steps else 0
-            llm_response.custom_metadata = {**(llm_response.custom_metadata or {}), EARLIER_STEPS: count}
+        """Note a partial response here too, because the session does not keep a sub-agent's partial events."""
+        key = (callback_context.invocation_id, callback_context.branch, callback_context.agent_name)
+        if (run := CURRENT.get()) and (turn := run.turns.get(key)):
+            turn.streaming = bool(llm_response.partial)
 
     async def before_tool_callback(self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context) -> None:
         if (run := CURRENT.get()) is None:
@@ -88,11 +99,11 @@ class Watcher(BasePlugin):
         confirmation = tool_context.tool_confirmation
         if confirmation and not confirmation.confirmed and (not isinstance(tool, SagaTool) or tool.abort_on_rejection):
             await run.fail(declined(tool.name))
-        DELEGATE.set(Delegate(call := identify(tool_context)))  # Each call has its own task, so this ends with it.
-        if isinstance(tool, AgentTool) and has_own_session(tool):
-            run.delegates |= {call} if tool_context.session is run.ctx.session else set()
-            if not tool.include_plugins:
-                _watch_without_plugins(tool.agent)
+        outer = run.delegate_of(tool_context.session)
+        # Each call has its own task, so this ends with it.
+        DELEGATE.set(Delegate(identify(tool_context), outer.actions if outer else tool_context.actions))
+        if isinstance(tool, AgentTool) and has_own_session(tool) and not tool.include_plugins:
+            _watch_without_plugins(tool.agent)
 
     async def on_event_callback(self, *, invocation_context: InvocationContext, event: Event) -> None:
         """Observe an `AgentTool`'s runner. No other runner knows this plugin."""
@@ -127,6 +138,8 @@ def observe(run: Run, event: Event) -> str:
     """Record an event in its agent's turn, and return the reason if it is an escalation that fails the run."""
     if event.actions.transfer_to_agent:
         run.ctx.agent_states.pop(event.actions.transfer_to_agent, None)  # Otherwise it repeats its own last transfer.
+    if keys := [key for key in event.actions.state_delta if key.startswith("temp:")]:
+        event.custom_metadata = {**(event.custom_metadata or {}), TEMPORARY: keys}
     turn = run.turns.get((event.invocation_id, event.branch, event.author))
     if turn is not None:
         turn.seen = True
@@ -173,7 +186,11 @@ def ended_invocation(run: Run, finished: BaseAgent | None = None) -> str:
 
 
 def model_failure(event: Event) -> str:
-    return f"{event.author} failed: {event.error_message or event.error_code}" if event.error_code else ""
+    if event.error_code:
+        return f"{event.author} failed: {event.error_message or event.error_code}"
+    if event.finish_reason and event.finish_reason not in _COMPLETE:
+        return f"the response of {event.author} ended before it was complete: {event.finish_reason.name}"
+    return ""
 
 
 def is_interruption(error: BaseException) -> bool:
@@ -237,8 +254,6 @@ def _unfinished(run: Run, turn: Turn) -> str:
     agent = turn.agent
     if not isinstance(agent, LlmAgent) or "transfer_to_agent" in turn.tools:
         return ""
-    if turn.streaming and not run.live:
-        return f"the response of {agent.name} ended before it was complete"
     last = "task_completed" if run.live else "finish_task" if agent.mode == "task" else ""
     if (last in turn.tools if last else turn.worked) or any(
         each.owner == agent.name for each in run.history.questions()
@@ -314,15 +329,16 @@ def _events_under(context: Context) -> list[Event]:
 
 def _last_error(events: Sequence[Event]) -> str:
     """Return an error that no retry has made good. Only a node is retried, and it then emits further events."""
-    last = {(each.author, each.node_info.path or each.id): each for each in events if each.content or each.error_code}
-    return next((model_failure(each) for each in last.values() if each.error_code), "")
+    last = {
+        (each.author, each.node_info.path or each.id): each for each in events if each.content or model_failure(each)
+    }
+    return next((reason for each in last.values() if (reason := model_failure(each))), "")
 
 
 def _abandoned(run: Run, tool: BaseTool, delegate: Delegate) -> str:
     """Return a reason if a tool ran its agents again after a crash, and a model chose differently."""
-    # The steps of the user's own code do not name their call, so they can be judged only after the last `AgentTool`.
-    calls = {delegate.call, ""} if run.delegates == {delegate.call} else {delegate.call}
-    run.delegates.discard(delegate.call)
+    # The commit judges the steps of the user's own code, unless an earlier release left them unlisted.
+    calls = {delegate.call} if run.lists_own_steps or not has_own_session(tool) else {delegate.call, ""}
     if names := [each for each in run.steps.unclaimed() if call_of(each) in calls]:
         return f"{tool.name} ran again after a crash and did not repeat these steps: {', '.join(names)}"
     return ""
