@@ -12,6 +12,7 @@ import hashlib
 import inspect
 import re
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
@@ -23,7 +24,7 @@ from amends._definition.functions import FunctionStep
 from amends._payload_marks import attach, detach, table_in_any
 from amends.adk._arguments import Arguments
 from amends.adk._values import canonical
-from amends.errors import DefinitionError, StepRejected
+from amends.errors import AmendsError, DefinitionError, StepRejected
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 
 if TYPE_CHECKING:
@@ -182,11 +183,12 @@ class Steps:
     def responses(self) -> dict[str, object]:
         """Return the responses whose type this process knows, by `Result.step`."""
         recorded = {name: each for name, each in self.inherited.items() if each.state in _DONE and call_of(name)}
-        return {
-            name: unpack(each.response, _RESPONSE_TYPES[each.method], f"the response of step {each.step!r}")
-            for name, each in (recorded | self.follow_ups).items()
-            if name not in self._responses and each.method in _RESPONSE_TYPES and each.HasField("response")
-        } | self._responses
+        found: dict[str, object] = {}
+        for name, each in (recorded | self.follow_ups).items():
+            if name not in self._responses and each.method in _RESPONSE_TYPES and each.HasField("response"):
+                with suppress(AmendsError):  # The class has changed. Only a step that needs this response fails.
+                    found[name] = unpack(each.response, _RESPONSE_TYPES[each.method], f"the response of {each.step!r}")
+        return found | self._responses
 
     def unclaimed(self) -> list[str]:
         """Return the steps of earlier runs that may have an effect, and that this run has not kept or requested."""
