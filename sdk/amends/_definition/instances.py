@@ -40,9 +40,12 @@ def computed_fields(value: Any) -> Iterator[str]:
     if (codec := _codec(value)) is not None:
         # A dataclass does not record which arguments its constructor was given.
         defaults = codec.kind.default_fields(value) if codec.kind.form == MODEL else codec.fields
+        generated = _generated_fields(codec, value)
         for name, field in codec.fields.items():
             is_computed = name in defaults and field.rule.default_kind == PayloadField.DEFAULT_COMPUTED
-            if (is_computed or field.declared.varies) and not holds_references(getattr(value, name, None)):
+            if (is_computed or field.declared.varies or name in generated) and not holds_references(
+                getattr(value, name, None)
+            ):
                 yield f"{codec.kind.cls.__name__}.{name}"
     for part in _parts(value):
         yield from computed_fields(part)
@@ -66,6 +69,20 @@ def constructor_arguments(codec: Codec, instance: Any, where: str) -> dict[str, 
         )
     defaults = codec.kind.default_fields(instance)
     return {name: value for name, value in values.items() if name not in defaults}
+
+
+def _generated_fields(codec: Codec, instance: Any) -> set[str]:
+    """Return the fields that a validator fills with another value each time they are left at their defaults."""
+    filled = {name for name in codec.changed_fields if codec.fields[name].declared.has_default}
+    try:
+        values = (
+            {name: value for name, value in codec.kind.values(instance).items() if name not in filled} if filled else {}
+        )
+        literals = {name: value for name, value in values.items() if not holds_references(value)}
+        built = [codec.kind.values(codec.kind.validate(values | deepcopy(literals))) for _ in range(2 if filled else 0)]
+        return {name for name in filled if built[0][name] != built[1][name]}
+    except Exception:  # noqa: BLE001 - a validator may raise anything for a value that the user never wrote
+        return set()
 
 
 def _is_repeatable(codec: Codec, values: dict[str, Any]) -> bool:

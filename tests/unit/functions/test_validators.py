@@ -121,6 +121,19 @@ def test_request_reaches_the_lookup_and_compensation_after_a_lost_reply(cls, rem
     assert [call[:2] for call in stage.calls] == [(name, stage.calls[0][1]) for name in ("book", "find", "undo book")]
 
 
+def test_step_that_serves_as_a_compensation_gets_an_expired_request():
+    stage, saga = Stage(), Saga("undo", input=Dated)
+    book, cancel, ship = (
+        stage.step("book", Dated),
+        stage.step("cancel", Dated),
+        stage.step("ship", Dated, None, decline),
+    )
+    saga.step("book", book(saga.input)).compensated_by(cancel(saga.input))
+    saga.pivot("ship", ship(saga.input))
+    assert state(stage.play(saga, Cli('{"day": 1}'))) == "COMPENSATED"
+    assert stage.calls[-1][0] == "cancel"
+
+
 def test_invalid_value_is_rejected_before_the_function_runs():
     stage, saga = Stage(), Saga("dated", input=Plain)
     saga.pivot("book", stage.step("book", Dated).bind(Dated)(day=saga.input.amount))
@@ -225,8 +238,12 @@ def test_action_applies_the_rules_that_an_older_class_lacks():
 
     stage, saga = Stage(), Saga("newer", input=Newer)
     saga.pivot("pay", stage.step("pay", Newer)(saga.input))
-    stage.play(saga, OtherClass(Older(100, "eur")))
-    assert stage.calls == [("pay", Newer(100, "eur"))]
+    stage.play(saga, OtherClass(Older(100, "EUR")))
+    assert stage.calls == [("pay", Newer(100, "EUR"))]
+    assert (
+        "Newer.currency: only this process's validator"
+        in stage.play(saga, OtherClass(Older(100, "eur"))).failure.message
+    )
     failure = stage.play(saga, OtherClass(Older(5000, "eur"))).failure
     assert (failure.reason, failure.message) == ("UNREADABLE_PAYLOAD", "invalid Newer: DomainError: amount is too high")
 

@@ -6,10 +6,10 @@ import dataclasses
 import inspect
 from dataclasses import MISSING
 from functools import cached_property
-from types import FunctionType, NoneType, UnionType
+from types import FunctionType, MemberDescriptorType, NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
 
-from amends._definition.payloads.code_analysis import Effects, effects_of
+from amends._definition.payloads.code_analysis import Effects, effects_of, is_application_class
 from amends._payload_rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
 from amends.errors import DefinitionError
 from amends.v1.annotations_pb2 import PayloadField, PayloadForm
@@ -141,11 +141,24 @@ class Dataclass(PayloadClass):
         hooks += (getattr(cls, name) for name in ("__init__", "__setattr__") if _is_handwritten(getattr(cls, name)))
         for hook in filter(None, hooks):
             self.add_hook(hook)
+        self._setters = [each.name for each in self.fields if _has_setter(cls, each.name)]
+        for each in self.fields:
+            if each.name in self._setters:
+                self.has_hooks, each.validates_default = True, True
+                each.add_validator(CHANGES)
 
     def attributes(self, instance: Any) -> Values:
-        found = getattr(instance, "__dict__", {}).keys() - {each.name for each in self.fields} if self.has_hooks else ()
+        if not self.has_hooks:
+            return {}
+        slots = (
+            name for base in self.cls.__mro__ for name, each in vars(base).items() if type(each) is MemberDescriptorType
+        )
+        found = {*getattr(instance, "__dict__", ()), *slots} - {each.name for each in self.fields}
         own = (name for name in sorted(found) if not isinstance(getattr(self.cls, name, None), cached_property))
-        return {name: getattr(instance, name) for name in own}
+        # Only the constructor can give a setter its value again, which no stored attribute could.
+        return {name: getattr(instance, name) for name in own if hasattr(instance, name)} | dict.fromkeys(
+            self._setters, MISSING
+        )
 
     def restore(self, values: Values, given: Collection[str]) -> object:
         if not self.has_hooks and self.config is None:
@@ -240,6 +253,12 @@ def _dataclass_fields(cls: type) -> list[Declared]:
         )
         for each in fields
     ]
+
+
+def _has_setter(cls: type, name: str) -> bool:
+    """Return whether a field is a property or one of the application's descriptors."""
+    kind: Any = inspect.getattr_static(cls, name, None).__class__
+    return hasattr(kind, "__set__") and (kind is property or is_application_class(kind))
 
 
 def _is_handwritten(method: object) -> bool:

@@ -12,8 +12,10 @@ import builtins
 import dis
 import hashlib
 import inspect
+import re
 import sys
 import sysconfig
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -27,13 +29,11 @@ from uuid import UUID
 from google.protobuf.message import Message
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
 _CLOCKS = frozenset({"now", "utcnow", "today"})
-_VARYING_MODULES = frozenset(
-    {"uuid", "random", "secrets", "time", "ulid", "nanoid", "shortuuid", "uuid6", "uuid_utils"}
-)
-_VARYING_NAMES = _CLOCKS | {"next", "urandom", "uuid1", "uuid4", "uuid6", "uuid7"}
+_VARYING_MODULES = frozenset({"random", "secrets", "time", "ulid", "nanoid", "shortuuid", "uuid6", "uuid_utils"})
+_VARYING_NAMES = _CLOCKS | {"urandom", "uuid1", "uuid4", "uuid6", "uuid7"}
 _MUTATING_FUNCTIONS = frozenset({"heapify", "heappop", "heappush", "insort", "insort_left", "insort_right", "shuffle"})
 _MUTATORS = _MUTATING_FUNCTIONS | frozenset({
     "add", "append", "clear", "difference_update", "discard", "extend", "insert", "intersection_update", "pop",
@@ -42,10 +42,10 @@ _MUTATORS = _MUTATING_FUNCTIONS | frozenset({
 _MUTATING_OPCODES = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
 _SETTERS = frozenset({"setattr", "__setattr__"})
 _DATA = (str, bytes, int, float, Decimal, UUID, date, time, timedelta, tuple, list, dict, set, frozenset, Enum, Message)
-_PURE_CALLABLES = (range, sorted, len, min, max, sum, zip)
+_PURE_CALLABLES = (range, sorted, len, min, max, sum, zip, map)
 _LIBRARY_FOLDERS = tuple({sysconfig.get_path(name) for name in ("purelib", "platlib")})
 _ENVIRONMENT_NAMES = frozenset({"os", "environ", "getenv", "get", "int", "float", "Decimal"})
-_PURE_MODULES = frozenset({"collections", "copy", "datetime", "decimal", "typing"})
+_PURE_MODULES = frozenset({"collections", "copy", "datetime", "decimal", "json", "typing"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +60,10 @@ class Effects:
         return Effects(self.read | other.read, self.changed | other.changed, self.varying | other.varying)
 
 
+class _Unknown:
+    """Stands for an object that must not be touched."""
+
+
 def is_constant(factory: object, is_constant_class: Callable[[type], bool], seen: tuple[object, ...] = ()) -> bool:
     """Return whether every call of a default factory surely returns an equal value."""
     if isinstance(factory, partial):
@@ -68,6 +72,9 @@ def is_constant(factory: object, is_constant_class: Callable[[type], bool], seen
         return is_constant(bound.func, is_constant_class, seen) and all(
             _is_constant_value(each, is_constant_class, seen) for each in arguments
         )
+    if isinstance(factory, MethodType) or hasattr(factory, "cache_info"):  # a class method, or `functools.cache`
+        inner = getattr(factory, "__func__", None) or getattr(factory, "__wrapped__", None)
+        return isinstance(getattr(factory, "__self__", type), type) and is_constant(inner, is_constant_class, seen)
     if isinstance(factory, type):
         kind = cast("type[object]", factory)
         constructors = (varies(each, kind) for each in _members(kind, {"__new__", "__init__"}))
@@ -76,8 +83,12 @@ def is_constant(factory: object, is_constant_class: Callable[[type], bool], seen
         return True
     if getattr(factory, "__module__", "") in _PURE_MODULES or factory in _PURE_CALLABLES or factory in seen:
         return True
-    if not isinstance(factory, FunctionType):
-        return False
+    return isinstance(factory, FunctionType) and _is_constant_function(factory, is_constant_class, seen)
+
+
+def _is_constant_function(
+    factory: FunctionType, is_constant_class: Callable[[type], bool], seen: tuple[object, ...]
+) -> bool:
     steps = list(_instructions(factory.__code__))
     members = (each for loaded in _loaded(factory, steps) for each in _members(loaded, _names(steps)))
     has_state = any(each.opname in ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME") for each in steps)
@@ -116,10 +127,20 @@ def _reads_property(function: FunctionType, steps: list[dis.Instruction]) -> boo
     return False
 
 
-def reads_environment(factory: object) -> bool:
-    """Return whether a default factory only reads environment variables, which stay the same within a process."""
-    names = _names(list(_instructions(factory.__code__))) if isinstance(factory, FunctionType) else set[str]()
-    return bool(names & {"environ", "getenv"}) and names <= _ENVIRONMENT_NAMES
+def reads_configuration(factory: object) -> bool:
+    """Return whether a default factory only reads settings or the environment, which may not be loaded yet."""
+    if not isinstance(factory, FunctionType):
+        return False
+    steps = list(_instructions(factory.__code__))
+    names = _names(steps)
+    if names & {"environ", "getenv"}:
+        return names <= _ENVIRONMENT_NAMES
+    if any(each.opname.startswith("CALL") for each in steps):
+        return False
+    are_settings = all(each.argval.isupper() for each in steps if _is_attribute(each))
+    kinds = [type(each) for each in _loaded(factory, steps) if each is not None]
+    has_holder = any(issubclass(each, dict) or not issubclass(each, (*_DATA, type)) for each in kinds)
+    return has_holder and (are_settings or not _reads_property(factory, steps))
 
 
 def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]) -> Effects:
@@ -146,13 +167,20 @@ def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]
 
 
 def digest_of(function: object, owner: type) -> bytes:
-    """Digest the names, constants and comparisons of a validator. They rarely differ between Python versions."""
+    """Digest the names, operators and constants of a validator, but not its messages."""
     parts: set[str] = set()
     for each in _reachable(function, (owner,), set()):
         steps = list(_instructions(each.__code__))
         constants = [step.argval for step in steps if step.opname in ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP")]
-        constants += (_lookup(each, name) for name in _names(steps) if name.isupper())
-        parts |= _names(steps) | {_stable_text(value) for value in constants}
+        constants = [value for value in constants if not (isinstance(value, str) and " " in value)]
+        operators = [(step.opname, step.arg) for step in steps if step.opname in ("BINARY_OP", "CONTAINS_OP", "IS_OP")]
+        branches = [step.opname.rpartition("_IF_")[2] for step in steps if "_IF_" in step.opname]
+        rebound = {step.argval for step in steps if step.opname == "STORE_GLOBAL"}
+        for name in sorted(_names(steps) - rebound):
+            value = _lookup(each, name) or inspect.getattr_static(owner, name, None)
+            is_log = issubclass(value.__class__, (list, dict, set)) and not name.isupper()
+            constants.append(None if is_log else value)
+        parts |= _names(steps) | {repr((operators, branches, [_stable_text(value) for value in constants]))}
     return hashlib.sha256(repr(sorted(parts)).encode()).digest()
 
 
@@ -201,14 +229,17 @@ def _stores(
             for each in _callees(function, names, (owner,))
             if each is not function and not _is_library(each, owner)
         )
+        # A condition that reads the clock does not make the assignments under it vary.
+        begin = max((index for index, each in enumerate(statement) if each.opname.startswith("POP_JUMP")), default=0)
         is_varying = (
-            any(_loads_varying(function, each) or varying_locals & _arguments(each) for each in statement[:-1])
+            any(_loads_varying(function, each) or varying_locals & _arguments(each) for each in statement[begin:-1])
             or any(varies(each, owner) for each in called)
         )  # fmt: skip
         if step.opname == "STORE_ATTR":
             yield {step.argval}, is_varying
         elif names & _SETTERS:
-            yield _texts(statement) or set(fields), is_varying
+            setter = next(index for index, each in enumerate(statement) if _names([each]) & _SETTERS)
+            yield _texts(statement[setter : setter + 3]) or set(fields), is_varying
         elif is_varying:
             varying_locals |= _arguments(step)
         statement = []
@@ -224,7 +255,11 @@ def _mutates(steps: list[dis.Instruction], *, is_own: bool) -> bool:
     fresh = {name for before, step in stores if _makes_value(before) for name in _arguments(step)}
     if any(_is_augmented(before) and _arguments(step) - fresh for before, step in stores):
         return True
-    built = {name for before, step in stores if before.opname.startswith("BUILD_") for name in _parts(step.argval)[:1]}
+    built = {
+        _parts(step.argval)[0]
+        for index, step in enumerate(steps)
+        if step.opname.startswith("STORE_FAST") and _builds_collection(steps[:index])
+    }
     for index, step in enumerate(steps):
         if (step.opname == "LOAD_GLOBAL" or _is_attribute(step)) and step.argval in _MUTATING_FUNCTIONS:
             return True
@@ -232,10 +267,20 @@ def _mutates(steps: list[dis.Instruction], *, is_own: bool) -> bool:
             return True
         if step.opname in _MUTATING_OPCODES or (_is_attribute(step) and step.argval in _MUTATORS):
             end = index - 1 if step.opname in _MUTATING_OPCODES else index  # A simple key takes one instruction.
+            if end < index and not steps[end].opname.startswith(("LOAD_CONST", "LOAD_FAST", "LOAD_SMALL_INT")):
+                return True
             root = next(each for each in reversed(steps[:end]) if not _is_attribute(each))
             if root.opname != "LOAD_GLOBAL" and not built & _arguments(root):
                 return True
     return False
+
+
+def _builds_collection(steps: list[dis.Instruction]) -> bool:
+    """Return whether the last instructions are a display, such as `[]`, or a call such as `set()`."""
+    last = next((each for each in reversed(steps) if each.opname not in ("CALL", "PRECALL")), steps[-1])
+    return steps[-1].opname.startswith("BUILD_") or (
+        last.opname == "LOAD_GLOBAL" and last.argval in ("set", "list", "dict")
+    )
 
 
 def _is_augmented(step: dis.Instruction) -> bool:
@@ -251,9 +296,8 @@ def _loads_varying(function: FunctionType, step: dis.Instruction) -> bool:
         return False
     loaded = None if _is_attribute(step) else _lookup(function, step.argval)
     module = loaded.__name__ if isinstance(loaded, ModuleType) else getattr(loaded, "__module__", None)
-    is_generator = callable(loaded) and not isinstance(loaded, type)
-    is_source = is_generator or (isinstance(loaded, ModuleType) and module != "uuid")
-    return step.argval in _VARYING_NAMES or (is_source and module in _VARYING_MODULES)
+    is_source = isinstance(loaded, ModuleType) or (callable(loaded) and not isinstance(loaded, type))
+    return step.argval in _VARYING_NAMES or isinstance(loaded, Iterator) or (is_source and module in _VARYING_MODULES)
 
 
 def _reachable(given: object, owners: tuple[type, ...], seen: set[CodeType]) -> Iterator[FunctionType]:
@@ -272,6 +316,12 @@ def _is_library(function: FunctionType, owner: type) -> bool:
     """An installed application is no library to its own classes."""
     is_installed = function.__code__.co_filename.startswith(_LIBRARY_FOLDERS)
     return is_installed and _package(function) != owner.__module__.partition(".")[0]
+
+
+def is_application_class(kind: type) -> bool:
+    """Return whether a class is defined outside the standard library and the installed packages."""
+    path = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
+    return kind.__module__.partition(".")[0] not in sys.stdlib_module_names and not path.startswith(_LIBRARY_FOLDERS)
 
 
 def _is_builtin(function: FunctionType) -> bool:
@@ -304,18 +354,22 @@ def _unbound(given: Any) -> FunctionType | None:
     return given if type(given) is FunctionType else None
 
 
-def _stable_text(value: Any) -> str:
-    if issubclass(value.__class__, (tuple, list, set, frozenset)):
-        return repr(sorted(map(_stable_text, value)))
-    return repr(value) if isinstance(value, str | bytes | int | float | Decimal | date | timedelta) else ""
+def _stable_text(value: Any, depth: int = 0) -> str:
+    kind = type(cast("object", value))
+    if issubclass(kind, (tuple, list, set, frozenset, dict)) and depth < 5:
+        return repr(sorted(_stable_text(each, depth + 1) for each in (value.items() if kind is dict else value)))
+    return repr(value) if issubclass(kind, (str, bytes, int, float, Decimal, date, timedelta, re.Pattern)) else ""
 
 
 def _lookup(function: FunctionType, name: str) -> object:
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     try:
-        return cells[name].cell_contents if name in cells else function.__globals__.get(name, vars(builtins).get(name))
+        found = cells[name].cell_contents if name in cells else function.__globals__.get(name, vars(builtins).get(name))
     except ValueError:  # the cell is still empty
         return None
+    kind = type(cast("object", found))  # Even `isinstance` would evaluate a lazy object, such as Django's settings.
+    is_lazy = not issubclass(kind, (type, ModuleType)) and any("__getattr__" in vars(base) for base in kind.__mro__)
+    return _Unknown() if is_lazy else found
 
 
 def _loaded(function: FunctionType, steps: list[dis.Instruction]) -> Iterator[object]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
@@ -13,7 +14,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 from google.protobuf.message import DecodeError, Message
 
 from amends._definition.payloads.classes import CHANGES, Declared, PayloadClass, Values
-from amends._definition.payloads.code_analysis import digest_of
+from amends._definition.payloads.code_analysis import digest_of, is_application_class
 from amends._definition.payloads.value_types import attributes_in, attributes_text
 from amends._payload_marks import add_marks, has_undeclared_field, marks_of
 from amends._payload_rules import DATACLASS, FIELD_NUMBERS, MODEL, UNION, Absence, absence
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from amends._definition.payloads.value_types import ValueType
 
 VALUE_ERRORS = (TypeError, ValueError, ArithmeticError, DecodeError)
+_VALIDATOR_ERRORS = (TypeError, ValueError, ArithmeticError, AssertionError, LookupError, AttributeError)
 SETS = (set, frozenset)
 
 
@@ -244,8 +246,11 @@ class Codec:
         if marks is not None and is_validated and not marks.sets_attributes:
             kept = {name: value for name, value in dropped.items() if not self.fields[name].has_valid_default()}
             attributes = attributes_in(marks.attributes)
-            if reading is Reading.ACTION and marks.validator_digest != self._validated_marks.validator_digest:
+            if marks.validator_digest != self._validated_marks.validator_digest and reading is Reading.ACTION:
                 attributes = self._apply_own_rules(message, marks, values) | attributes
+            elif marks.validator_digest != self._validated_marks.validator_digest and self.kind.form == DATACLASS:
+                with suppress(UnreadablePayloadError):  # Only the attributes that a newer class sets are wanted.
+                    attributes = self._apply_own_rules(message, marks, dict(values)) | attributes
             return self._restore(kept | values, given, attributes)
         runs_twice = self.kind.validates_again and self.changed_fields
         is_deferred = holder is Holder.DICTS or (holder is not Holder.PLAIN and runs_twice)
@@ -261,9 +266,12 @@ class Codec:
     def _validate(self, values: Values) -> object:
         try:
             return self.kind.validate(values)
-        except OSError:  # The validator could not reach something, so the call is retried.
-            raise
         except Exception as error:
+            kind = type(error)
+            if not (
+                isinstance(error, _VALIDATOR_ERRORS) or "Validation" in kind.__name__ or is_application_class(kind)
+            ):
+                raise  # A library could not reach something, so the call is retried.
             raise UnreadablePayloadError(self.kind.describe(error)) from error
 
     def _apply_own_rules(self, message: Message, marks: PayloadMarks, values: Values) -> Values:
@@ -273,10 +281,20 @@ class Codec:
         """
         copies = self._decode_fields(message, marks, Reading.ACTION)
         checked = self._validate({name: copies[name] for name in values})
-        for name, each in self.fields.items():
-            is_rebuilt = isinstance(each.item, Codec) and each.item.validates and name in values
-            if self._numbers[name] not in marks.changed_fields and not is_rebuilt:
-                values[name] = getattr(checked, name)
+        is_rebuilt = {name: isinstance(each.item, Codec) and each.item.validates for name, each in self.fields.items()}
+        differing = [
+            name
+            for name in self.fields
+            if name not in values or not (is_rebuilt[name] or values[name] == getattr(checked, name))
+        ]
+        twice = [name for name in differing if self._numbers[name] in marks.changed_fields]
+        for name in (name for name in differing if name not in twice):
+            if twice and name in self.changed_fields:
+                raise UnreadablePayloadError(
+                    f"{self._prefix(name)}only this process's validator sets it, and that would change {twice[0]} a "
+                    "second time: update the sender"
+                )
+            values[name] = getattr(checked, name)
         return self.kind.attributes(checked)
 
     def _inner_holder(self, holder: Holder, *, is_validated: bool) -> Holder:
@@ -369,8 +387,10 @@ class Codec:
         for each in self.kind.fields:
             whole[each.name] = values[each.name] if each.name in values else each.default_value(whole)
         instance = self.kind.restore(whole, given)
-        if attributes and self.kind.form == DATACLASS and hasattr(instance, "__dict__"):
-            vars(instance).update({name: value for name, value in attributes.items() if name not in self.fields})
+        for name, value in attributes.items() if attributes and self.kind.form == DATACLASS else ():
+            with suppress(AttributeError):  # This class has no slot for it.
+                if name not in self.fields:
+                    object.__setattr__(instance, name, value)
         return instance
 
     def _require_repeatable(self, message: Message, marks: PayloadMarks, attribute: str) -> None:

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads.classes import CHANGES, CHECKS, Box, Choice, Dataclass, FixedTuple
-from amends._definition.payloads.code_analysis import is_constant, reads_environment
+from amends._definition.payloads.code_analysis import is_constant, reads_configuration
 from amends._definition.payloads.codec import SETS, Codec, FieldCodec
 from amends._definition.payloads.value_types import JSON, SUPPORTED, ValueType, value_type
 from amends._definition.proto_files import camel_case, new_file, register
@@ -267,7 +267,7 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
     if not declared.has_default:
         return
     factory = declared.factory
-    if not declared.varies and reads_environment(factory):
+    if not declared.varies and reads_configuration(factory):
         rule.default_kind = PayloadField.DEFAULT_PRIVATE
         return
     if declared.varies or (factory is not None and not is_constant(factory, lambda cls: _is_constant(cls, parents))):

@@ -30,7 +30,7 @@ from amends._payload_marks import (
     with_accepted_request,
 )
 from amends.errors import UnreadablePayloadError, WrongMessageError
-from amends.participant.context import current_step
+from amends.participant.context import Direction, current_step
 from amends.participant.errors import NotInStep, Rejected
 
 if TYPE_CHECKING:
@@ -94,7 +94,9 @@ class _Calls:
         self._lock = threading.Lock()
 
     def action(self, message: Message) -> _Invocation:
-        request, accepted = self._request(message, Reading.ACTION)
+        step = _current_step()  # Any step can serve as the compensation or lookup of another.
+        is_action = step is None or step.direction is Direction.ACTION
+        request, accepted = self._request(message, Reading.ACTION if is_action else Reading.UNDO)
         return _Invocation((request,), partial(self._response, accepted))
 
     def lookup(self, message: Message) -> _Invocation:
