@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
@@ -12,7 +13,15 @@ from langgraph.types import Command
 
 from amends._client.session import is_open
 from amends.errors import SagaNotFoundError
-from amends.langgraph._thread import SAGA_KEY, GraphRunError, Thread, checkpoint_of, recorded
+from amends.langgraph._thread import (
+    SAGA_KEY,
+    GraphRunError,
+    Thread,
+    checkpoint_of,
+    lost_node_error,
+    lost_nodes,
+    recorded,
+)
 
 if TYPE_CHECKING:
     from langchain_core.callbacks import BaseCallbackHandler
@@ -25,6 +34,7 @@ if TYPE_CHECKING:
     from amends.v1.saga_pb2 import Saga
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
+ANSWER_NOTE = "amends_answer"
 INTERRUPT_ID = re.compile("[0-9a-f]{32}")
 """LangGraph takes a dict as answers by id if all its keys have this form."""
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
@@ -49,7 +59,7 @@ class Invocation:
         self._starts, self._stays_paused = not (given is None or isinstance(given, Command)), False
         self._input: Any = given
         self._own: CheckpointTuple | None = None
-        self.thread = Thread(getattr(graph, "checkpointer", None), merge_configs(graph.config, config))
+        self.thread = Thread(getattr(graph, "checkpointer", None), merge_configs(graph.config, config), saga_id)
         self.labels = {THREAD_LABEL: self.thread.id[:256]}
         if self._starts:
             self.labels[INPUT_LABEL] = self.thread.digest(self._input)
@@ -99,11 +109,29 @@ class Invocation:
             return
         if not await self.owns_thread():
             raise GraphRunError(f"thread {self.thread.id!r} was forked or restarted outside run_graph; {TIME_TRAVEL}")
+        if not await self.thread.inputs():
+            raise GraphRunError(
+                f"the saga's first checkpoint was deleted from thread {self.thread.id!r}; abort the saga"
+            )
         state = await self.state(latest=True)
+        await self.check_tasks(state)
         if self._starts:
             self._repeat(state)
         elif self._input is not None and self._input.resume is not None:
             await self._claim_answers(state, self._input)
+
+    async def check_tasks(self, state: StateSnapshot) -> None:
+        """Refuse a state that has lost a task. LangGraph would skip it, although it may be an approval."""
+        later = await self.thread.get("", checkpoint_of(state.config))
+        lost = lost_nodes(later, {task.id: task.name for task in state.tasks}) - set(self._graph.nodes)
+        if later is not None and SAGA_KEY not in later.metadata and (origin := await self.thread.origin()) is not None:
+            before = await self._graph.aget_state(origin.config)
+            waiting = Counter(task.name for task in before.tasks if task.result is None)
+            # A node's first entry in `versions_seen` is the only trace of `update_state(as_node=...)`.
+            replaced = later.checkpoint["versions_seen"].keys() - origin.checkpoint["versions_seen"].keys()
+            lost |= set(waiting - Counter([*replaced, *(task.name for task in state.tasks)]))
+        if lost:
+            raise lost_node_error(lost)
 
     async def owns_thread(self) -> bool:
         """Whether the thread's latest checkpoint continues the saga's last one."""
@@ -113,10 +141,10 @@ class Invocation:
             return False
         return origin.checkpoint["id"] >= own.checkpoint["id"]
 
-    async def invoke(self, handler: BaseCallbackHandler, metadata: dict[str, str]) -> None:
+    async def invoke(self, handlers: list[BaseCallbackHandler], metadata: dict[str, str]) -> None:
         """Run the graph until it pauses or ends."""
         if not self._stays_paused:
-            ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": [handler]}
+            ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": handlers}
             config = merge_configs(self._config, ours)
             config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
             given = self._options.get("durability")  # a step waits for its checkpoint, which "exit" would not store
@@ -148,18 +176,35 @@ class Invocation:
         self._input, self._stays_paused = None, bool(state.interrupts or (state.tasks and has_breakpoints))
 
     async def _claim_answers(self, state: StateSnapshot, command: Command[Any]) -> None:
-        """Claim the interrupts that a command answers. LangGraph would keep a spare answer for the next question."""
+        """Let the first answer to an interrupt win, and refuse a new answer that no interrupt would get.
+
+        LangGraph would run both of two answers, and would drop a spare answer or keep it for the next question.
+        """
         pending, resume = [each.id for each in state.interrupts], cast("object", command.resume)
-        keys = cast("dict[object, object]", resume) if issubclass(type(resume), dict) else {}
-        if keys and all(INTERRUPT_ID.fullmatch(str(key)) for key in keys):
-            answers = {key: keys[key] for key in pending if key in keys}
-            if not answers:
-                self._repeat(state)
-                return
-        elif len(pending) > 1:
-            raise GraphRunError("several interrupts are pending; answer them by id, with Command(resume={id: answer})")
-        else:
-            answers = dict.fromkeys(pending, resume)
-        await self.thread.claim_answers(checkpoint_of(state.config) or "", answers)
-        if not pending:
-            self._input = replace(command, resume={})
+        answers = cast("dict[str, object]", resume)
+        if not (issubclass(type(resume), dict) and all(INTERRUPT_ID.fullmatch(str(key)) for key in answers)):
+            if len(pending) > 1:
+                raise GraphRunError(
+                    "several interrupts are pending; answer them by id, with Command(resume={id: answer})"
+                )
+            answers = {next(iter(pending), ""): resume}
+        elif not answers:
+            raise GraphRunError("LangGraph takes an empty dict as no answer; use Command(resume={id: {}})")
+        digests = {key: self.thread.digest(answer) for key, answer in answers.items()}
+        given = dict[str, str](await self.thread.notes(ANSWER_NOTE))
+        if (state.metadata or {}).get("source") != "update":  # otherwise a plain answer may be for a dropped question
+            given[""] = digests[""] if digests.get("") in given.values() else ""
+        if any(key not in pending and given.get(key) != digest for key, digest in digests.items()):
+            raise GraphRunError(
+                "no interrupt waits for this answer: another run has answered it, or it has not been asked since "
+                "update_state; resume with None to get the pending questions"
+            )
+        if not (fresh := {key: answers[key] for key in pending if key in answers}):
+            self._repeat(state)
+            return
+        for key in fresh:
+            await self.thread.note(ANSWER_NOTE, key, [key, digests[key]])
+        if any(digests.get(key, first) != first for key, first in await self.thread.notes(ANSWER_NOTE)):
+            raise GraphRunError("another run has given this interrupt a different answer; repeat that one, or abort")
+        if answers is resume:
+            self._input = replace(command, resume=fresh)

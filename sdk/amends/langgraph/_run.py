@@ -30,8 +30,9 @@ from amends.errors import (
     WaitTimeoutError,
 )
 from amends.langgraph._invocation import THREAD_LABEL, Invocation
-from amends.langgraph._saga import CURRENT, ENDED, GraphSaga, dropped_error
-from amends.langgraph._thread import GraphRunError
+from amends.langgraph._saga import CURRENT, GraphSaga
+from amends.langgraph._tasks import dropped_error
+from amends.langgraph._thread import GraphRunError, checkpoint_of
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Intent
 
@@ -169,15 +170,15 @@ async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Ex
     saga.tasks.cached, token = invocation.cached_nodes(), CURRENT.set(saga)
     try:
         with suppress(GraphDrained):
-            await invocation.invoke(saga.tasks, remembered)
+            await invocation.invoke(saga.tasks.handlers, remembered)
     except Exception as error:
         if not saga.tasks.started:
             raise  # LangGraph refused the call, for example an ambiguous answer. That must not cost the saga.
         return next(iter(saga.failures.values()), error) if isinstance(error, GraphRunError) else error
     finally:
         CURRENT.reset(token)
-    if (hidden := next(iter(saga.failures.values()), None)) is not None:
-        await invocation.thread.note_failure(saga.saga_id, describe(hidden))
+    if (hidden := next(iter([*saga.failures.values(), *saga.tasks.errors.values()]), None)) is not None:
+        await saga.note_failure(describe(hidden))
     if hidden is not None or saga.outcome is not None:
         return hidden
     return await _pause_or_commit(saga, invocation, ending)
@@ -197,9 +198,12 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
     if not await invocation.owns_thread():
         return GraphRunError("another run has taken over the thread")
     state = await invocation.state()
-    # An interrupted node may not have reached all its steps again. It is checked when it ends.
-    if dropped := saga.tasks.dropped[ENDED] if state.tasks else set[str]().union(*saga.tasks.dropped.values()):
-        return dropped_error(dropped)
+    if saga.tasks.lost:
+        return dropped_error(saga.tasks.lost)
+    if not state.tasks:
+        await invocation.check_tasks(state)
+        if error := await saga.check_claims(checkpoint_of(state.config) or ""):
+            return error
     found = await saga.read()
     if not is_open(found):
         await saga.settle()

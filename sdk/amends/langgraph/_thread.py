@@ -1,28 +1,31 @@
 """What the adapter reads from a LangGraph thread, and the notes that it keeps there.
 
 Checkpoint metadata names the saga. A note is a pending write under a task id that no task has, which LangGraph stores
-with its checkpoint and otherwise ignores.
+and otherwise ignores. Notes are kept with the checkpoint of the saga's input, where every fork finds them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+from dataclasses import fields, is_dataclass
 from typing import TYPE_CHECKING, Any, cast
 from uuid import NAMESPACE_OID, uuid5
 
+from langchain_core.messages import BaseMessage
 from langgraph.checkpoint.base import BaseCheckpointSaver
+from pydantic import BaseModel
 
 from amends.errors import AmendsError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.checkpoint.base import CheckpointTuple
 
 SAGA_KEY = "amends_saga_id"
-STEP_NOTE, ANSWER_NOTE, FAILURE_NOTE = "amends_step", "amends_answer", "amends_failure"
+TRIGGER_PREFIX, SENDS_CHANNEL, INTERRUPT_CHANNEL = "branch:to:", "__pregel_tasks", "__interrupt__"
 STORE_POLL_S, STORE_TIMEOUT_S = 0.01, 60.0
 
 
@@ -31,78 +34,105 @@ class GraphRunError(AmendsError):
 
 
 class Thread:
-    """One thread of a graph's checkpointer."""
+    """One thread of a graph's checkpointer, as one saga sees it."""
 
-    def __init__(self, checkpointer: object, config: RunnableConfig) -> None:
+    def __init__(self, checkpointer: object, config: RunnableConfig, saga_id: str) -> None:
         if not isinstance(checkpointer, BaseCheckpointSaver):
             raise GraphRunError("compile the graph with a checkpointer: only its checkpoints show that it has ended")
         self._saver: BaseCheckpointSaver[Any] = checkpointer
         if (thread_id := config.get("configurable", {}).get("thread_id")) is None:
             raise GraphRunError('config needs {"configurable": {"thread_id": ...}}')
-        self.id, self._stored = str(thread_id), ""
+        self.id, self._saga_id, self._stored = str(thread_id), saga_id, ""
+        self._input: RunnableConfig | None = None
 
-    def at(self, checkpoint_id: str | None = None) -> RunnableConfig:
-        """Return the config of a checkpoint of the root graph. The default is the latest."""
+    def at(self, checkpoint_id: str | None = None, namespace: str = "") -> RunnableConfig:
+        """Return the config of a checkpoint. The default is the root graph's latest."""
         chosen = {} if checkpoint_id is None else {"checkpoint_id": checkpoint_id}
-        return {"configurable": {"thread_id": self.id, "checkpoint_ns": "", **chosen}}
+        return {"configurable": {"thread_id": self.id, "checkpoint_ns": namespace, **chosen}}
 
     def digest(self, value: object) -> str:
-        return hashlib.sha256(self._saver.serde.dumps_typed(value)[1]).hexdigest()[:16]
+        """Hash a value without the order of its keys and the ids that LangGraph gives to its messages."""
+        item: Any = value
+        if isinstance(value, BaseModel):
+            item = {key: each for key, each in value if key != "id" or not isinstance(value, BaseMessage)}
+        elif is_dataclass(value):
+            item = {each.name: getattr(value, each.name) for each in fields(value)}
+        kind = type(cast("object", item))
+        if issubclass(kind, dict):
+            item = {"keys": sorted(map(self.digest, item.items()))}
+        elif issubclass(kind, set | frozenset):
+            item = {"members": sorted(map(self.digest, item))}
+        elif issubclass(kind, list | tuple):
+            item = list(map(self.digest, item))
+        return hashlib.sha256(repr(self._saver.serde.dumps_typed(item)).encode()).hexdigest()[:16]
+
+    async def get(self, namespace: str = "", checkpoint_id: str | None = None) -> CheckpointTuple | None:
+        return await self._saver.aget_tuple(self.at(checkpoint_id, namespace))
 
     async def latest_of(self, saga_id: str) -> CheckpointTuple | None:
         """Return the latest checkpoint that a run of this saga wrote."""
         found = [each async for each in self._saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
         return found[0] if found else None
 
+    async def lineage(self, namespace: str = "", checkpoint_id: str | None = None) -> AsyncIterator[CheckpointTuple]:
+        """Yield a checkpoint and its ancestors, back to the input that started the graph."""
+        current: RunnableConfig | None = self.at(checkpoint_id, namespace)
+        while current is not None and (found := await self._saver.aget_tuple(current)) is not None:
+            yield found
+            current = None if found.metadata.get("source") == "input" else found.parent_config
+
     async def origin(self) -> CheckpointTuple | None:
         """Walk back from the latest checkpoint to one that names a saga. Those of `update_state` name none."""
-        current: RunnableConfig | None = self.at()
-        while current is not None and (found := await self._saver.aget_tuple(current)) is not None:
-            if SAGA_KEY in found.metadata:
-                return found
-            current = None if found.metadata.get("source") == "input" else found.parent_config
-        return None
+        return await anext((each async for each in self.lineage() if SAGA_KEY in each.metadata), None)
 
-    async def note_step(self, checkpoint_id: str, task: str, step: str) -> None:
-        """Record that a task, which runs from this checkpoint, is about to request a step.
+    async def inputs(self) -> list[CheckpointTuple]:
+        """Return the checkpoints of the saga's input, oldest first. Concurrent starts each write one."""
+        found = self._saver.alist(self.at(), filter={SAGA_KEY: self._saga_id, "source": "input"})
+        return [each async for each in found][::-1]
 
-        This waits until LangGraph has stored the checkpoint, so that a kill restarts the task and nothing before it.
-        """
-        async with asyncio.timeout(STORE_TIMEOUT_S):
-            while checkpoint_id != self._stored and await self._saver.aget_tuple(self.at(checkpoint_id)) is None:  # noqa: ASYNC110 - a checkpointer has no event
-                await asyncio.sleep(STORE_POLL_S)
-        self._stored = checkpoint_id
-        await self._note(checkpoint_id, STEP_NOTE, f"{step} {task}", [task, step])
+    async def wait_for(self, checkpoint_id: str) -> None:
+        """Wait until LangGraph has stored a checkpoint, so that a kill restarts its tasks and nothing before them."""
+        if checkpoint_id != self._stored:
+            await _stored(lambda: self.get("", checkpoint_id))
+            self._stored = checkpoint_id
 
-    async def requested_steps(self) -> list[list[str]]:
-        """Return the task and the step of each request that earlier runs made from the latest checkpoint."""
-        return await self._notes(None, STEP_NOTE)
+    async def note(self, kind: str, key: str, value: object) -> None:
+        """Store a note, unless its key has one: a checkpointer keeps the first write of a task id."""
+        self._input = place = self._input or cast("RunnableConfig", (await _stored(self.inputs))[0].config)
+        await self._saver.aput_writes(place, [(kind, value)], str(uuid5(NAMESPACE_OID, f"{kind} {key}")))
 
-    async def note_failure(self, saga_id: str, reason: str) -> None:
-        """Record that the saga must roll back, in case the coordinator cannot be told."""
-        if (latest := await self._saver.aget_tuple(self.at())) is not None:
-            await self._note(latest.checkpoint["id"], FAILURE_NOTE, saga_id, [saga_id, reason])
-
-    async def noted_failure(self, saga_id: str) -> str:
-        return next((reason for saga, reason in await self._notes(None, FAILURE_NOTE) if saga == saga_id), "")
-
-    async def claim_answers(self, checkpoint_id: str, answers: Mapping[str, object]) -> None:
-        """Let the first answer to an interrupt win. LangGraph would run both, and one saga would get both branches."""
-        digests = {key: self.digest(answer) for key, answer in answers.items()}
-        for key, digest in digests.items():
-            await self._note(checkpoint_id, ANSWER_NOTE, key, [key, digest])
-        if any(digests.get(key, first) != first for key, first in await self._notes(checkpoint_id, ANSWER_NOTE)):
-            raise GraphRunError("another run has given this interrupt a different answer; repeat that one, or abort")
-
-    async def _note(self, checkpoint_id: str, kind: str, key: str, value: list[str]) -> None:
-        """A checkpointer keeps the first write of a task id."""
-        task_id = str(uuid5(NAMESPACE_OID, f"{kind} {key}"))
-        await self._saver.aput_writes(self.at(checkpoint_id), [(kind, value)], task_id)
-
-    async def _notes(self, checkpoint_id: str | None, kind: str) -> list[list[str]]:
-        found = await self._saver.aget_tuple(self.at(checkpoint_id))
-        writes = (found.pending_writes if found else None) or ()
+    async def notes(self, kind: str) -> list[Any]:
+        writes = (write for each in await self.inputs() for write in each.pending_writes or ())
         return [value for _, channel, value in writes if channel == kind]
+
+
+async def _stored(read: Callable[[], Awaitable[Any]]) -> Any:
+    """Poll, because a checkpointer has no event."""
+    for _ in range(int(STORE_TIMEOUT_S / STORE_POLL_S)):
+        if found := await read():
+            return found
+        await asyncio.sleep(STORE_POLL_S)
+    raise GraphRunError(
+        "the graph's checkpointer has not stored this node's checkpoint; a subgraph must not have its own"
+    )
+
+
+def lost_nodes(checkpoint: CheckpointTuple | None, tasks: Mapping[str, str]) -> set[str]:
+    """Return the work that a checkpoint waits for and that `tasks`, a map from ids to node names, does not have."""
+    if checkpoint is None:
+        return set()
+    values = checkpoint.checkpoint["channel_values"]
+    nodes = {key.removeprefix(TRIGGER_PREFIX) for key in values if key.startswith(TRIGGER_PREFIX)}
+    nodes |= {send.node for send in values.get(SENDS_CHANNEL, ())}
+    asking = {task for task, channel, _ in checkpoint.pending_writes or () if channel == INTERRUPT_CHANNEL}
+    return nodes - set(tasks.values()) or (set() if asking & set(tasks) else asking)
+
+
+def lost_node_error(nodes: Iterable[str]) -> GraphRunError:
+    return GraphRunError(
+        f"the graph was waiting for {', '.join(sorted(nodes))}, which a changed graph or update_state has dropped; "
+        "restore the node, or abort the saga"
+    )
 
 
 def recorded(checkpoint: CheckpointTuple | None, key: str) -> str:

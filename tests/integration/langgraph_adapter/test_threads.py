@@ -93,7 +93,9 @@ async def test_repeated_answer_by_id_does_not_answer_the_next_question(shop):
 async def test_answer_without_a_question_is_not_kept_for_the_next_one(shop):
     graph = shop.chain(buys("tea"), asks, interrupt_before=["n1"])
     assert (await shop.start(graph)).interrupts == ()
-    assert [each.value for each in (await shop.run(graph, YES)).interrupts] == ["approve?"]
+    with pytest.raises(GraphRunError, match="no interrupt waits"):
+        await shop.run(graph, YES)
+    assert [each.value for each in (await shop.run(graph, None)).interrupts] == ["approve?"]
 
 
 async def test_duplicate_starts_and_resumes_have_one_effect(shop):
@@ -127,8 +129,9 @@ async def test_cancelled_run_decides_nothing_and_continues(shop, given, second, 
         began.set()
         await released.wait()
 
-    graph = shop.chain(buys("tea"), chooses, asks)
-    first = asyncio.create_task(shop.start(graph, durability="exit"))
+    graph = shop.chain(buys("tea"), asks, chooses, asks)
+    await shop.start(graph)
+    first = asyncio.create_task(shop.run(graph, YES, durability="exit"))
     await began.wait()
     first.cancel()
     await asyncio.wait([first])

@@ -1,0 +1,214 @@
+"""A saga commits only the steps that the final state descends from, and only if no waiting node was lost (S3, S4)."""
+
+import asyncio
+from contextlib import suppress
+from unittest.mock import patch
+
+import pytest
+from langchain_core.messages import AIMessage, HumanMessage
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, StateGraph
+from langgraph.prebuilt import ToolNode
+from langgraph.types import Command, Send, interrupt
+
+from amends.langgraph import GraphRunError, current_saga
+from amends.langgraph._saga import GraphSaga
+from tests.integration.langgraph_adapter.nodes import State, asks, buy, buys
+from tests.integration.langgraph_adapter.test_graphs import RETRY, order
+from tests.integration.langgraph_adapter.test_threads import NO, YES
+
+pytestmark = pytest.mark.slow
+
+
+def decides(*items):
+    choices = iter(items)
+    return lambda _: {"notes": [next(choices)]}
+
+
+async def acts(state):
+    await buy(state["notes"][-1])
+
+
+def assert_dropped(shop, run, step):
+    assert (run.status, str(run.error).rpartition(": ")[2], shop.effects) == ("compensated", step, {})
+
+
+@pytest.mark.parametrize("goto", ["ask", Send("ask", {})], ids=["goto", "send"])
+async def test_update_state_that_drops_the_approval_is_refused(shop, goto):
+    builder = StateGraph(State).add_node("plan", lambda _: Command(goto=goto)).add_node("ask", asks)
+    graph = builder.add_edge(START, "plan").compile(shop.saver)
+    await shop.start(graph)
+    await graph.aupdate_state(shop.config, {"notes": ["note"]})
+    for given in (NO, None, {"notes": []}):
+        with pytest.raises(GraphRunError, match="waiting for ask"):
+            await shop.run(graph, given)
+    assert await shop.is_open()
+
+
+@pytest.mark.parametrize("nested", [False, True])
+@pytest.mark.parametrize("static", [False, True])
+async def test_renamed_approval_does_not_commit(shop, nested, static):
+    def deploy(name):
+        builder = StateGraph(State).add_sequence([("tea", buys("tea")), (name, asks)]).add_edge(START, "tea")
+        graph = builder.compile(None if nested else shop.saver, interrupt_before=[name] * static)
+        return shop.chain(graph) if nested else graph
+
+    await shop.start(deploy("ask"))
+    try:
+        error = (await shop.run(deploy("review"), None if static else NO)).error
+    except GraphRunError as refusal:
+        error = refusal
+    assert ("waiting for ask" in str(error), await shop.is_open()) == (True, not nested)
+
+
+async def test_deferred_node_is_not_taken_for_a_lost_one(shop):
+    builder = StateGraph(State).add_sequence([("tea", buys("tea")), asks]).add_node("cup", buys("cup"), defer=True)
+    await shop.start(graph := builder.add_edge(START, "tea").add_edge("tea", "cup").compile(shop.saver))
+    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea", "cup"])
+
+
+async def test_answer_that_no_interrupt_would_get_is_refused(shop):
+    graph = shop.chain(buys("tea"), asks)
+    (question,) = (await shop.start(graph)).interrupts
+    with pytest.raises(GraphRunError, match="empty dict"):
+        await shop.run(graph, Command(resume={}))
+    await graph.aupdate_state(shop.config, {"notes": ["note"]})
+    for answer in (NO, Command(resume={question.id: False})):
+        with pytest.raises(GraphRunError, match="no interrupt waits"):
+            await shop.run(graph, answer)
+    assert (await shop.run(graph, None)).status == "paused"
+    assert (await shop.run(graph, NO)).status == "compensated"
+
+
+@pytest.mark.parametrize("checkpointer", [None, True, False])
+@pytest.mark.parametrize("restart", ["retry", "interrupt"])
+@pytest.mark.parametrize("second", ["tea", "cup"])
+async def test_restarted_subgraph_commits_one_choice(shop, checkpointer, restart, second):
+    errors = [ConnectionError()] * (restart == "retry")
+
+    async def flaky(state):
+        if errors:
+            raise errors.pop()
+
+    inner = shop.chain(decides("tea", second), acts, flaky, checkpointer=checkpointer)
+
+    async def outer(state):
+        result = await inner.ainvoke({})
+        if restart == "interrupt":
+            interrupt("approve?")
+        return {"notes": result["notes"][-1:]}
+
+    graph = shop.chain(outer, node_options=RETRY)
+    run = await shop.start(graph)
+    run = await shop.run(graph, YES) if restart == "interrupt" else run
+    if "cup" in shop.log:
+        assert_dropped(shop, run, "tea")
+    else:
+        assert (run.status, run.values["notes"], shop.log) == ("committed", ["tea"], ["tea"])
+
+
+async def test_restarted_node_that_skips_its_subgraph_rolls_back(shop):
+    inner = [shop.chain(buys("tea"), subgraph=True)]
+
+    async def outer(state):
+        if inner:
+            await inner.pop().ainvoke({})
+        interrupt("approve?")
+
+    await shop.start(graph := shop.chain(outer))
+    assert_dropped(shop, await shop.run(graph, YES), "tea")
+
+
+async def test_node_that_update_state_restarts_must_repeat_its_steps(shop):
+    async def acts_and_asks(state):
+        await acts(state)
+        interrupt("approve?")
+
+    await shop.start(graph := shop.chain(decides("tea"), acts_and_asks))
+    await graph.aupdate_state(shop.config, {"notes": ["cup"]})
+    await shop.run(graph, None)
+    assert_dropped(shop, await shop.run(graph, YES), "tea")
+
+
+@pytest.mark.parametrize("one_node", [False, True])
+@pytest.mark.parametrize("resumes", [False, True])
+async def test_concurrent_runs_that_choose_differently_roll_back(shop, one_node, resumes):
+    choices, both = iter(["tea", "cup"]), asyncio.Barrier(2)
+
+    async def chooses(state):
+        await both.wait()
+        await buy(item := next(choices)) if one_node else (item := next(choices))
+        return {"notes": [item]}
+
+    async def meets(state):
+        await both.wait()
+
+    graph = shop.chain(*[asks] * resumes, chooses, *[acts] * (not one_node), meets)
+    if resumes:
+        await shop.start(graph)
+    runs = await asyncio.gather(*(shop.run(graph, YES if resumes else {"notes": []}) for _ in range(2)))
+    assert ({run.status for run in runs} - {"paused"}, shop.effects) == ({"compensated"}, {})
+
+
+async def test_concurrent_run_cannot_add_a_step_just_before_the_commit(shop):
+    checked, began, finish = asyncio.Event(), asyncio.Event(), GraphSaga.finish
+
+    async def chooses(state):
+        if began.is_set():
+            await buy("tea")
+            return
+        began.set()
+        await checked.wait()
+        await buy("cup")
+
+    async def late_finish(*args):
+        checked.set()
+        await slow
+        await finish(*args)
+
+    slow = asyncio.create_task(shop.start(graph := shop.chain(chooses), durability="sync"))
+    await began.wait()
+    with patch.object(GraphSaga, "finish", late_finish):
+        await shop.start(graph)
+    assert ("another run has ended the graph" in str(slow.result().error), "cup" in shop.log) == (True, False)
+
+
+async def test_handled_error_keeps_the_steps_before_it(shop):
+    async def half(state):
+        await buy("tea")
+        await buy("cup", "sold-out")
+
+    run = await shop.start(shop.chain(half, node_options={"error_handler": lambda _: None}))
+    assert (run.status, shop.names("s")) == ("committed", ["tea"])
+
+
+async def test_step_in_a_graph_on_another_thread_is_refused(shop):
+    async def outer(state):
+        with suppress(GraphRunError):
+            inner = shop.chain(buys("tea"), checkpointer=InMemorySaver())
+            await inner.ainvoke({}, {"configurable": {"thread_id": "other"}})
+
+    run = await shop.start(shop.chain(outer))
+    assert (run.status, "its own thread_id" in str(run.error), shop.log) == ("compensated", True, [])
+
+
+async def test_parallel_tool_calls_need_their_own_names(shop):
+    calls = [{"name": "order", "args": {"name": "a", "item": "tea"}, "id": key} for key in "12"]
+    run = await shop.run(shop.chain(ToolNode([order])), {"messages": [AIMessage("", tool_calls=calls)]})
+    assert (run.status, "both call step 'a'" in str(run.error), shop.effects) == ("compensated", True, {})
+
+
+async def test_equal_input_is_a_repeat(shop):
+    graph, first = shop.chain(asks), {"notes": [{"a": 1, "b": 2}], "messages": [HumanMessage("hi")]}
+    for given in (first, first, {"messages": [HumanMessage("hi")], "notes": [{"b": 2, "a": 1}]}):
+        assert (await shop.run(graph, given)).status == "paused"
+    with pytest.raises(GraphRunError, match="another thread or input"):
+        await shop.run(graph, {**first, "messages": [HumanMessage("bye")]})
+
+
+async def test_no_node_starts_after_an_abort(shop):
+    async def aborts(state):
+        await current_saga().abort("fraud")
+
+    run = await shop.start(shop.chain(buys("tea"), aborts, lambda _: shop.log.append("later")))
+    assert (run.status, run.error, shop.log) == ("compensated", None, ["tea", "undo tea"])
