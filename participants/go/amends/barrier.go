@@ -135,12 +135,15 @@ func newCall(ctx context.Context, step *Step, request proto.Message) (*call, err
 func (barrier *Barrier) action(
 	ctx context.Context, call *call, isProvisional func([]byte) bool, work func(pgx.Tx) (proto.Message, error),
 ) (*row, error) {
-	return barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
+	stored, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
 		step := call.step
 		standing, err := claim(ctx, tx, step, step.Key, running, call)
-		if err != nil || standing != nil {
-			if standing, err = answerOf(standing, call, err); err != nil || !isProvisional(standing.response) {
-				return standing, err
+		if err != nil {
+			return nil, err
+		}
+		if standing != nil {
+			if _, err := answerOf(standing, call, nil); err != nil || !isProvisional(standing.response) {
+				return standing, touch(ctx, tx, step, step.Key)
 			}
 			tag, err := tx.Exec(ctx, reopenSQL, step.Ledger, step.Key, standing.response)
 			if err != nil {
@@ -154,14 +157,19 @@ func (barrier *Barrier) action(
 		if err != nil {
 			return nil, err
 		}
-		return finish(ctx, tx, call.step, response)
+		return finish(ctx, tx, call, response)
 	})
+	return answerOf(stored, call, err)
 }
 
 // replay returns the action's stored reply and never runs it. A marker row blocks an action that has not run.
 func (barrier *Barrier) replay(ctx context.Context, call *call) (*row, error) {
 	standing, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
-		return claim(ctx, tx, call.step, call.step.Key, null, nil)
+		standing, err := claim(ctx, tx, call.step, call.step.Key, null, nil)
+		if standing != nil && err == nil {
+			err = touch(ctx, tx, call.step, call.step.Key)
+		}
+		return standing, err
 	})
 	if err == nil && standing == nil {
 		standing = &row{state: null}
@@ -174,14 +182,17 @@ func (barrier *Barrier) refuse(ctx context.Context, call *call, no *Rejected) (*
 	standing, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
 		step := call.step
 		standing, err := claim(ctx, tx, step, step.Key, rejected, call)
-		if err != nil || standing != nil {
-			return answerOf(standing, call, err)
+		if err != nil {
+			return nil, err
+		}
+		if standing != nil {
+			return standing, touch(ctx, tx, step, step.Key)
 		}
 		_, err = tx.Exec(ctx, refuseSQL, step.Ledger, step.Key, codeNames[no.Code], storable(no.Message), storable(no.Reason))
 		return nil, err
 	})
 	if err != nil || standing != nil {
-		return standing, err
+		return answerOf(standing, call, err)
 	}
 	return nil, &Rejected{Code: no.Code, Reason: no.Reason, Message: no.Message, sealed: true}
 }
@@ -198,14 +209,17 @@ func (barrier *Barrier) compensation(
 	declined func(stored []byte) (bool, error),
 	work func(tx pgx.Tx, action *row) (proto.Message, error),
 ) (*row, error) {
-	return barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
+	stored, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
 		step := call.step
 		standing, err := claim(ctx, tx, step, step.Key, running, call)
 		if err == nil && standing != nil {
 			err = checkNotSkipped(ctx, tx, step)
 		}
-		if err != nil || standing != nil {
-			return answerOf(standing, call, err)
+		if err != nil {
+			return nil, err
+		}
+		if standing != nil {
+			return standing, touch(ctx, tx, step, step.Key)
 		}
 		var action *row
 		if step.ActionTarget == TargetSame {
@@ -214,15 +228,16 @@ func (barrier *Barrier) compensation(
 				return nil, err
 			}
 			if !owed {
-				return finish(ctx, tx, step, nil)
+				return finish(ctx, tx, call, nil)
 			}
 		}
 		response, err := work(tx, action)
 		if err != nil {
 			return nil, err
 		}
-		return finish(ctx, tx, step, response)
+		return finish(ctx, tx, call, response)
 	})
+	return answerOf(stored, call, err)
 }
 
 // claimAction reports whether a compensation has something to undo, and returns the action's row if it succeeded here.
@@ -265,11 +280,16 @@ func notRecorded(step *Step) error {
 }
 
 func (barrier *Barrier) lookup(ctx context.Context, step *Step) (*row, error) {
-	found, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
+	found, err := barrier.transaction(ctx, func(tx pgx.Tx) (found *row, err error) {
 		if step.Kind == KindRetriable {
-			return read(ctx, tx, step, step.ActionKey)
+			found, err = read(ctx, tx, step, step.ActionKey)
+		} else {
+			found, err = claim(ctx, tx, step, step.ActionKey, null, nil)
 		}
-		return claim(ctx, tx, step, step.ActionKey, null, nil)
+		if found != nil && err == nil {
+			err = touch(ctx, tx, step, step.ActionKey)
+		}
+		return found, err
 	})
 	if err != nil || (found != nil && found.state == done) {
 		return found, err
@@ -285,7 +305,7 @@ func (barrier *Barrier) lookup(ctx context.Context, step *Step) (*row, error) {
 	return nil, &Rejected{Code: codes.NotFound, Reason: "NEVER", Message: message, sealed: true}
 }
 
-// answerOf returns the result of an action or compensation whose key already has a row.
+// answerOf returns the result of an action or compensation from its key's row. Send it only after the commit.
 func answerOf(standing *row, call *call, err error) (*row, error) {
 	switch {
 	case err != nil:
@@ -388,8 +408,18 @@ func read(ctx context.Context, tx pgx.Tx, step *Step, key string) (*row, error) 
 	return &found, err
 }
 
-func finish(ctx context.Context, tx pgx.Tx, step *Step, response proto.Message) (*row, error) {
-	content := []byte{}
+// touch rewrites a row unchanged, so that the commit waits until a synchronous standby has it. PostgreSQL shows a row
+// that no standby received if its commit was interrupted, and a commit that wrote nothing does not wait.
+func touch(ctx context.Context, tx pgx.Tx, step *Step, key string) error {
+	tag, err := tx.Exec(ctx, touchSQL, step.Ledger, key)
+	if err == nil && tag.RowsAffected() == 0 {
+		return unknownf("the row of %s has just been deleted", key)
+	}
+	return err
+}
+
+func finish(ctx context.Context, tx pgx.Tx, call *call, response proto.Message) (*row, error) {
+	step, content := call.step, []byte{}
 	if response != nil {
 		var err error
 		if content, err = proto.Marshal(response); err != nil {
@@ -397,7 +427,7 @@ func finish(ctx context.Context, tx pgx.Tx, step *Step, response proto.Message) 
 		}
 	}
 	_, err := tx.Exec(ctx, finishSQL, step.Ledger, step.Key, content, step.abortReason)
-	return &row{state: done, response: content, abortReason: step.abortReason}, err
+	return &row{state: done, requestHash: call.hash, response: content, abortReason: step.abortReason}, err
 }
 
 // handle parses the step, runs the call and builds the response, for all three directions.

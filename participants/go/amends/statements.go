@@ -32,6 +32,9 @@ var reopenSQL string
 //go:embed sql/mark_undone.sql
 var markUndoneSQL string
 
+//go:embed sql/touch.sql
+var touchSQL string
+
 //go:embed sql/horizon.sql
 var horizonSQL string
 

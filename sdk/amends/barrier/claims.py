@@ -32,6 +32,9 @@ NEVER_PURGED = timedelta(minutes=10)
 MUST_COMMIT = frozenset({Rule.NOTHING, Rule.ABSENT, Rule.REFUSE_LATE})
 """These rules promise that the action never runs, so their rows must be durable before the reply."""
 
+_REST_ON_ROW = frozenset({Rule.REPEAT, Rule.REFUSE, Rule.ABSENT, Rule.REFUSE_LATE})
+"""If one of these rules found an existing row, that row is the only proof of the reply."""
+
 
 @dataclass(frozen=True, slots=True)
 class GuardedCall:
@@ -200,6 +203,15 @@ def _claim_own(connection: Connection, call: GuardedCall, query: Query, state: R
             "call did not run; if the ledger was recreated, use new saga ids"
         )
     return Claim(rule_for(query, row.state), row)
+
+
+def prepare_reply(connection: Connection, claimed: Claim, call: GuardedCall) -> tuple[Verdict | None, bool]:
+    """Return the claim's verdict, and whether to commit before it is sent. Touches a row that the verdict rests on."""
+    verdict, row = verdict_of(claimed, call), claimed.row
+    if row is not None and (claimed.rule in _REST_ON_ROW or is_lookup_of_undone(row, call)):
+        statements.touch(connection, call.step.ledger, row.key)
+        return verdict, True
+    return verdict, claimed.rule in MUST_COMMIT
 
 
 def verdict_of(claimed: Claim, call: GuardedCall) -> Verdict | None:

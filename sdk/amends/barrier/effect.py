@@ -130,7 +130,7 @@ class _GuardedEffect(GuardedWork):
     def _claim(self, connection: Connection) -> tuple[Verdict | None, bool]:
         step, claim = self.call.step, claims.claim(connection, self.call)
         if claim.rule not in {Rule.RUN, Rule.RESUME} or claims.is_lookup_of_undone(claim.row, self.call):
-            return claims.verdict_of(claim, self.call), claim.rule in claims.MUST_COMMIT
+            return claims.prepare_reply(connection, claim, self.call)
         self._started_before = claim.row is not None and claim.row.key == self._key
         if not self._started_before:
             started = {"state": RowState.STARTED.value}
@@ -150,7 +150,7 @@ class _GuardedEffect(GuardedWork):
         connection = connection_of(session)
         done = {"state": RowState.DONE.value, "response": response, "abort_reason": abort_reason, "message": None}
         if not statements.transition(connection, self.call.step.ledger, self._key, was=RowState.STARTED, values=done):
-            verdict = self._recorded_verdict(connection)
+            verdict = self._recorded_verdict(session)
             assert verdict is not None, "a started row would have been updated"
             return verdict
         for hook in self.hooks:
@@ -174,7 +174,7 @@ class _GuardedEffect(GuardedWork):
         ):
             commit(session)
             return call.reject(refusal, sealed=True)
-        return self._recorded_verdict(connection) or call.reject(refusal, sealed=False)
+        return self._recorded_verdict(session) or call.reject(refusal, sealed=False)
 
     @property
     def _key(self) -> str:
@@ -203,11 +203,15 @@ class _GuardedEffect(GuardedWork):
         may_seal = step.direction is Direction.LOOKUP and step.kind is not StepKind.RETRIABLE
         return {"state": RowState.NULL.value} if seals and may_seal else None
 
-    def _recorded_verdict(self, connection: Connection) -> Verdict | None:
+    def _recorded_verdict(self, session: Session) -> Verdict | None:
         """Return the reply if a concurrent call recorded a result first."""
+        connection = connection_of(session)
         row = statements.read(connection, self.call.step.ledger, self._key)
         if row is not None and row.state is RowState.STARTED:
             return None
+        if row is not None:
+            statements.touch(connection, self.call.step.ledger, row.key)
+            commit(session)
         if row is not None and row.state is RowState.DONE:
             return Answer(response=row.response or b"", abort_reason=row.abort_reason)
         if row is not None and row.state is RowState.REJECTED and self.call.step.direction is Direction.ACTION:

@@ -62,7 +62,7 @@ class _GuardedLookup(GuardedWork):
         if step.direction is not Direction.LOOKUP:
             raise BarrierUseError(f"barrier.lookup was called in a step's {step.direction}: use barrier.transaction")
         claim = claims.claim(connection, self.call)
-        verdict = claims.verdict_of(claim, self.call)
+        verdict, must_commit = claims.prepare_reply(connection, claim, self.call)
         assert verdict is not None, "a lookup has no block to run"
         if isinstance(verdict, Answer):
             try:
@@ -72,7 +72,7 @@ class _GuardedLookup(GuardedWork):
                     f"the stored response of step {step.step} is not a {self._response.DESCRIPTOR.full_name}: pass "
                     "the action's response class to barrier.lookup"
                 ) from error
-        return verdict, claim.rule in claims.MUST_COMMIT
+        return verdict, must_commit
 
     def finish(self, session: Session, response: bytes, abort_reason: bytes | None) -> Verdict:
         raise BarrierUseError("barrier.lookup failed, but the handler returned: let the exception propagate")

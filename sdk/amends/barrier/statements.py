@@ -55,6 +55,7 @@ _OF_KEY = (BARRIER.c.ledger == bindparam("of_ledger"), BARRIER.c.key == bindpara
 _READ = select(*(BARRIER.c[field.name] for field in fields(Row))).where(*_OF_KEY)
 _UPDATE = update(BARRIER).where(*_OF_KEY, BARRIER.c.state == bindparam("of_state"))
 _UPDATE_UNLESS_RESUMED = _UPDATE.where(BARRIER.c.message.is_(None))
+_TOUCH = update(BARRIER).where(*_OF_KEY).values(state=BARRIER.c.state)
 _REOPEN = _UPDATE.where(BARRIER.c.response == bindparam("of_response"))
 
 
@@ -90,6 +91,18 @@ def reopen(connection: Connection, ledger: str, row: Row) -> bool:
     """Claim a `done` row again. Return False if a duplicate has replaced its response."""
     of = {"of_ledger": ledger, "of_key": row.key, "of_state": RowState.DONE.value, "of_response": row.response}
     return connection.execute(_REOPEN, {**of, "state": RowState.RUNNING.value, "response": None}).rowcount == 1
+
+
+def touch(connection: Connection, ledger: str, key: str) -> None:
+    """Rewrite a row unchanged, so that the next commit waits until a synchronous standby has it.
+
+    PostgreSQL shows a row that no standby received if the primary restarted, or the wait was cancelled, during the
+    row's commit. A commit that wrote nothing does not wait. Raises `UndecidedError` if the row is gone.
+    """
+    if connection.dialect.name != "postgresql":
+        return
+    if connection.execute(_TOUCH, {"of_ledger": ledger, "of_key": key}).rowcount != 1:
+        raise UndecidedError(f"the row of key {key} has just been deleted; retry later")
 
 
 def mark_resumed(connection: Connection, ledger: str, key: str) -> bool:

@@ -99,7 +99,7 @@ class GuardedTransaction(GuardedWork):
         if claim.rule is Rule.RUN and claim.row is not None and claim.row.state is RowState.DONE:  # the action's row
             self.call.step.state.stored_action = StoredAction(claim.row.method, claim.row.response or b"")
         self._root = connection.get_transaction()
-        return claims.verdict_of(claim, self.call), claim.rule in claims.MUST_COMMIT
+        return claims.prepare_reply(connection, claim, self.call)
 
     def finish(self, session: Session, response: bytes, abort_reason: bytes | None) -> Verdict:
         """Commit the handler's work together with its response."""
@@ -137,10 +137,12 @@ class GuardedTransaction(GuardedWork):
                 )
                 if row is None:
                     claims.check_not_purged(connection, call)
+                else:
+                    statements.touch(connection, call.step.ledger, row.key)
         except UndecidedError as error:
             return wire.aborted(str(error))
+        commit(session)
         if row is None:
-            commit(session)
             return call.reject(final, sealed=True)
         if row.request_hash is not None and row.request_hash != call.request_hash:
             return wire.aborted(f"key {call.step.key} was used for another request in the meantime")

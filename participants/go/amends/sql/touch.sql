@@ -1,0 +1,3 @@
+UPDATE amends_barrier
+SET state = state
+WHERE ledger = $1 AND key = $2
