@@ -7,11 +7,14 @@ A barrier knows only its rows, and the coordinator only the replies that arrived
   that is too old to do so refuses the call.
 * An action happened but has no row. Its compensation says so, and the barrier runs the undo or refuses.
 * A deployment added or removed the barrier after an unknown attempt. It then proves nothing about that attempt.
+  The same holds for an attempt made while some instance lacked the declared barrier, which the attempt records.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms, IfUnrecorded
@@ -49,6 +52,13 @@ def is_beyond_barrier(step: StepPlan, action: Intent, answer: Answer) -> bool:
     if guards.is_known_to_have_happened(action):
         return answer.reason == NOT_RECORDED
     return answer.status_code == "UNIMPLEMENTED" and guards.may_have_declined(step)
+
+
+def mark_barrier_missing(step: StepPlan, intent: Intent) -> Intent:
+    """Record that the attempt in flight may reach an instance without the barrier that its method declared."""
+    if step.kind is StepKind.READ_ONLY or not step.call(intent.direction).barrier_annotated:
+        return intent
+    return replace(intent, attempts=(*intent.attempts[:-1], replace(intent.attempts[-1], barrier_missing=True)))
 
 
 def _action_terms(step: StepPlan) -> BarrierTerms:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core import client_driven, guards
 from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.backward import advance_rollback, grace_end, roll_back
+from amends_coordinator.core.barrier import mark_barrier_missing
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.flow import advance_flow, signal_deadlines
 from amends_coordinator.core.forward import advance_forward, advance_on_compensated, waits_for_calls
@@ -116,6 +117,8 @@ def _end_attempt(draft: Draft, intent: Intent, answer: Answer) -> None:
         if answer.outcome is not Outcome.SUCCEEDED and (intent.direction is ACTION or step.lookup is None):
             answer = reclassify(step.action, answer)
     if draft.at.barrier_changed:
+        intent = mark_barrier_missing(step, intent)
+    if intent.unsettled or intent.direction is not ACTION:
         answer = doubt_changed_barrier(draft, step, intent, answer)
     if intent.direction is ACTION:
         failure = settle_action(draft, step, draft.close_attempt(intent, answer), answer)

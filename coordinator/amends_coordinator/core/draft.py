@@ -28,6 +28,7 @@ from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,
     IntentState,
+    Outcome,
     Resolution,
     SagaState,
 )
@@ -191,6 +192,10 @@ class Draft:
         *before, last = intent.attempts
         if answer.reason and self.saga.client is not None:
             last = replace(last, reason=answer.reason)
+        if last.barrier_missing and answer.outcome is Outcome.UNKNOWN:
+            self.change(unproven=True)
+        elif last.barrier_missing or before:  # the latest attempt inherits the mark, because older ones are dropped
+            last = replace(last, barrier_missing=bool(before) and before[-1].barrier_missing)
         attempts = (
             *before,
             replace(last, end_time=self.at.now, status_code=answer.status_code, outcome=answer.outcome),

@@ -83,7 +83,8 @@ def row_is_in_doubt(step: StepPlan, action: Intent, barrier_added: bool) -> bool
 
 def may_have_missed_barrier(step: StepPlan, intent: Intent, action: Intent, at: EventContext) -> bool:
     """Whether a deployment added or removed the barrier, so that an unknown attempt may have run without it."""
-    return at.barrier_changed and step.kind is not StepKind.READ_ONLY and (action.unsettled or intent.unsettled)
+    in_doubt = at.barrier_changed or intent.barrier_missing or action.barrier_missing
+    return in_doubt and step.kind is not StepKind.READ_ONLY and (action.unsettled or intent.unsettled)
 
 
 def seal_counts(lookup: Intent, action: Intent) -> bool:

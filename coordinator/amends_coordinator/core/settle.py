@@ -47,7 +47,7 @@ def doubt_changed_barrier(draft: Draft, step: StepPlan, intent: Intent, answer: 
     """Ignore a seal and mark the saga unproven if the barrier cannot vouch for an earlier attempt."""
     if answer.outcome is Outcome.NOT_SENT:
         return answer
-    if not guards.may_have_missed_barrier(step, intent, action_of(draft, step), draft.at):
+    if not guards.may_have_missed_barrier(step, intent, draft.intent(step.name, Direction.ACTION) or intent, draft.at):
         return answer
     draft.change(unproven=True)
     outcome = Outcome.REJECTED if answer.outcome is Outcome.REJECTED_SEALED else answer.outcome

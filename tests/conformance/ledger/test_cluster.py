@@ -122,7 +122,13 @@ async def test_slots_and_registrations_are_visible_to_peers(ledger, peer):
     assert [each.slots for each in (await peer.cluster()).members] == [{"p": (1, 2)}, {}]
     row = ParticipantRow(name="p", services=("a", "b"), descriptors=b"", created_time=after(0), updated_time=after(1))
     instance = InstanceRow(
-        participant="p", instance_id="1", address="localhost:1", capacity=2, lease_end_time=after(9), services=("a",)
+        participant="p",
+        instance_id="1",
+        address="localhost:1",
+        capacity=2,
+        lease_end_time=after(9),
+        services=("a",),
+        barrier_methods=frozenset({"a/Do"}),
     )
     await ledger.put_participant(row, instance)
     assert await peer.registry_changes({"p": after(0)}) == ({"p"}, [row], [instance])

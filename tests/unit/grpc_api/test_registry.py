@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
+from amends.v1 import annotations_pb2
 from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.errors import DescriptorError
@@ -280,3 +281,18 @@ async def test_expired_instances_are_deleted(bench: Bench) -> None:
     await bench.registry.announce(announcement(instance="i-2"))
     _, instances = await bench.ledger.participants()
     assert [row.instance_id for row in instances] == ["i-2"]
+
+
+async def test_each_instance_keeps_its_own_barrier_methods(bench: Bench) -> None:
+    def files(guarantee: annotations_pb2.Guarantee.ValueType) -> FileDescriptorSet:
+        found = FileDescriptorSet.FromString(scenario_files().SerializeToString())
+        for method in (each for file in found.file for service in file.service for each in service.method):
+            method.options.Extensions[annotations_pb2.step].guarantee = guarantee
+        return found
+
+    await bench.registry.announce(announcement(instance="old", files=files(annotations_pb2.GUARANTEE_KEY)))
+    await bench.registry.announce(announcement(instance="new", files=files(annotations_pb2.GUARANTEE_BARRIER)))
+    await bench.registry.announce(renewal(instance="old"))
+    for registry in (bench.registry, await bench.restarted()):
+        rows = registry.instances(service=SERVICE, participant="shop")
+        assert {row.instance_id: bool(row.barrier_methods) for row in rows} == {"old": False, "new": True}

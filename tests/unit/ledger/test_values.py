@@ -68,7 +68,7 @@ def test_attempts_survive_as_json(attempts: tuple[Attempt, ...]) -> None:
 
 
 def test_pending_attempt_round_trips_as_json() -> None:
-    attempts = (Attempt(number=1, node=NodeId("n"), start_time=Instant(5)),)
+    attempts = (Attempt(number=1, node=NodeId("n"), start_time=Instant(5), barrier_missing=True),)
     assert attempts_from_json(attempts_to_json(attempts)) == attempts
 
 

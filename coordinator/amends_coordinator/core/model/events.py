@@ -31,7 +31,7 @@ class EventContext(Struct, frozen=True):
         queued_us: How long the attempt that this event ends was overdue in the ledger, after an unanswered one.
         static_participants: The static ones among the participants whose calls may be retried.
         ledger_uptime: None means that the ledger was always reachable.
-        barrier_changed: The method whose attempt ends has gained or lost its barrier since the saga's definition.
+        barrier_changed: An instance and the saga's definition disagree on the barrier of the method that was called.
     """
 
     now: Instant

@@ -70,6 +70,8 @@ class Attempt(Struct, frozen=True, kw_only=True):
     """The participant's reason for a refusal. Only client-driven sagas keep it, to repeat it to the client."""
     announcement: str = ""
     """Identifies the `AnnounceStep` request that began this attempt of an effect. Older releases did not store it."""
+    barrier_missing: bool = False
+    """It may reach an instance without the declared barrier. After its end: it or an earlier one was unknown there."""
 
 
 class Intent(Struct, frozen=True, kw_only=True):
@@ -136,6 +138,12 @@ class Intent(Struct, frozen=True, kw_only=True):
     def attempt_start_time(self) -> Instant:
         """When the latest attempt was announced, or else when the intent was created."""
         return self.attempts[-1].start_time if self.attempts else self.created_time
+
+    @property
+    def barrier_missing(self) -> bool:
+        """Whether the attempt in flight, or an earlier unknown one, may have bypassed the declared barrier."""
+        recent = self.attempts[-2:] if self.in_flight else self.attempts[-1:]
+        return any(attempt.barrier_missing for attempt in recent)
 
     @property
     def in_flight(self) -> bool:

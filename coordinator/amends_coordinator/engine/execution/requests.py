@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.barrier import barrier_terms
+from amends_coordinator.core.barrier import barrier_terms, mark_barrier_missing
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.guards import abort_applies
 from amends_coordinator.core.model.effects import Call
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, EventContext
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Intent, Saga, idempotency_key
-from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, SagaState
+from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, Outcome, SagaState
 from amends_coordinator.core.outages import patience_us
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.core.tracing import attempt_traceparent
@@ -56,21 +56,20 @@ def _is_static(intent: Intent, directory: Directory) -> bool:
 
 
 def _ends_at_changed_barrier(saga: Saga, event: AttemptEnded, directory: Directory) -> bool:
-    if event.direction is ACTION and event.attempt == 1:  # no earlier attempt can have missed it
-        return False
+    if event.direction is ACTION and event.attempt == 1 and event.answer.outcome is Outcome.SUCCEEDED:
+        return False  # no attempt is unknown
     intent = saga.intent(event.step, event.direction)
     return intent is not None and _barrier_changed(saga, intent, directory)
 
 
 def _barrier_changed(saga: Saga, intent: Intent, directory: Directory) -> bool:
-    """Whether the participant's annotation has gained or lost the barrier that the saga's definition saw."""
+    """Whether any instance's annotation has gained or lost the barrier that the saga's definition saw."""
     instances = directory.instances(service=service_of(intent.method), participant=intent.participant)
-    if not instances or (methods := instances[0].barrier_methods) is None:
-        return False
+    declared = {intent.method in each.barrier_methods for each in instances if each.barrier_methods is not None}
     step = saga.plan.by_name[intent.step]
     if step.call(intent.direction).barrier_annotated:
-        return intent.method not in methods
-    return intent.method in methods and step.guarantee is not Guarantee.BARRIER
+        return False in declared
+    return True in declared and step.guarantee is not Guarantee.BARRIER
 
 
 def _bind(
@@ -89,7 +88,11 @@ def _bind(
             decision, bound = decision.followed_by(decide(saga, failed)), []
             continue
         participant = choose_participant(saga, intent, definition, directory)
-        bound.append(replace(intent, request=request, participant=participant))
+        intent, step = replace(intent, request=request, participant=participant), saga.plan.by_name[intent.step]
+        # Stored before the call, because the instance may be gone by the time another node adopts the attempt.
+        if step.call(intent.direction).barrier_annotated and _barrier_changed(saga, intent, directory):
+            intent = mark_barrier_missing(step, intent)
+        bound.append(intent)
     return decision.with_announced(bound) if bound else decision
 
 

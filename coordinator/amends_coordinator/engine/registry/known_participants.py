@@ -146,7 +146,7 @@ class KnownParticipants:
         for name in sorted(self._participants):
             latest, methods = self._participants[name].services, self._barrier_methods[name]
             for row in self.instances_of(name):
-                if row.barrier_methods is not methods:
+                if row.barrier_methods is None:
                     row = self._instances[name][row.instance_id] = replace(row, barrier_methods=methods)  # noqa: PLW2901 - kept for the next call
                 for service in row.services or latest:
                     by_service.setdefault(service, []).append(row)

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
-from amends_coordinator.engine.registry.announcements import callable_services, load_services
+from amends_coordinator.engine.registry.announcements import barrier_methods, callable_services, load_services
 from amends_coordinator.engine.registry.connections import connection_to_bytes
 from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,
@@ -130,6 +130,7 @@ class Registry:
                 capacity=announcement.capacity,
                 lease_end_time=Instant(now + self.lease_us),
                 services=participant.services,
+                barrier_methods=self._own_barrier_methods(announcement),
             )
             await self._remove_expired(now)
             if self._ledger.shared or self._must_store(participant, instance, now):
@@ -212,6 +213,13 @@ class Registry:
         now = self._clock.now()
         rows = self._known.serving_as(participant, service) if participant else self._known.serving(service)
         return [row for row in rows if row.lease_end_time > now]
+
+    def _own_barrier_methods(self, announcement: Announcement) -> frozenset[str] | None:
+        """During a rolling deployment the participant's latest descriptors may be another instance's."""
+        if announcement.descriptors is not None:
+            return barrier_methods(announcement.descriptors)
+        known = self._known.instance(announcement.participant, announcement.instance_id)
+        return None if known is None else known.barrier_methods
 
     def _validated_row(self, announcement: Announcement, now: Instant) -> ParticipantRow:
         name = announcement.participant

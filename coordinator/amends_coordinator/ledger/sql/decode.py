@@ -190,6 +190,7 @@ def _attempt(found: dict[str, Any]) -> Attempt:  # Any: what JSON holds
         outcome=None if outcome is None else Outcome(outcome),
         reason=found.get("reason", ""),
         announcement=found.get("announcement", ""),
+        barrier_missing=found.get("barrier_missing", False),
     )
 
 
@@ -231,6 +232,7 @@ def participant(row: RowMapping) -> ParticipantRow:
 
 
 def instance(row: RowMapping) -> InstanceRow:
+    methods = json.loads(row["barrier_methods"])
     return InstanceRow(
         participant=row["participant"],
         instance_id=row["instance_id"],
@@ -238,6 +240,7 @@ def instance(row: RowMapping) -> InstanceRow:
         capacity=row["capacity"],
         lease_end_time=row["lease_end_time"],
         services=tuple(json.loads(row["services"])),
+        barrier_methods=None if methods is None else frozenset(methods),
     )
 
 

@@ -372,6 +372,8 @@ def _attempt(attempt: Attempt) -> str:
     start = f'{{"number":{attempt.number},"node":{quoted(attempt.node)},"start":"{instant_to_text(attempt.start_time)}"'
     if attempt.announcement:
         start += f',"announcement":{quoted(attempt.announcement)}'
+    if attempt.barrier_missing:
+        start += ',"barrier_missing":true'
     if attempt.end_time is None:
         return start + "}"
     end = f'{start},"end":"{instant_to_text(attempt.end_time)}","code":{quoted(clean(attempt.status_code))}'

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0012"
+REVISION = "0013"
 """The newest revision in `migrations`."""
 
 FORMAT = 1
@@ -397,6 +397,7 @@ participant_instance = Table(
     _count("capacity", "How many calls it takes at once; 0: it didn't say."),
     _instant("lease_end_time", "Until when it counts as there, unless it renews (UTC)."),
     _added("services", Text(), "[]", "Its gRPC services as JSON; empty: the participant's."),
+    _added("barrier_methods", Text(), "null", "Its methods that declare a barrier, as JSON; null: the participant's."),
     comment="The processes of participants.",
 )
 

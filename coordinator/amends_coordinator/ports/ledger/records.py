@@ -184,7 +184,7 @@ class InstanceRow:
 
     Only the single instance of a static participant has a `connection`. That instance is derived, not stored.
     During a deploy its `services` may differ from the participant's latest list, which applies if they are empty.
-    The registry derives `barrier_methods`, the methods annotated with a barrier, from the latest descriptors.
+    `barrier_methods` are the methods that its own descriptors annotate with a barrier. If None, the latest ones apply.
     """
 
     participant: str
@@ -194,7 +194,7 @@ class InstanceRow:
     lease_end_time: Instant
     connection: StaticConnection | None = None
     services: tuple[str, ...] = ()
-    barrier_methods: frozenset[str] | None = field(default=None, compare=False)
+    barrier_methods: frozenset[str] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

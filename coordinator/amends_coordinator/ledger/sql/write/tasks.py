@@ -201,8 +201,10 @@ def put_participant(
         "capacity": instance.capacity,
         "lease_end_time": instance.lease_end_time,
         "services": json.dumps(instance.services),
+        "barrier_methods": json.dumps(None if instance.barrier_methods is None else sorted(instance.barrier_methods)),
     }
-    key, moved = ("participant", "instance_id"), ("address", "capacity", "lease_end_time", "services")
+    key = ("participant", "instance_id")
+    moved = ("address", "capacity", "lease_end_time", "services", "barrier_methods")
     connection.execute(dialect.insert_or_update(schema.participant_instance, key=key, changed=moved), process)
 
 
