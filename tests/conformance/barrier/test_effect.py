@@ -8,7 +8,7 @@ import pytest
 from amends import Rejected, TryLater
 from amends.barrier import EffectState
 from shop.payments.v1.payments_pb2 import AuthorizeResponse, VoidResponse
-from tests.conformance.barrier.effects import Rig
+from tests.support.barrier.effects import Rig
 
 MADE, VOIDED = AuthorizeResponse(authorization_id="auth-1"), VoidResponse()
 NO = grpc.StatusCode.FAILED_PRECONDITION

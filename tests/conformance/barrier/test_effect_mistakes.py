@@ -22,7 +22,7 @@ from shop.payments.v1.payments_pb2 import (
     VoidRequest,
     VoidResponse,
 )
-from tests.conformance.barrier.effects import AsyncPayments, Context, Rig, with_driver
+from tests.support.barrier.effects import AsyncPayments, Context, Rig, with_driver
 
 MADE = AuthorizeResponse(authorization_id="auth-1")
 

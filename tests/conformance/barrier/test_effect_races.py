@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 from amends import Rejected, barrier
 from amends.barrier import EffectState
 from shop.payments.v1.payments_pb2 import AuthorizeRequest, AuthorizeResponse
-from tests.conformance.barrier.effects import AsyncPayments, Context, Ended, Rig, with_driver
+from tests.support.barrier.effects import AsyncPayments, Context, Ended, Rig, with_driver
 
 BOUND_S = 20.0
 MADE = AuthorizeResponse(authorization_id="auth-1")

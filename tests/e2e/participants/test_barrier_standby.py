@@ -10,9 +10,9 @@ import grpc
 import pytest
 
 from amends import Rejected
-from tests.conformance.barrier import effects
 from tests.e2e.participants import points_calls
 from tests.e2e.participants.go_points import built, points_process
+from tests.support.barrier import effects
 from tests.support.barrier.stage import Step, make_tables, rig_at, staged
 from tests.support.postgres import NOT_TESTED, find_package, replicated_servers
 from tests.support.waiting import pause
