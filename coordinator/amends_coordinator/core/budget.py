@@ -4,7 +4,7 @@ A budget limits time, refusals and optionally attempts. Each attempt is charged 
 Unsent attempts, attempts interrupted by a coordinator pause, and coordinator downtime cost no time (S12).
 
 Unsent time is counted apart. It never parks a call or rolls a saga back, but it limits how long a call can keep other
-work waiting: see `stalled`.
+work waiting: see `stalled`. A wait for a slot counts only from the participant's last reply to any saga.
 """
 
 from __future__ import annotations
@@ -54,9 +54,14 @@ def charge(intent: Intent, retry: RetryPlan, answer: Answer, at: EventContext) -
     if answer.retry_delay_us is not None:
         delay = max(delay, min(answer.retry_delay_us, retry.maximum_delay_us))
     cost_us = 0 if at.interrupted else max(0, at.now - intent.attempt_start_time) + delay
-    unsent_us = intent.unsent_us + (0 if at.interrupted else at.queued_us)
+    queued_us = at.queued_us if at.silent_us is None else min(at.queued_us, at.silent_us)
+    unsent_us = intent.unsent_us + (0 if at.interrupted else queued_us)
     if answer.outcome is Outcome.NOT_SENT:
         unsent_us += cost_us
+        if at.slot_denied and at.silent_us is not None:
+            unsent_us = min(unsent_us, at.silent_us)
+            if (left_us := retry.total_timeout_us - intent.spent_us - unsent_us) > 0:
+                delay = min(delay, left_us)  # a long backoff would delay the attempt that finds the budget spent
         return Charge(intent.refusals, intent.spent_us, unsent_us, delay, spent=False, attempts=intent.spent_attempts)
     if answer.status_code not in NO_ANSWER_CODES:
         unsent_us = 0  # the outage is over

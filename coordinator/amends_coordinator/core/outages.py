@@ -1,8 +1,9 @@
 """Keeps the outage of one participant from delaying the rest of a saga for more than about one budget (L2).
 
 Two kinds of call have a limit on how long they keep other work waiting: those of a best-effort step, and, under
-`CONTINUE`, the compensations and lookups of a rollback. Time in which such a call cannot be sent counts towards it.
-Calls that have not started would each take a budget of their own, so they share the outage that earlier ones met.
+`CONTINUE`, the compensations and lookups of a rollback. Time in which such a call cannot be sent counts towards it,
+unless the call waits for a slot at a participant that replies to others. Calls that have not started would each take a
+budget of their own, so they share the outage that earlier ones met.
 """
 
 from __future__ import annotations
@@ -131,8 +132,8 @@ def patience_us(saga: Saga, call: Intent) -> int | None:
 def waits_only_for_calls(saga: Saga) -> bool:
     """Whether a saga can wait in a participant's queue, because it has nothing to decide until a call is answered.
 
-    Any other saga must be loaded when it is due, even if it cannot call. The saga's own timeout needs no such care,
-    because the ledger lets it bypass the queues.
+    Any other saga may have to be loaded when it is due, even if it cannot call. The saga's own timeout needs no such
+    care, because the ledger lets it bypass the queues.
     """
     if not saga.begun:
         return not saga.plan.starts_with_timer
@@ -140,9 +141,19 @@ def waits_only_for_calls(saga: Saga) -> bool:
         return not _delays_older_steps(saga)
     if saga.client is None and not saga.plan.has_timers:
         return True
-    if any(call.by_client or saga.plan.by_name[call.step].best_effort for call in saga.pending):
-        return False
-    return saga.client is not None or not any(
+    return not (_has_running_timeout(saga) or any(saga.plan.by_name[call.step].best_effort for call in saga.pending))
+
+
+def waits_while_participant_replies(saga: Saga) -> bool:
+    """Whether only an outage lets a saga move on without an answer, so it can queue until there is one."""
+    return saga.begun and not _has_running_timeout(saga)
+
+
+def _has_running_timeout(saga: Saga) -> bool:
+    """Whether a saga waits for an effect or for a signal with a timeout."""
+    if saga.client is not None:
+        return any(call.by_client for call in saga.pending)
+    return any(
         intent.state is IntentState.WAITING and intent.next_attempt_time is not None for intent in saga.intents
     )
 

@@ -140,6 +140,39 @@ async def test_best_effort_step_costs_about_one_budget(cluster, place, outage):
     assert {(saga.state, saga.due_time, saga.dead_letters) for saga in map(cluster.saga, ids)} == {(state, None, ())}
 
 
+@pytest.mark.parametrize("call_s", [0.05, 2])
+@pytest.mark.parametrize("place", ["first", "after the pivot"])
+@in_cluster
+async def test_best_effort_step_waits_for_a_participant_that_replies(cluster, place, call_s):
+    """The queue lasts for several budgets, and its sagas take the slots as they become free."""
+
+    async def answer(request):
+        await asyncio.sleep(call_s if request.participant == "down" else 0.001)
+        return OK
+
+    saga, began_s = Saga("busy", input=Order), asyncio.get_running_loop().time()
+    options = {"participant": "down", "best_effort": True, "retry": Retry(total_timeout=BUDGET_S * SECOND)}
+    if place == "first":
+        saga.read_only("mail", work(Job()), **options)
+    saga.pivot("ship", work(Job()), participant="shop")
+    if place != "first":
+        saga.retriable("mail", work(Job()), **options)
+    node = await cluster.add(answer, max_running_sagas=8)
+    ended = [(await node.end(each)).saga for each in await start(node, saga, MANY, staggered=False)]
+    assert {each.intent("mail", Direction.ACTION).state for each in ended} == {IntentState.SUCCEEDED}
+    assert asyncio.get_running_loop().time() - began_s < 1.5 * MANY / 4 * call_s + 5
+
+
+@in_cluster
+async def test_best_effort_steps_outlast_an_outage_shorter_than_their_budget(cluster):
+    node = await cluster.add(world := World("hung"))
+    ids = await start(node, best_effort("after the pivot"), 300, staggered=False)
+    await asyncio.sleep(0.9)
+    world.outage = None
+    ended = [(await node.end(each)).saga for each in ids]
+    assert {each.intent("mail", Direction.ACTION).state for each in ended} == {IntentState.SUCCEEDED}
+
+
 @in_cluster
 async def test_one_hung_item_does_not_fail_the_others(cluster):
     node = await cluster.add(World("hung", only="mail.0"))

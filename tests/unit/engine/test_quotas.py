@@ -18,6 +18,7 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.ports.ledger.waiting import quota_queue
 from amends_coordinator.ports.participants import FULL
+from amends_coordinator.system import SystemClock
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.support.engine.rig import LOST, NOT_SENT, Rig, rig, stored, succeed
 from tests.support.ledger.sagas import saga
@@ -221,7 +222,7 @@ def free(room: Quotas, name: str) -> int:
 
 def test_consecutive_failures_throttle_and_each_reply_adds_a_slot() -> None:
     """L2: refusals and slot waits are not failures."""
-    room = Quotas(100, on_slots_freed=nothing)
+    room = Quotas(100, SystemClock(), on_slots_freed=nothing)
     for answer in (LOST, NOT_SENT) * 5:
         room.record_answer("bank", OK)
         room.record_answer("bank", answer)
@@ -241,7 +242,7 @@ def test_consecutive_failures_throttle_and_each_reply_adds_a_slot() -> None:
 
 def test_throttle_ends_when_a_service_gains_a_participant() -> None:
     """L1."""
-    room = Quotas(100, on_slots_freed=nothing)
+    room = Quotas(100, SystemClock(), on_slots_freed=nothing)
     for _ in range(20):
         room.record_answer("shop.v1.ShopService", NOT_SENT)
     assert free(room, "shop.v1.ShopService") == quotas.PROBE_LIMIT
@@ -252,7 +253,7 @@ def test_throttle_ends_when_a_service_gains_a_participant() -> None:
 def test_reservation_holds_one_slot_per_participant_until_released() -> None:
     """L2."""
     made: list[None] = []
-    room = Quotas(2, on_slots_freed=lambda: made.append(None))
+    room = Quotas(2, SystemClock(), on_slots_freed=lambda: made.append(None))
     first, second, third = QuotaReservation(room), QuotaReservation(room), QuotaReservation(room)
     first.move(("bank", "shop"))
     second.move(("bank",))
@@ -275,7 +276,7 @@ def test_reservation_holds_one_slot_per_participant_until_released() -> None:
 
 def test_backlog_stays_set_for_a_saga_queued_during_a_claim() -> None:
     """L1."""
-    room = Quotas(10, on_slots_freed=nothing)
+    room = Quotas(10, SystemClock(), on_slots_freed=nothing)
     room.mark_backlog(("bank",))
     looked = room.room(is_served=lambda _: False)
     room.claimed(looked, {quota_queue("bank"): 10}, complete=True)

@@ -29,6 +29,8 @@ class EventContext(Struct, frozen=True):
         abort_grace_us: How long calls in flight may continue once a rollback starts.
         interrupted: The attempt that this event ends was held, or the coordinator was paused or delayed during it.
         queued_us: How long the attempt that this event ends was overdue in the ledger, after an unanswered one.
+        silent_us: How long that attempt's participant has replied to no call of this node, if known.
+        slot_denied: That attempt was not sent because the participant's quota or capacity was full.
         static_participants: The static ones among the participants whose calls may be retried.
         ledger_uptime: None means that the ledger was always reachable.
         barrier_changed: An instance and the saga's definition disagree on the barrier of the method that was called.
@@ -43,6 +45,8 @@ class EventContext(Struct, frozen=True):
     ledger_uptime: Uptime | None = None
     barrier_changed: bool = False
     queued_us: int = 0
+    silent_us: int | None = None
+    slot_denied: bool = False
 
 
 class Started(Struct, frozen=True):

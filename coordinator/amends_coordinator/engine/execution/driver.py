@@ -36,6 +36,7 @@ from amends_coordinator.engine.execution.quotas import pending_quota_names, queu
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
 from amends_coordinator.engine.execution.uptime import UptimeTracker
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError, StoredSaga, SupersededError, Write
+from amends_coordinator.ports.participants import FULL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -489,7 +490,7 @@ class Driver:
     async def _call(self, call: ActiveCall) -> None:
         """Make one attempt and queue its result, unless it is cancelled."""
         effect, context = call.effect, self._context
-        token, interrupted = context.pauses.enter(), False
+        token, interrupted, name = context.pauses.enter(), False, ""
         try:
             if not context.lease.holds:
                 await context.lease.held()
@@ -500,7 +501,9 @@ class Driver:
                 self._saga, intent, effect, self._definition, context.settings, now, directory=context.directory
             )
             held = context.holds.answer(self._saga, request) if context.holds.active else None
-            answer = held or await self._send(request)
+            names = self._reservation.names
+            name = names[0] if len(names) == 1 else quota_name(request.participant, request.method)
+            answer = held or await self._send(request, name)
             if held is None and answer.outcome is Outcome.NOT_SENT and context.holds.active:
                 held = context.holds.answer(self._saga, request)  # a new hold may have withdrawn the call
                 answer = held or answer
@@ -516,18 +519,18 @@ class Driver:
             interrupted |= context.pauses.exit(token)
         self._calls.pop(call.key, None)
         at = context.event_context(interrupted=interrupted)
-        if call.key in self._queued_us:
-            at = replace(at, queued_us=self._queued_us.pop(call.key))
+        slot_denied = answer.outcome is Outcome.NOT_SENT and (answer.reason == FULL or name in self._reservation.denied)
+        if slot_denied or call.key in self._queued_us:
+            waited_us, silent_us = self._queued_us.pop(call.key, 0), self._reservation.silent_us(name)
+            at = replace(at, queued_us=waited_us, silent_us=silent_us, slot_denied=slot_denied and not interrupted)
         self._events.append(AttemptEnded(at, *call.key, effect.attempt, answer))
 
-    async def _send(self, request: CallRequest) -> Answer:
+    async def _send(self, request: CallRequest, name: str) -> Answer:
         if self._draining and self._context.ledger.shared:
             return Answer(
                 outcome=Outcome.NOT_SENT, message="this node is stopping; the saga's next owner makes the call"
             )
         reservation = self._reservation
-        names = reservation.names
-        name = names[0] if len(names) == 1 else quota_name(request.participant, request.method)
         if not reservation.admits(name):
             return Answer(outcome=Outcome.NOT_SENT, message=_QUOTA_FULL.format(name=name))
         answer = await self._context.participants.call(request)

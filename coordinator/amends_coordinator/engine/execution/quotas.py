@@ -7,18 +7,22 @@ ledger and is claimed in order when slots are free. A saga in backoff unloads at
 After several unanswered attempts in a row, a participant's quota shrinks to a few probing sagas, because thousands of
 failing calls would reveal nothing more. Each reply then adds one slot, so a recovering participant is not overrun.
 
-A saga that can move on without an answer, such as one at a best-effort step, joins no queue. It is loaded whenever it
-is due, and an attempt that finds the quota full counts as not sent. See `core.outages`.
+A saga that can move on without an answer, such as one at a best-effort step, waits in a second queue. While the
+participant replies, the quota limits that queue too. While it is silent, those sagas are loaded whenever they are due,
+and an attempt that finds the quota full counts as not sent. A saga with a running signal or effect timeout joins no
+queue. See `core.outages`.
 """
 
 from __future__ import annotations
 
+import sys
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.budget import NO_ANSWER_CODES, unanswered
 from amends_coordinator.core.model.states import Outcome
-from amends_coordinator.core.outages import waits_only_for_calls
+from amends_coordinator.core.outages import waits_only_for_calls, waits_while_participant_replies
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.engine.execution.requests import service_of
 from amends_coordinator.ports.ledger import ClaimQuota
@@ -35,6 +39,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.uptime import UptimeTracker
+    from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import StoredSaga
     from amends_coordinator.ports.participants import Directory
 
@@ -42,6 +47,12 @@ if TYPE_CHECKING:
 THROTTLE_AFTER_ATTEMPTS = 10
 
 PROBE_LIMIT = 16
+
+SILENT_AFTER_US = 1_000_000
+"""After this long without a reply, a participant's second queue is no longer limited."""
+
+SECOND_QUEUE = " (until silent)"
+"""Ends the name of a participant's second queue. No participant can have such a name."""
 
 EARLY_SWEEP_FRACTION = 0.1
 """The fraction of a limit that must be free before an early sweep, which costs a transaction."""
@@ -52,12 +63,14 @@ class Quota:
     """One participant's usage.
 
     Attributes:
+        silent_since_s: The elapsed time at the last reply, or when calls began after an idle period.
         held: Slots in use.
         unanswered: Consecutive attempts without a reply.
         throttle: A reduced limit, or 0 for the normal one.
         backlogged: Sagas may be waiting for this participant in the ledger.
     """
 
+    silent_since_s: float
     held: int = 0
     unanswered: int = 0
     throttle: int = 0
@@ -71,21 +84,36 @@ class Quota:
 class Quotas:
     """The quotas of all participants. `on_slots_freed` is called when a claim for waiting sagas is worthwhile."""
 
-    def __init__(self, limit: int, *, on_slots_freed: Callable[[], None]) -> None:
+    def __init__(self, limit: int, clock: Clock, *, on_slots_freed: Callable[[], None]) -> None:
+        self._clock = clock
         self._normal_limit = limit
         self._on_slots_freed = on_slots_freed
         self._quotas: dict[str, Quota] = {}
         self._generation = 0
 
-    def acquire(self, name: str) -> bool:
-        """Take a slot, or return False if the quota is full."""
+    def _quota(self, name: str) -> Quota:
         quota = self._quotas.get(name)
         if quota is None:
-            quota = self._quotas[name] = Quota()
+            quota = self._quotas[name] = Quota(self._clock.elapsed_s())
+        return quota
+
+    def silent_us(self, name: str) -> int | None:
+        """Return how long a participant has replied to no call, or None if no saga uses it."""
+        quota = self._quotas.get(name)
+        return None if quota is None else self._silent_us(quota)
+
+    def _silent_us(self, quota: Quota) -> int:
+        return int((self._clock.elapsed_s() - quota.silent_since_s) * 1e6)
+
+    def acquire(self, name: str) -> bool:
+        """Take a slot, or return False if the quota is full."""
+        quota = self._quota(name)
         if quota.held >= self._limit(quota):
             quota.backlogged = True
             self._generation += 1
             return False
+        if not quota.held and not quota.unanswered:
+            quota.silent_since_s = self._clock.elapsed_s()
         quota.held += 1
         return True
 
@@ -109,7 +137,7 @@ class Quotas:
         """Record that a new saga waits for these participants in the ledger."""
         self._generation += 1
         for name in names:
-            self._quotas.setdefault(name, Quota()).backlogged = True
+            self._quota(name).backlogged = True
 
     def record_answer(self, name: str, answer: Answer) -> None:
         """Shrink or grow a participant's limit after an attempt."""
@@ -118,14 +146,15 @@ class Quotas:
                 self._unanswered(name)
             return
         quota = self._quotas.get(name)
-        if quota is None or not (quota.unanswered or quota.throttle):
+        if quota is None:
             return
+        quota.silent_since_s = self._clock.elapsed_s()
         quota.unanswered = 0
         if quota.throttle:
             quota.throttle = quota.throttle + 1 if quota.throttle < self._normal_limit else 0
 
     def _unanswered(self, name: str) -> None:
-        quota = self._quotas.setdefault(name, Quota())
+        quota = self._quota(name)
         quota.unanswered += 1
         if quota.unanswered >= THROTTLE_AFTER_ATTEMPTS:
             quota.throttle = min(PROBE_LIMIT, self._normal_limit)
@@ -140,10 +169,12 @@ class Quotas:
             is_served: Whether exactly one participant serves a service. If so, sagas that had no target for that
                 service are no longer throttled.
         """
+        left: dict[WaitReason, int] = {}
         for name, quota in self._quotas.items():
             if quota.unanswered and is_served(name):
                 quota.unanswered = quota.throttle = 0
-        left = {quota_queue(name): max(0, self._limit(quota) - quota.held) for name, quota in self._quotas.items()}
+            free = left[quota_queue(name)] = max(0, self._limit(quota) - quota.held)
+            left[quota_queue(name + SECOND_QUEUE)] = sys.maxsize if self._silent_us(quota) >= SILENT_AFTER_US else free
         return ClaimSlots(ClaimQuota(each=self._normal_limit, left=left), self._generation)
 
     def claimed(self, room: ClaimSlots, taken: dict[WaitReason, int], *, complete: bool) -> None:
@@ -154,14 +185,18 @@ class Quotas:
             taken: The number of claimed sagas per queue.
             complete: The claim was not cut short by its overall limit.
         """
+        counts: Counter[str] = Counter()
         for queue, count in taken.items():
-            if queue.kind is WaitKind.QUOTA and count >= room.room.left.get(queue, room.room.each):
-                self._quotas.setdefault(queue.name, Quota()).backlogged = True
+            if queue.kind is WaitKind.QUOTA:
+                counts[queue.name.removesuffix(SECOND_QUEUE)] += count
+        for name, count in counts.items():
+            if count >= room.room.left.get(quota_queue(name), room.room.each):
+                self._quota(name).backlogged = True
         if not complete or room.generation != self._generation:
             return
         for name, quota in tuple(self._quotas.items()):
             queue = quota_queue(name)
-            if quota.backlogged and taken.get(queue, 0) < room.room.left.get(queue, room.room.each):
+            if quota.backlogged and counts[name] < room.room.left.get(queue, room.room.each):
                 quota.backlogged = False
                 if quota.is_unused:
                     del self._quotas[name]
@@ -230,7 +265,14 @@ class QuotaReservation:
         Otherwise it would be loaded and unloaded in a loop, delaying other sagas.
         """
         is_queued = len(names) == 1 or (names and all(map(self._is_contended, names)))
-        return quota_queue(names[0]) if is_queued and waits_only_for_calls(saga) else None
+        if is_queued and waits_only_for_calls(saga):
+            return quota_queue(names[0])
+        if len(names) == 1 and waits_while_participant_replies(saga):
+            return quota_queue(names[0] + SECOND_QUEUE)
+        return None
+
+    def silent_us(self, name: str) -> int | None:
+        return self._quotas.silent_us(name)
 
     def record_answer(self, name: str, answer: Answer) -> None:
         self._quotas.record_answer(name, answer)
