@@ -130,15 +130,27 @@ def adopt_session(draft: Draft) -> None:
 
 def apply_timeouts(draft: Draft) -> None:
     """Roll back if the client is idle, and give up effects that were not reported in time."""
-    deadline_time, uptime = _idle_deadline(draft), draft.at.ledger_uptime
-    confirmed_time = draft.at.now if uptime is None else min(draft.at.now, uptime.until)
-    if deadline_time is not None and confirmed_time >= deadline_time:
+    if is_idle(draft):
         message = f"the client sent no request for {_session(draft).idle_timeout_us / 1e6:g} s"
         roll_back(draft, Failure(step=None, reason=IDLE_TIMEOUT, status_code="", message=message, time=draft.at.now))
     for intent in draft.pending:
         if intent.by_client and draft.at.now >= give_up_time(draft, intent):
             late = "the client did not report the effect within its timeout"
             _give_up_effect(draft, intent, intent.last_error if is_abandoned(intent) else late)
+
+
+def is_idle(draft: Draft) -> bool:
+    """Whether the idle timeout has expired."""
+    deadline_time, uptime = _idle_deadline(draft), draft.at.ledger_uptime
+    confirmed_time = draft.at.now if uptime is None else min(draft.at.now, uptime.until)
+    return deadline_time is not None and confirmed_time >= deadline_time
+
+
+def timeout_times(draft: Draft) -> list[Instant]:
+    """Return when `apply_timeouts` has something to check."""
+    times = [give_up_time(draft, intent) for intent in draft.pending if intent.by_client]
+    idle_time = idle_due_time(draft)
+    return times if idle_time is None else [*times, idle_time]
 
 
 def idle_due_time(draft: Draft) -> Instant | None:

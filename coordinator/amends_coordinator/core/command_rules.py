@@ -38,6 +38,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
     StepKind,
 )
+from amends_coordinator.core.restore import reports_missing_client
 from amends_coordinator.core.settle import new_intent, schedule_lookup
 from amends_coordinator.core.transitions import IntentMove, SagaMove
 
@@ -208,7 +209,7 @@ def _resolve(draft: Draft, letter: DeadLetter, command: ResolveDeadLetter) -> No
         raise CommandRefusedError(
             Refusal.RESOLUTION_REFUSED, "a coordinator failure cannot be resolved; retry the dead letter instead"
         )
-    if letter.reason in INFORMATIONAL:
+    if letter.reason in INFORMATIONAL or reports_missing_client(letter):
         draft.close_dead_letter(letter)
         return
     step, parked = _parked_call(draft, letter)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core import client_driven, guards
+from amends_coordinator.core import client_driven, guards, restore
 from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.backward import advance_rollback, grace_end, roll_back
 from amends_coordinator.core.barrier import mark_barrier_missing
@@ -83,6 +83,7 @@ def decide(saga: Saga, event: Event) -> Decision:
             _end_attempt(draft, intent, event.answer)
             client_driven.restart_idle_timeout(draft)
         case ClientRequested():
+            restore.stop_awaiting_client(draft)
             client_driven.apply_request(draft, event.request)
         case Started():
             _require_new(saga)
@@ -177,7 +178,7 @@ def _apply_abort(draft: Draft) -> None:
 
 
 def _apply_timeout(draft: Draft) -> None:
-    if _is_late(draft) and guards.abort_applies(draft.saga):
+    if _is_late(draft) and guards.abort_applies(draft.saga) and not restore.awaits_client(draft.saga):
         failure = Failure(step=None, reason=TIMED_OUT, status_code="", message=TIMEOUT_MESSAGE, time=draft.at.now)
         roll_back(draft, failure)
 
@@ -249,7 +250,10 @@ def _advance(draft: Draft) -> None:
         _apply_timeout(draft)
     if draft.plan.has_idempotency_window:
         _give_up_expired(draft)
-    if draft.saga.client is not None:
+    if restore.awaits_client(draft.saga):
+        restore.report_missing_client(draft)
+    elif draft.saga.client is not None:
+        restore.stop_awaiting_client(draft)
         client_driven.apply_timeouts(draft)
     if draft.plan.has_flow and draft.saga.state is RUNNING:
         _roll_back_for(draft, advance_flow(draft, draft.saga.plan.steps))
@@ -275,17 +279,19 @@ def _due_time(draft: Draft) -> Instant | None:
     saga = draft.saga
     state = saga.state
     times = signal_deadlines(draft) if draft.plan.has_flow else []
-    if state is not RUNNING:
-        if state is SagaState.COMMITTED or state is SagaState.COMPENSATION_FAILED:
-            return None
-    elif not _timeout_reported(draft):
-        times.append(saga.deadline_time)
-    if saga.client is not None and (idle_time := client_driven.idle_due_time(draft)) is not None:
-        times.append(idle_time)
+    if state is not RUNNING and (state is SagaState.COMMITTED or state is SagaState.COMPENSATION_FAILED):
+        return None
+    if restore.awaits_client(saga):
+        times += restore.missing_client_times(draft)
+    else:
+        if state is RUNNING and not _timeout_reported(draft):
+            times.append(saga.deadline_time)
+        if saga.client is not None:
+            times += client_driven.timeout_times(draft)
     for intent in draft.pending:
         if intent.by_client:
-            times.append(client_driven.give_up_time(draft, intent))
-        elif intent.next_attempt_time is None:
+            continue
+        if intent.next_attempt_time is None:
             times.append(_overdue_time(draft, intent))
             grace_time = grace_end(draft, intent) if state is not RUNNING else None
             if grace_time is not None:

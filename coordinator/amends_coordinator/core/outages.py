@@ -153,9 +153,7 @@ def _has_running_timeout(saga: Saga) -> bool:
     """Whether a saga waits for an effect or for a signal with a timeout."""
     if saga.client is not None:
         return any(call.by_client for call in saga.pending)
-    return any(
-        intent.state is IntentState.WAITING and intent.next_attempt_time is not None for intent in saga.intents
-    )
+    return any(intent.state is IntentState.WAITING and intent.next_attempt_time is not None for intent in saga.intents)
 
 
 def _delays_older_steps(saga: Saga) -> bool:

@@ -2,6 +2,10 @@
 
 The time between the backup and the release does not count against any timeout. Budgets need no correction, because they
 are charged per attempt. Idempotency windows keep running, because participants expire keys by their own clocks.
+
+A saga that was running at the backup may have ended either way in the lost time, so its outcome is unproven. The client
+of an open saga may have committed and gone. Until a client returns, a timeout therefore opens a dead letter instead of
+starting a rollback.
 """
 
 from __future__ import annotations
@@ -10,14 +14,21 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.client_driven import restart_idle_timeout
+from amends_coordinator.core import guards
+from amends_coordinator.core.client_driven import effect_deadline, idle_due_time, is_idle, restart_idle_timeout
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import RUNNING, DeadLetterReason
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.events import EventContext
-    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.saga import DeadLetter, Saga
+
+CLIENT_MISSING = (
+    "no client has returned since the ledger was restored, and the saga may have committed after the backup;"
+    " check the participants' records, then resume and commit the saga, or abort it"
+)
 
 
 def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decision:
@@ -28,6 +39,10 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
         return Instant(min(at.now, time + lost_us))
 
     draft.change(deadline_time=Instant(saga.deadline_time + lost_us))
+    if saga.state is RUNNING:
+        draft.change(unproven=True)
+    if saga.client is not None and guards.abort_applies(saga):
+        draft.change(client=replace(saga.client, restored=True))
     restart_idle_timeout(draft)
     for intent in saga.intents:
         if intent.next_attempt_time is not None:
@@ -39,3 +54,50 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
             end_time = None if last.end_time is None else moved(last.end_time)
             draft.put(intent, attempts=(*earlier, replace(last, start_time=moved(last.start_time), end_time=end_time)))
     return draft.finished(None if saga.due_time is None else at.now)
+
+
+def awaits_client(saga: Saga) -> bool:
+    """Whether a restored saga is open and no client has returned, so that no timeout may roll it back."""
+    return saga.client is not None and saga.client.restored and guards.abort_applies(saga)
+
+
+def report_missing_client(draft: Draft) -> None:
+    """Open a dead letter when a timeout expires. If an operator only closes it, the idle timeout opens another."""
+    letters = _letters(draft)
+    is_late = not letters and draft.at.now >= draft.saga.deadline_time
+    if (is_late or is_idle(draft)) and not any(map(guards.letter_is_open, letters)):
+        draft.open_dead_letter(None, None, DeadLetterReason.OUTCOME_UNKNOWN, CLIENT_MISSING)
+
+
+def reports_missing_client(letter: DeadLetter) -> bool:
+    """Whether `report_missing_client` opened a dead letter. Such a letter blocks no call."""
+    return letter.step is None and letter.reason is DeadLetterReason.OUTCOME_UNKNOWN
+
+
+def missing_client_times(draft: Draft) -> list[Instant]:
+    """Return when `report_missing_client` has something to check."""
+    letters = _letters(draft)
+    times = [idle_due_time(draft), None if letters else draft.saga.deadline_time]
+    return [] if any(map(guards.letter_is_open, letters)) else [time for time in times if time is not None]
+
+
+def stop_awaiting_client(draft: Draft) -> None:
+    """Close the dead letter after a client's request or a rollback, and restart the timeouts that have expired."""
+    saga, now = draft.saga, draft.at.now
+    if saga.client is None or not saga.client.restored:
+        return
+    draft.change(client=replace(saga.client, restored=False))
+    for letter in filter(guards.letter_is_open, _letters(draft)):
+        draft.close_dead_letter(letter)
+    if not guards.abort_applies(saga):
+        return
+    if now >= saga.deadline_time:
+        draft.change(deadline_time=Instant(now + saga.plan.timeout_us))
+    for intent in draft.pending:
+        if intent.by_client and now >= effect_deadline(saga, intent):
+            *earlier, last = intent.attempts
+            draft.put(intent, attempts=(*earlier, replace(last, start_time=now)))
+
+
+def _letters(draft: Draft) -> list[DeadLetter]:
+    return [each for each in draft.dead_letters if reports_missing_client(each)]

@@ -150,7 +150,7 @@ async def test_best_effort_step_waits_for_a_participant_that_replies(cluster, pl
         await asyncio.sleep(call_s if request.participant == "down" else 0.001)
         return OK
 
-    saga, began_s = Saga("busy", input=Order), asyncio.get_running_loop().time()
+    saga = Saga("busy", input=Order)
     options = {"participant": "down", "best_effort": True, "retry": Retry(total_timeout=BUDGET_S * SECOND)}
     if place == "first":
         saga.read_only("mail", work(Job()), **options)
@@ -158,9 +158,9 @@ async def test_best_effort_step_waits_for_a_participant_that_replies(cluster, pl
     if place != "first":
         saga.retriable("mail", work(Job()), **options)
     node = await cluster.add(answer, max_running_sagas=8)
-    ended = [(await node.end(each)).saga for each in await start(node, saga, MANY, staggered=False)]
-    assert {each.intent("mail", Direction.ACTION).state for each in ended} == {IntentState.SUCCEEDED}
-    assert asyncio.get_running_loop().time() - began_s < 1.5 * MANY / 4 * call_s + 5
+    ids = await start(node, saga, MANY, staggered=False)
+    await asyncio.sleep(1.5 * MANY / 4 * call_s + 4)  # the quota is four sagas
+    assert {cluster.saga(each).intent("mail", Direction.ACTION).state for each in ids} == {IntentState.SUCCEEDED}
 
 
 @in_cluster

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from amends import Retry, Saga, is_set
 from amends_coordinator.core.model.answer import Answer
-from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, StepRole
+from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.states import Outcome, Resolution, SagaState
+from amends_coordinator.core.model.states import DeadLetterReason, Outcome, Resolution, SagaState
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.client_driven import RequestedSteps, empty_definition, resolve_header
 from amends_coordinator.ports.engine import SagaBusyError, StartRequest
@@ -29,6 +29,8 @@ MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
 LOST_S = 18 * 3_600
 BACKUP_S = 56
 """The age of the saga at the backup. Less than a lease is left of a one-minute timeout."""
+
+roles = pytest.mark.parametrize("role", [StepRole.CALL, StepRole.EFFECT])
 
 
 @pytest.fixture
@@ -164,9 +166,8 @@ async def test_commands_under_the_hold_take_effect_at_the_release(cluster):
     assert (cluster.saga().state, node.participants.sides("s")) == (SagaState.COMPENSATED, ["a/compensation#1"])
 
 
-@pytest.mark.parametrize("role", [StepRole.CALL, StepRole.EFFECT])
-@in_cluster
-async def test_idle_and_effect_timeouts_stop(cluster, role):
+async def restore_open_saga(cluster, role, idle_s=120):
+    """Restore a client-driven saga with one step. Return the node that holds it."""
     node, definition = await cluster.add(), order().definition()
 
     async def store(resolved):
@@ -174,13 +175,21 @@ async def test_idle_and_effect_timeouts_stop(cluster, role):
         row = StoredDefinition(name=resolved.name, version=resolved.version, content=content, created_time=1)
         return await node.ledger.put_definition(row)
 
-    header = await store(resolve_header(empty_definition("cart")))
+    empty = empty_definition("cart")
+    empty.timeout.FromTimedelta(4 * MINUTE)
+    header = await store(resolve_header(empty))
     requested = RequestedSteps(StepRole.CALL, definition.steps, definition.descriptors)
     (step,) = requested.instantiate(Catalog().compiled(await store(requested.template(()))))
     request = StartRequest(saga_id="s", definition=header, input=b"")
-    await node.engine.clients.open(request, token="t", idle_timeout_us=120_000_000)
+    await node.engine.clients.open(request, token="t", idle_timeout_us=idle_s * 1_000_000)
     await node.engine.clients.submit("s", AddStep(1, replace(step, role=role, effect_timeout_us=120_000_000)))
-    node = await restore(cluster, node)
+    return await restore(cluster, node)
+
+
+@roles
+@in_cluster
+async def test_idle_and_effect_timeouts_stop(cluster, role):
+    node = await restore_open_saga(cluster, role)
     with pytest.raises(SagaBusyError, match="paused after a restore"):
         await node.engine.clients.submit("s", KeepAlive(1))
     await release(node)
@@ -188,3 +197,72 @@ async def test_idle_and_effect_timeouts_stop(cluster, role):
     if role is StepRole.EFFECT:
         await node.engine.clients.submit("s", Report("a", Outcome.SUCCEEDED, b""))
     assert (await node.engine.clients.submit("s", Commit(1))).saga.state is SagaState.COMMITTED
+
+
+async def wait_for_dead_letter(cluster, node):
+    """Let the idle timeout, the effect's timeout and the saga's timeout pass."""
+    await asyncio.sleep(200)
+    saga = cluster.saga()
+    assert (saga.state, saga.due_time, node.participants.calls) == (SagaState.RUNNING, None, [])
+    (letter,) = [each for each in saga.dead_letters if each.closed_time is None]
+    assert letter.reason is DeadLetterReason.OUTCOME_UNKNOWN
+    return letter
+
+
+@roles
+@pytest.mark.parametrize("decision", ["commit", "abort", "terminate"])
+@in_cluster
+async def test_operator_decides_when_the_client_does_not_return(cluster, role, decision):
+    await release(node := await restore_open_saga(cluster, role))
+    await wait_for_dead_letter(cluster, node)
+    if decision == "commit":
+        await node.engine.clients.submit("s", Resume("operator"))
+        await asyncio.sleep(30)
+        if role is StepRole.EFFECT:
+            await node.engine.clients.submit("s", Report("a", Outcome.SUCCEEDED, b""))
+        await node.engine.clients.submit("s", Commit(2))
+    elif decision == "abort":
+        await node.engine.commands.abort("s", ACTOR)
+    else:
+        await node.engine.commands.terminate("s", ACTOR)
+    await asyncio.sleep(10)
+    saga = cluster.saga()
+    state = {"commit": "COMMITTED", "abort": "COMPENSATED", "terminate": "COMPENSATION_FAILED"}[decision]
+    assert (saga.state, saga.unproven) == (SagaState(state), True)
+    assert saga.dead_letters[0].closed_time is not None
+
+
+@in_cluster
+async def test_closing_the_dead_letter_does_not_roll_back(cluster):
+    await release(node := await restore_open_saga(cluster, StepRole.CALL))
+    letter = await wait_for_dead_letter(cluster, node)
+    await node.engine.commands.resolve(letter.id, ACTOR, resolution=Resolution.HAPPENED, response=b"")
+    assert (await wait_for_dead_letter(cluster, node)).id != letter.id
+
+
+@in_cluster
+async def test_saga_timeout_before_the_idle_timeout_opens_the_dead_letter(cluster):
+    await release(node := await restore_open_saga(cluster, StepRole.CALL, idle_s=10 * LOST_S))
+    await wait_for_dead_letter(cluster, node)
+
+
+@in_cluster
+async def test_idle_timeout_applies_once_the_client_has_returned(cluster):
+    await release(node := await restore_open_saga(cluster, StepRole.CALL))
+    await asyncio.sleep(5)
+    await node.engine.clients.submit("s", KeepAlive(1))
+    await asyncio.sleep(130)
+    saga = cluster.saga()
+    assert (saga.failure.reason, saga.unproven, saga.dead_letters) == ("IDLE_TIMEOUT", True, ())
+
+
+@in_cluster
+async def test_rollback_of_a_declared_saga_is_unproven(cluster):
+    """The signal and the later steps may be among the lost writes."""
+    saga = order()
+    saga.wait_for("approval", DoResponse, timeout=2 * MINUTE)
+    await start(node := await cluster.add(), saga)
+    await release(node := await restore(cluster, node))
+    await asyncio.sleep(70)
+    ended = cluster.saga()
+    assert (ended.state, ended.unproven) == (SagaState.COMPENSATED, True)

@@ -38,6 +38,7 @@ class ClientSession(Struct, frozen=True, kw_only=True):
         committing: A commit was accepted, so the client is no longer needed.
         step_count: Excludes `on_compensated` steps. Lists and purged sagas have no steps to count.
         rejected_count: The number of steps that were rejected before the commit.
+        restored: The saga was open in a restored backup, and no client has sent a request since. See `core.restore`.
     """
 
     driver: int = 1
@@ -48,6 +49,7 @@ class ClientSession(Struct, frozen=True, kw_only=True):
     committing: bool = False
     step_count: int = 0
     rejected_count: int = 0
+    restored: bool = False
 
 
 class StepRole(FastStrEnum):
