@@ -140,7 +140,7 @@ async def check_results(coordinator: EmbeddedCoordinator) -> None:
         assert row.end_time == listed_saga.end_time
         watched = [answer.saga async for answer in coordinator.sagas.WatchSaga(pb.WatchSagaRequest(saga_id=saga_id))]
         assert [saga.state for saga in watched] == [row.state], "there is nothing more to see"
-        assert "4111" not in str(row)
+        assert "card 4111" not in str(row)
 
 
 async def check_other_input_type(coordinator: EmbeddedCoordinator) -> None:

@@ -242,8 +242,11 @@ class StuckStarts(FakeStartService):
         await asyncio.Event().wait()
 
 
-async def test_stalled_stream_has_a_bounded_queue(coordinator: HoldingCoordinator) -> None:
+async def test_stalled_stream_has_a_bounded_queue(
+    coordinator: HoldingCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Guards L2."""
+    monkeypatch.setattr(_batching, "MAX_STREAM_BYTES", 1 << 30)  # every start must meet the same stream
     async with batching_client(
         coordinator, StuckStarts(coordinator, capacity=4), call_timeout=timedelta(seconds=3)
     ) as client:

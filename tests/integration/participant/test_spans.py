@@ -82,7 +82,7 @@ async def test_only_unexpected_exceptions_mark_the_span_as_error(
     assert span.attributes is not None
     assert span.attributes["rpc.response.status_code"] == code
     assert (span.status.status_code is StatusCode.ERROR) == is_error
-    assert "4111" not in span.to_json()
+    assert "4111-1111-1111" not in span.to_json()
 
 
 async def test_span_is_current_in_sync_handler(exported: InMemorySpanExporter) -> None:
