@@ -119,14 +119,16 @@ async def last_announced(place: Process) -> datetime:
     return next(found.update_time.ToDatetime() for found in listed.participants if found.name == "points")
 
 
+async def instance_count(place: Process) -> int:
+    async with grpc.aio.insecure_channel(place.address) as channel:
+        listed = await RegistryServiceStub(channel).ListParticipants(ListParticipantsRequest(), timeout=CALL_BOUND_S)
+    return sum(len(found.instances) for found in listed.participants)
+
+
 async def announced(place: Process, *, count: int) -> None:
     """Wait until so many instances are announced."""
-    async with asyncio.timeout(ANNOUNCED_BOUND_S), grpc.aio.insecure_channel(place.address) as channel:
-        registry = RegistryServiceStub(channel)
-        while True:
-            listed = await registry.ListParticipants(ListParticipantsRequest(), timeout=CALL_BOUND_S)
-            if sum(len(found.instances) for found in listed.participants) == count:
-                return
+    async with asyncio.timeout(ANNOUNCED_BOUND_S):
+        while await instance_count(place) != count:
             await pause()
 
 
@@ -223,13 +225,14 @@ async def test_kill_before_commit_has_no_effect(place: Process, program: Process
             assert await call == Refused(code=grpc.StatusCode.UNAVAILABLE)
             connection.rollback()
     assert points_db.points(ann) == INITIAL_POINTS
+    stale = await instance_count(place)  # the killed one keeps its lease, if it had time to announce itself
     await program.start()
     async with grpc.aio.insecure_channel(program.address) as channel:
         assert isinstance(await Step(channel, metadata).spend(customer=ann), SpendResponse)
     assert points_db.points(ann) == INITIAL_POINTS - 10
-    await announced(place, count=2)  # the lease of the killed one has not ended
+    await announced(place, count=stale + 1)
     assert await program.stop() == 0
-    await announced(place, count=1)
+    await announced(place, count=stale)
 
 
 @pytest.mark.security
