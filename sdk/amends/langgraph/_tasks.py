@@ -245,7 +245,10 @@ class Tasks(GraphCallbackHandler):
 
 
 class _Store(BaseCallbackHandler):
-    """Makes a task wait for `Tasks.store`. `Tasks` is sync, because a sync subgraph reports to it too."""
+    """Makes a task wait for `Tasks.store`. `Tasks` is sync, because a sync subgraph reports to it too.
+
+    LangChain calls handlers in any order, so this one reports the end itself. `Tasks` ignores the second report.
+    """
 
     run_inline = raise_error = True
 
@@ -254,11 +257,13 @@ class _Store(BaseCallbackHandler):
 
     async def on_chain_end(self, outputs: Any, **details: Any) -> None:
         if asyncio.get_running_loop() is self._tasks.loop:
+            self._tasks.on_chain_end(outputs, **details)
             await self._tasks.store()
 
     async def on_chain_error(self, error: BaseException, **details: Any) -> None:
-        if isinstance(error, Exception):
-            await self.on_chain_end(None)
+        if isinstance(error, Exception) and asyncio.get_running_loop() is self._tasks.loop:
+            self._tasks.on_chain_error(error, **details)
+            await self._tasks.store()
 
 
 def dropped_error(steps: Iterable[str]) -> GraphRunError:

@@ -4,7 +4,10 @@ import sys
 
 import pytest
 
+from amends.langgraph._tasks import CLAIM_NOTE, Tasks
+from amends.langgraph._thread import Thread
 from tests.integration.langgraph_adapter import killed
+from tests.integration.langgraph_adapter.nodes import buys
 from tests.support.processes import CHECKOUT, spawn_async
 
 COMMIT = ("before-graph.sync.tea", "before-step.exit.pot", "after-step.async.tea", "before-commit.exit.tea")
@@ -25,3 +28,16 @@ async def test_each_effect_happens_once_or_is_undone(shop, tmp_path):
         expected = ("committed", ["box", "cup", "lid", drink]) if saga_id in COMMIT else ("compensated", [])
         assert (run.status, shop.names(saga_id)) == expected, saga_id
     assert shop.log.count("cup") == len(COMMIT) + len(ROLL_BACK)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_claim_is_stored_before_the_next_node_in_any_handler_order(shop, monkeypatch, order):
+    """A kill in the next node must not lose the claim, or the resumed run would roll back."""
+    handlers, claimed = Tasks.handlers.fget, []
+    monkeypatch.setattr(Tasks, "handlers", property(lambda tasks: handlers(tasks)[::order]))
+
+    async def reads_claims(state):
+        claimed.extend(steps for _, _, steps in await Thread(shop.saver, shop.config, "s").notes(CLAIM_NOTE))
+
+    assert (await shop.start(shop.chain(buys("cup"), reads_claims))).status == "committed"
+    assert claimed == [["cup"]]
