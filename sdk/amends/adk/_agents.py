@@ -11,9 +11,11 @@ from google.adk.events import Event, EventActions
 from google.adk.plugins.plugin_manager import PluginManager
 from google.genai import types
 
+from amends.adk._approvals import declined_stage, dropped_question, skipped_stage
 from amends.adk._history import RESTORED, descendants
 from amends.adk._own_steps import record_steps
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
+from amends.adk._tool import declined
 from amends.adk._watcher import SKIP, WAIT, WATCHER, ended_invocation, is_interruption, model_failure, observe
 
 if TYPE_CHECKING:
@@ -44,6 +46,7 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
     An event of their own would hide an interrupted tool call from ADK, which looks for it at the end of the session.
     """
     stalled = _prepare(run)
+    await _check_declines(run)
     if await _must_stop(run):
         return
     try:
@@ -96,7 +99,7 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
     """Run the agents that have not finished. Stop after one that leaves a question open."""
     name = cast("BaseAgent", ctx.agent).name
     finished: list[str] = ctx.agent_states.get(name, {}).get("finished", [])
-    to_skip = Counter(finished)
+    to_skip, is_outermost = Counter(finished), agents is run.agents
     for agent in agents:
         if to_skip[agent.name] > 0:
             to_skip[agent.name] -= 1
@@ -104,14 +107,14 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
         async with aclosing(_live(agent).run_live(ctx) if run.live else agent.run_async(ctx)) as events:
             async for event in events:
                 yield event
-        if reason := ended_invocation(run, agent):
+        if reason := ended_invocation(run, agent) or (dropped_question(run) if is_outermost else ""):
             await run.fail(reason)
         if await _must_stop(run):
             return
         calls = _calls_of(run, [agent])
         if any(each.is_open for each in calls):
             return
-        if reason := _unfinished_call(agent, calls):
+        if reason := _unfinished_call(agent, calls) or (skipped_stage(run) if is_outermost else ""):
             await run.fail(reason)
             return
         finished = [*finished, agent.name]
@@ -184,6 +187,11 @@ async def _must_stop(run: Run, event: Event | None = None) -> bool:
     if first := run.failure or failure:
         await run.fail(first)
     return bool(first)
+
+
+async def _check_declines(run: Run) -> None:
+    if stage := declined_stage(run):
+        await run.fail(declined(stage))
 
 
 async def _check_pause(run: Run) -> None:

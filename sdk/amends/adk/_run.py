@@ -92,6 +92,10 @@ class Run:
     """The events of the agents that tools have run in other sessions."""
     unrecorded: dict[str, BaseAgent | None] = field(default_factory=dict[str, "BaseAgent | None"])
     """The steps of custom agents and callbacks that no event lists under `OWN_STEPS` yet, with the custom agent."""
+    asked: dict[str, str] = field(default_factory=dict[str, str])
+    """The stage behind each question of this run, by the question's id. A custom agent can drop the event."""
+    staged: set[str] = field(default_factory=set[str])
+    """The stages that have called their step in this run."""
     sensitive_error: Exception | None = None
     """An exception whose text may quote a sensitive field."""
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.base_agent import BaseAgent
 from google.adk.events import Event, EventActions
-from google.adk.tools.tool_confirmation import ToolConfirmation
 from google.genai import types
 from pydantic import Field
 
@@ -26,7 +25,6 @@ from amends.adk._outputs import SOURCE, output_delta
 from amends.adk._run import Run, current_run, labels_of
 from amends.adk._state import FreshState, StaleInputError, is_run_of
 from amends.adk._steps import Action, Request, Result, digest, read_saga, slug, stage_digest
-from amends.adk._tool import declined
 from amends.adk._values import canonical
 from amends.errors import DefinitionError
 from amends.v1.saga_pb2 import Saga
@@ -112,15 +110,16 @@ class SagaStage(BaseAgent):
     _run_live_impl = _run_async_impl
 
     def _confirmed(self, run: Run, ctx: InvocationContext, request: Request) -> Request | Event:
-        """Return the request that the user has approved, or else a request for confirmation in ADK's format."""
+        """Return the request that the user has approved, or else a request for confirmation in ADK's format.
+
+        Every answer here is an approval: `run_agents` fails on a decline before any agent runs.
+        """
         if not self.require_confirmation or run.steps.has_step(request):
             return request
         first = f"adk-{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
         answered = {each.call.id: each for each in run.history.calls() if each.answer}
         keys = list(takewhile(answered.__contains__, (f"{first}-{number}" for number in count())))
         last = answered[keys[-1]] if keys else None
-        if last and last.answer and not ToolConfirmation.from_response_dict(last.answer.response or {}).confirmed:
-            raise declined(self.name)
         message, key = request.build(), f"{first}-{len(keys)}"
         shown = (last.call.args or {})["originalFunctionCall"]["args"] if last else None
         if shown is not None and (approved := self.action.arguments.approved(message, shown)) is not None:
@@ -129,11 +128,13 @@ class SagaStage(BaseAgent):
         confirmation = {"hint": f"Approve or decline the call of {self.name}.", "confirmed": False}
         arguments = {"originalFunctionCall": call, "toolConfirmation": confirmation}
         part = types.Part(function_call=types.FunctionCall(id=key, name=CONFIRMATION, args=arguments))
+        run.asked[key] = self.name
         return new_event(ctx, content=types.ModelContent([part]), long_running_tool_ids={key})
 
     async def _call(self, run: Run, ctx: InvocationContext, request: Request) -> Event:
         result = await (self._follow_up(run, request) if run.is_decided else run.steps.run(request))
         assert result is not None
+        run.staged.add(self.name)
         if ctx.is_resumable:
             ctx.set_agent_state(self.name, end_of_agent=True)
         state = output_delta(self.output_key, result, ctx.session.state) if self.output_key else {}

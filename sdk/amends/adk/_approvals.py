@@ -1,0 +1,48 @@
+"""Checks the questions of stages from outside, because a resumed run may skip the stage that asked."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from google.adk.tools.tool_confirmation import ToolConfirmation
+
+from amends.adk._history import CONFIRMATION, STEP
+
+if TYPE_CHECKING:
+    from amends.adk._history import ToolCall
+    from amends.adk._run import Run
+
+
+def declined_stage(run: Run) -> str:
+    """Return the name of a stage whose request the user has declined, or ""."""
+    for name, each in _stage_questions(run):
+        if each.answer and not ToolConfirmation.from_response_dict(each.answer.response or {}).confirmed:
+            return name
+    return ""
+
+
+def dropped_question(run: Run) -> str:
+    """Return a reason if a stage has asked a question that did not reach the session."""
+    recorded = {each.call.id for each in run.history.calls()} if run.asked else set[str | None]()
+    for key, name in run.asked.items():
+        if key not in recorded:
+            return f"stage {name} asked for confirmation, but its parent agent did not yield that event"
+    return ""
+
+
+def skipped_stage(run: Run) -> str:
+    """Return a reason if a stage has an answer and has not run since its question."""
+    for name, each in _stage_questions(run):
+        if each.answer and name not in run.staged:
+            events = run.history.events()
+            later = events[[event.id for event in events].index(each.event.id) :]
+            if not any(event.author == name and STEP in (event.custom_metadata or {}) for event in later):
+                return f"stage {name} was approved, but the resumed run skipped it"
+    return ""
+
+
+def _stage_questions(run: Run) -> list[tuple[str, ToolCall]]:
+    """Return each question with its stage's name. Only a stage derives the original call's id from the question's."""
+    questions = (each for each in run.history.calls() if each.call.name == CONFIRMATION)
+    originals = (((each.call.args or {}).get("originalFunctionCall", {}), each) for each in questions)
+    return [(call["name"], each) for call, each in originals if call.get("id") == f"{each.call.id}-call"]
