@@ -272,9 +272,19 @@ def _planned(schema: Any, text: str, stored: object, path: _Path, given: object)
         part = reduce(_child, path, output)
         adapter = TypeAdapter(part.__class__)
         for mode in ("python", "json"):  # A session service may have stored the dict as JSON.
-            if canonical(adapter.dump_python(part, mode=mode, exclude_none=True)) == canonical(given):
+            if canonical(_without_omitted(adapter.dump_python(part, mode=mode), given)) == canonical(given):
                 return part
     return None
+
+
+def _without_omitted(dump: Any, stored: Any) -> Any:
+    """Drop each None that `stored` omits. ADK omits a default None, and some of its versions omit every None."""
+    if dump.__class__ is dict and stored.__class__ is dict:
+        kept = (key for key in dump if key in stored or dump[key] is not None)
+        return {key: _without_omitted(dump[key], stored.get(key)) for key in kept}
+    if dump.__class__ in (list, tuple) and stored.__class__ in (list, tuple) and len(dump) == len(stored):
+        return list(map(_without_omitted, dump, stored))
+    return dump
 
 
 def _copy_generated(output: object, stored: object) -> None:
