@@ -1,12 +1,15 @@
 """A step gets an `output_schema` plan as it was validated: once, and with its secrets."""
 
 import json
+from uuid import uuid4
 
 import pytest
-from pydantic import BaseModel, field_validator
+from google.adk.tools import AgentTool
+from pydantic import BaseModel, Field, SecretStr, field_validator
 
 from amends.adk import saga_stage
-from tests.agents.chat import effects, jobs, record, rehearsed
+from tests.agents.chat import agent, effects, jobs, record, rehearsed
+from tests.agents.test_inputs import editing, pause
 from tests.agents.test_stages import COMMITTED, planner
 
 
@@ -34,3 +37,68 @@ async def test_plan_with_a_null_is_validated_once(chat, nulls, tip, pauses):
     paying = saga_stage(settle_bill, input_key="plan", read_only=True, require_confirmation=pauses)
     outcome = await chat.start(chat.sequence(plan, paying), True)
     assert (await chat.answer(0) if pauses else outcome, effects) == (COMMITTED, [(500, tip)])
+
+
+class Card(BaseModel):
+    number: SecretStr
+    holder: str = "a"
+
+
+class Wallet(BaseModel):
+    cards: list[Card]
+
+
+class GeneratedCard(BaseModel):
+    number: SecretStr = Field(default_factory=lambda: SecretStr(uuid4().hex))
+
+
+CARD = '{"number": "4242"}'
+WALLET = '{"cards": [{"number": "4242"}, {"number": "1111", "holder": "b"}]}'
+
+
+@jobs.step
+async def bill_card(request: Card) -> None:
+    record(request.number.get_secret_value())
+
+
+def billing(read):
+    return saga_stage(bill_card, request=lambda state: Card(number=read(state)["number"]), read_only=True)
+
+
+@pytest.mark.parametrize("how", ["pivot", "request", "edited", "list"])
+@rehearsed
+async def test_secret_of_a_plan_survives_a_pause(chat, how):
+    plan = planner(WALLET, output_schema=Wallet) if how == "list" else planner(CARD, output_schema=Card)
+    edits = [editing(lambda state: state.update({"plan": {**state["plan"], "holder": "b"}}))] * (how == "edited")
+    if how == "pivot":
+        root = chat.sequence(plan, pause(), pivot=lambda state: bill_card(Card(**state["plan"])))
+    else:
+        last = billing(lambda state: state["plan"]["cards"][0] if how == "list" else state["plan"])
+        root = chat.sequence(plan, *edits, pause(), last)
+    await chat.start(root, True)
+    assert (await chat.answer(0), effects) == (COMMITTED, ["4242"])
+
+
+@rehearsed
+async def test_stage_asks_once_for_a_plan_with_a_secret(chat):
+    asking = saga_stage(bill_card, input_key="plan", read_only=True, require_confirmation=True)
+    await chat.start(chat.sequence(planner(CARD, output_schema=Card), asking), True)
+    assert (await chat.answer(0), len(chat.questions), effects) == (COMMITTED, 1, ["4242"])
+
+
+@pytest.mark.parametrize("how", ["generated", "delegated", "reordered"])
+@rehearsed
+async def test_mask_that_cannot_be_restored_rolls_back(chat, how):
+    if how == "generated":
+        agents = [planner("{}", output_schema=GeneratedCard), pause(), billing(lambda state: state["plan"])]
+    elif how == "delegated":
+        boss = agent("boss", ("planner", {"request": "go"}), tool=AgentTool(planner(CARD, output_schema=Card)))
+        agents = [boss, pause(), billing(lambda state: state["plan"])]
+    else:
+        reorder = editing(lambda state: state.update({"plan": {"cards": state["plan"]["cards"][::-1]}}))
+        last = billing(lambda state: state["plan"]["cards"][0])
+        agents = [planner(WALLET, output_schema=Wallet), reorder, pause(), last]
+    await chat.start(chat.sequence(*agents), True)
+    status, reason = await chat.answer(0)
+    assert (status, effects) == ("compensated", [])
+    assert "only the mask" in reason

@@ -13,6 +13,7 @@ from pydantic import PydanticUserError, TypeAdapter
 
 from amends.adk._arguments import without_fence
 from amends.adk._history import STATE_KEYS, STEP, USER, ancestors, descendants, text_of, writes
+from amends.adk._masks import declares_secret, has_mask, plan_dump, unmasked
 from amends.adk._outputs import SOURCE, UnknownValueError, with_secrets
 from amends.adk._resume import is_loop
 from amends.adk._values import canonical, fields_of, holds_secrets
@@ -39,15 +40,18 @@ class StaleInputError(KeyError):
 
 def output_keys(agents: Iterable[BaseAgent]) -> set[str]:
     """Return the `output_key` of each agent, stage and tool."""
-    found: set[str] = set()
+    return {key for each in _writers(agents) if (key := getattr(each, "output_key", None))}
+
+
+def _writers(agents: Iterable[BaseAgent]) -> Iterator[object]:
+    """Yield the agents, their tools, and the agents below them, including those of an `AgentTool`."""
     pending, seen = list(descendants(agents)), set[int]()
     while pending:
         agent = pending.pop()
         tools: list[object] = [] if id(agent) in seen else getattr(agent, "tools", [])
         seen.add(id(agent))
         pending += descendants(each.agent for each in tools if isinstance(each, AgentTool))
-        found |= {key for each in (agent, *tools) if (key := getattr(each, "output_key", None))}
-    return found
+        yield from (agent, *tools)
 
 
 class StateCopy(dict[str, Any]):
@@ -74,7 +78,7 @@ class FreshState(Mapping[str, Any]):
     """A view of the state. It has nothing that a later invocation wrote, and no output of an earlier order.
 
     Attributes:
-        read: The values that were read, without sensitive fields.
+        read: The values that were read, without the sensitive fields of responses. They are the same after a pause.
     """
 
     def __init__(self, run: Run, ctx: InvocationContext, stage: BaseAgent | None = None) -> None:
@@ -98,6 +102,8 @@ class FreshState(Mapping[str, Any]):
 
     def _load(self, key: str) -> Any:
         event, value = self._stored(key)
+        if has_mask(value) and not (event and STEP in (event.custom_metadata or {})) and not self._source(key, event):
+            value = self._unmasked(key, value)
         self.read[key], author = value, event and self._root.find_agent(event.author)
         if event and text_of(event) and getattr(author, "output_key", None) == key:
             if schema := getattr(author, "output_schema", None):
@@ -110,6 +116,18 @@ class FreshState(Mapping[str, Any]):
             self._sources += [(whole, canonical(whole), partial(_responded, each)) for each in responses]
             self._has_secrets |= bool(source) or any(map(holds_secrets, responses))
             return whole
+        return value
+
+    def _unmasked(self, key: str, value: Any) -> Any:
+        """Restore a plan's secrets from the model's text. Refuse a mask that may stand for the secret of any plan."""
+        for event in (each for each in reversed(self._all) if writes(each, key) and text_of(each)):
+            author = self._root.find_agent(event.author)
+            if getattr(author, "output_key", None) == key and (schema := getattr(author, "output_schema", None)):
+                value = unmasked(value, plan_dump(schema, text_of(event)), plan_dump(schema, text_of(event)))
+                break
+        schemas = (getattr(each, "output_schema", None) for each in _writers([self._root, *self._run.agents]))
+        if has_mask(value) and any(map(declares_secret, filter(None, schemas))):
+            raise UnknownValueError(key, "the session has stored only the mask of a secret in it")
         return value
 
     def _stored(self, key: str) -> tuple[Event | None, Any]:
@@ -271,8 +289,10 @@ def _planned(schema: Any, text: str, stored: object, path: _Path, given: object)
         _copy_generated(output, stored)
         part = reduce(_child, path, output)
         adapter = TypeAdapter(part.__class__)
-        for mode in ("python", "json"):  # A session service may have stored the dict as JSON.
-            if canonical(_without_omitted(adapter.dump_python(part, mode=mode), given)) == canonical(given):
+        whole = adapter.dump_python(part)
+        for is_json in (False, True):  # A session service may have stored the dict as JSON.
+            dump = unmasked(adapter.dump_python(part, mode="json"), whole, whole) if is_json else whole
+            if canonical(_without_omitted(dump, given)) == canonical(given):
                 return part
     return None
 
