@@ -61,3 +61,12 @@ async def test_decline_holds_when_the_input_has_changed(chat):
     await chat.start(chat.sequence(asking), True, state_delta={"size": 1})
     status, _ = await chat.answer(0, confirmed=False, state_delta={"size": 2})
     assert (status, len(chat.questions), effects) == ("compensated", 1, [])
+
+
+@rehearsed
+async def test_equal_stage_after_the_commit_needs_its_own_approval(chat):
+    await chat.start(chat.sequence(charge(), after_commit=[charge()]), True)
+    await chat.answer(0)
+    await chat.answer(0)
+    assert (len(chat.questions), effects) == (2, ["charge"])
+    assert (await chat.answer(1), effects) == (COMMITTED, ["charge", "charge"])

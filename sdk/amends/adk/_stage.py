@@ -114,12 +114,14 @@ class SagaStage(BaseAgent):
 
         Every answer here is an approval: `run_agents` fails on a decline before any agent runs.
         """
-        if not self.require_confirmation or run.steps.has_step(request):
+        if not self.require_confirmation or (not run.is_decided and run.steps.has_step(request)):
             return request
         first = f"adk-{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
         answered = {each.call.id: each for each in run.history.calls() if each.answer}
-        keys = list(takewhile(answered.__contains__, (f"{first}-{number}" for number in count())))
-        last = answered[keys[-1]] if keys else None
+        # An equal stage may have asked before the outcome. A repeat of that answer must not approve this request.
+        earlier = {each.call.id for each in run.whole.calls()} - {each.call.id for each in run.history.calls()}
+        keys = list(takewhile({*answered, *earlier}.__contains__, (f"{first}-{number}" for number in count())))
+        last = answered.get(keys[-1]) if keys else None
         message, key = request.build(), f"{first}-{len(keys)}"
         shown = (last.call.args or {})["originalFunctionCall"]["args"] if last else None
         if shown is not None and (approved := self.action.arguments.approved(message, shown)) is not None:
