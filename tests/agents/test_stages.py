@@ -275,3 +275,9 @@ async def test_incomplete_response_is_neither_committed_nor_sent(chat, place, en
     _, reason = await chat.start(Workflow(name="flow", edges=[("START", root)]))
     assert effects == (["a"] if is_after else ["a", "undo a"])
     assert "ended before it was complete" in (reason or chat.state["saga_after_error"])
+
+
+@rehearsed
+async def test_cancellation_with_an_empty_reason_rolls_back(chat):
+    root = chat.sequence(stage("a"), agent("canceller", ("cancel_order", {"reason": ""})), stage("b"))
+    assert (await chat.start(root), effects) == (("compensated", "saga_abort was set"), ["a", "undo a"])
