@@ -281,3 +281,12 @@ async def test_incomplete_response_is_neither_committed_nor_sent(chat, place, en
 async def test_cancellation_with_an_empty_reason_rolls_back(chat):
     root = chat.sequence(stage("a"), agent("canceller", ("cancel_order", {"reason": ""})), stage("b"))
     assert (await chat.start(root), effects) == (("compensated", "saga_abort was set"), ["a", "undo a"])
+
+
+@rehearsed
+async def test_each_message_of_a_loop_in_an_agent_tool_is_sent(chat):
+    writer = agent("writer", says=["one", "two"], output_key="draft")
+    mailer = LoopAgent(name="mailer", max_iterations=2, sub_agents=[writer, saga_stage(post, input_key="draft")])
+    boss = agent("boss", ("mailer", {"request": "go"}), tool=AgentTool(mailer))
+    outcome = await chat.start(chat.sequence(stage("a"), after_commit=[boss]), True)
+    assert (outcome, effects) == (COMMITTED, ["a", "post one", "post two"])

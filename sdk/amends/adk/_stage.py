@@ -167,7 +167,7 @@ class SagaStage(BaseAgent):
         """Commit a saga that has only this step. Its id is derived, so a resumed run finds it and sends nothing."""
         method, name, parent = self.action.method, slug(self.action.name), run.steps.saga.saga_id
         options = {key: value for key, value in self.action.options.items() if key in _FOLLOW_UP_OPTIONS}
-        number, attempt = run.steps.number(request), 0
+        number, attempt = run.steps.follow_up_number(request), 0
         while True:  # A crash before the commit leaves an empty saga, which rolls back.
             saga_id = f"{parent}-{digest(request.call, self.name, number, attempt := attempt + 1)}"
             async with _open_follow_up(run, saga_id) as saga:

@@ -145,6 +145,12 @@ class Steps:
         self._counts[key] += request.delegated
         return max(self._counts[key] - 1, 0)
 
+    def follow_up_number(self, request: Request) -> int:
+        """Count the stage's earlier runs in the same tool call. A follow-up's id omits the input, so this does too."""
+        key = (request.call, request.agent)
+        self._counts[key] += request.delegated
+        return max(self._counts[key] - 1, 0)
+
     async def run(self, request: Request, *, is_approved: bool = True) -> Result | None:
         """Run or replay the request's step. Return None if it would have to run without approval.
 
