@@ -290,3 +290,19 @@ async def test_each_message_of_a_loop_in_an_agent_tool_is_sent(chat):
     boss = agent("boss", ("mailer", {"request": "go"}), tool=AgentTool(mailer))
     outcome = await chat.start(chat.sequence(stage("a"), after_commit=[boss]), True)
     assert (outcome, effects) == (COMMITTED, ["a", "post one", "post two"])
+
+
+@pytest.mark.parametrize("phase", ["after_commit", "after_rollback"])
+@rehearsed
+async def test_sequence_after_the_outcome_is_refused(chat, phase):
+    with pytest.raises(DefinitionError, match="inner cannot run in after_commit or after_rollback"):
+        chat.sequence(stage("a"), **{phase: [chat.sequence(stage("b"), name="inner")]})
+
+
+@pytest.mark.parametrize("include_plugins", [True, False])
+@rehearsed
+async def test_sequence_in_an_agent_tool_after_the_outcome_is_refused(chat, include_plugins):
+    tool = AgentTool(chat.sequence(stage("b"), name="inner"), include_plugins=include_plugins)
+    root = chat.sequence(stage("a"), after_commit=[agent("boss", ("inner", {"request": "go"}), tool=tool)])
+    assert (await chat.start(root), effects) == (COMMITTED, ["a"])
+    assert "inner cannot run" in chat.state["saga_after_error"]

@@ -85,6 +85,9 @@ class SagaSequence(BaseAgent):
         for agent in (*self.after_commit, *self.after_rollback):
             if agent.parent_agent is not None:
                 raise DefinitionError(f"agent {agent.name} already has the parent {agent.parent_agent.name}")
+        for agent in descendants([*self.after_commit, *self.after_rollback]):
+            if isinstance(agent, SagaSequence):
+                raise _nested_after_outcome(agent)
         self._adopt()
         for agents in (self.sub_agents, self.after_commit, self.after_rollback):
             _number_stages(agents)
@@ -139,6 +142,9 @@ class SagaSequence(BaseAgent):
 
     def _run(self, ctx: InvocationContext, *, live: bool) -> AsyncGenerator[Event]:
         outer = CURRENT.get()
+        # A runner that a tool starts itself has no watcher, and its state does not reach the outer session.
+        if outer and outer.is_decided and WATCHER in ctx.plugin_manager.plugins:
+            raise _nested_after_outcome(self)
         return self._join(ctx, outer) if outer and not outer.is_decided else self._run_saga(ctx, live=live)
 
     async def _join(self, ctx: InvocationContext, run: Run) -> AsyncGenerator[Event]:
@@ -314,6 +320,13 @@ class SagaSequence(BaseAgent):
         if ctx.is_resumable:
             ctx.set_agent_state(self.name, end_of_agent=True)
         return new_event(ctx, EventActions(state_delta=state, end_of_agent=ctx.is_resumable or None))
+
+
+def _nested_after_outcome(sequence: BaseAgent) -> DefinitionError:
+    return DefinitionError(
+        f"SagaSequence {sequence.name} cannot run in after_commit or after_rollback, because it would overwrite "
+        "saga_id, saga_status and saga_reason: use stages there, or run it after the outer sequence"
+    )
 
 
 def _number_stages(agents: list[BaseAgent]) -> None:
