@@ -202,7 +202,7 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
         return dropped_error(saga.tasks.lost)
     if not state.tasks:
         await invocation.check_tasks(state)
-        if error := await saga.check_claims(checkpoint_of(state.config) or ""):
+        if error := await saga.tasks.unanswered() or await saga.check_claims(checkpoint_of(state.config) or ""):
             return error
     found = await saga.read()
     if not is_open(found):

@@ -23,7 +23,7 @@ from uuid import UUID
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.callbacks import GraphCallbackHandler
 from langgraph.config import get_config
-from langgraph.errors import GraphDrained, GraphInterrupt
+from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
 
 from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes
 
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 TASK_KEY = "langgraph_checkpoint_ns"
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE = "amends_step", "amends_claim", "amends_commit"
+UNANSWERED_NOTE = "amends_unanswered"
 
 
 class Position(NamedTuple):
@@ -53,7 +54,12 @@ def _are_parallel(first: list[Position], second: list[Position]) -> bool:
 
 @dataclass(slots=True)
 class Attempt:
-    """One run of a task, which is named by its namespace."""
+    """One run of a task, which is named by its namespace.
+
+    Attributes:
+        interrupted: The tasks, this one or those inside it, in which a runnable has raised `GraphInterrupt`.
+        error: What the attempt raised. A `Command` for the parent graph is raised as `ParentCommand`.
+    """
 
     task: str
     superstep: object
@@ -62,7 +68,8 @@ class Attempt:
     steps: set[str] = field(default_factory=set[str])
     children: set[str] = field(default_factory=set[str])
     resumed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
-    failed: bool = False
+    interrupted: set[str] = field(default_factory=set[str])
+    error: Exception | None = None
 
     @property
     def nesting(self) -> list[Attempt]:
@@ -107,6 +114,8 @@ class Tasks(GraphCallbackHandler):
             if task in self.errors:
                 raise self.errors[task]
             self._check_running()
+            for each in attempt.nesting:
+                each.interrupted.discard(task)
         self._enter(run_id, attempt, self._tool_calls.get(details.get("parent_run_id")))
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
@@ -118,12 +127,18 @@ class Tasks(GraphCallbackHandler):
             attempt.resumed.append(("|".join(event.checkpoint_ns), event.checkpoint_id))
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **details: Any) -> None:
-        self._end(run_id, failed=False)
+        self._end(run_id, None)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **details: Any) -> None:
         """A failed attempt keeps its claims until a retry, because the graph may handle the error."""
+        self.on_tool_error(error, run_id=run_id)
         if isinstance(error, Exception) and not isinstance(error, GraphInterrupt | GraphDrained):
-            self._end(run_id, failed=True)
+            self._end(run_id, error)
+
+    def on_tool_error(self, error: BaseException, *, run_id: UUID, **details: Any) -> None:
+        if isinstance(error, GraphInterrupt) and (attempt := self._runs.get(run_id)) is not None:
+            for each in attempt.nesting:
+                each.interrupted.add(attempt.task)
 
     async def recall(self, effects: set[str]) -> None:
         """Read what earlier runs requested and claimed."""
@@ -164,6 +179,14 @@ class Tasks(GraphCallbackHandler):
         steps = {step for step, _ in await self._read()} - claimed
         return steps, steps - self._unsent
 
+    async def unanswered(self) -> GraphRunError | None:
+        """Return an error if a task's last attempt has failed beside an interrupt, and the graph has handled that."""
+        await self._read()
+        for task, number, interrupted in await self._thread.notes(UNANSWERED_NOTE):
+            if all(other <= number for other, _ in self._claims[task]):
+                return _unanswered_error(interrupted)
+        return None
+
     async def store(self) -> None:
         """Store the claims of the attempts that have ended, before LangGraph stores their results."""
         async with self._storing:
@@ -176,11 +199,11 @@ class Tasks(GraphCallbackHandler):
             if tool_call and attempt.run_id != run_id:
                 self._tool_calls[run_id] = tool_call
 
-    def _end(self, run_id: UUID, *, failed: bool) -> None:
+    def _end(self, run_id: UUID, error: Exception | None) -> None:
         if (attempt := self._runs.get(run_id)) is None or attempt.run_id != run_id:
             return
         del self._runs[run_id]
-        attempt.failed = failed
+        attempt.error = error
         self._ended.append(attempt)
         if attempt.parent is not None:
             attempt.parent.children.add(attempt.task)
@@ -214,11 +237,19 @@ class Tasks(GraphCallbackHandler):
         number = 1 + max((number for number, _ in self._claims[attempt.task]), default=0)
         self._claims[attempt.task].append((number, sorted(claimed)))
         await self._thread.note(CLAIM_NOTE, str(attempt.run_id), [attempt.task, number, sorted(claimed)])
-        if not attempt.failed and (error := await self._fault(attempt, claimed)):
+        if attempt.interrupted:
+            await self._thread.note(
+                UNANSWERED_NOTE, str(attempt.run_id), [attempt.task, number, sorted(attempt.interrupted)]
+            )
+        if error := await self._fault(attempt, claimed):
             self.errors[attempt.task] = error
             raise error
 
     async def _fault(self, attempt: Attempt, claimed: set[str]) -> GraphRunError | None:
+        if attempt.interrupted and isinstance(attempt.error, ParentCommand | None):
+            return _unanswered_error(attempt.interrupted)
+        if attempt.error is not None:
+            return None
         for address in attempt.resumed:
             ended = (task.rpartition("|")[2].partition(":") for task, claims in self._claims.items() if claims)
             if lost := lost_nodes(await self._thread.get(*address), {key: name for name, _, key in ended}):
@@ -264,6 +295,11 @@ class _Store(BaseCallbackHandler):
         if isinstance(error, Exception) and asyncio.get_running_loop() is self._tasks.loop:
             self._tasks.on_chain_error(error, **details)
             await self._tasks.store()
+
+
+def _unanswered_error(tasks: Iterable[str]) -> GraphRunError:
+    nodes = ", ".join(sorted({task.rpartition("|")[2].partition(":")[0] for task in tasks}))
+    return GraphRunError(f"the graph continued past an unanswered interrupt in {nodes}; let GraphInterrupt propagate")
 
 
 def dropped_error(steps: Iterable[str]) -> GraphRunError:

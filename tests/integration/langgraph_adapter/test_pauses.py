@@ -1,0 +1,79 @@
+"""A saga passes an interrupt or a breakpoint only with its own answer, and an answer counts once."""
+
+import asyncio
+
+import pytest
+from langchain_core.runnables import RunnableLambda
+from langchain_core.tools import tool
+from langgraph.graph import START, StateGraph
+from langgraph.types import Command, RetryPolicy, interrupt
+
+from tests.integration.langgraph_adapter.nodes import State, asks, buys
+
+pytestmark = pytest.mark.slow
+
+YES = Command(resume=True)
+
+
+def beside_a_question(action):
+    """Compile a subgraph in which `action` runs after a parallel branch has called `interrupt()`."""
+    asked = asyncio.Event()
+
+    async def question(state):
+        asked.set()
+        await asks(state)
+
+    async def other(state):
+        await asked.wait()
+        await asyncio.sleep(0.1)
+        return action()
+
+    builder = StateGraph(State).add_node(question).add_node(other)
+    return builder.add_edge(START, "question").add_edge(START, "other").compile()
+
+
+@pytest.mark.parametrize("how", ["fallback", "gather", "handoff", "tool"])
+async def test_unanswered_interrupt_rolls_back_before_the_next_node(shop, how):
+    leave, question = Command(graph=Command.PARENT, goto="n2"), shop.chain(asks, subgraph=True)
+
+    async def gathers(state):
+        await asyncio.gather(question.ainvoke(state), return_exceptions=True)
+
+    @tool
+    async def approve():
+        """Ask for approval."""
+        return interrupt("approve?")
+
+    async def calls_tool(state):
+        await asyncio.gather(approve.ainvoke({}), return_exceptions=True)
+
+    node = {
+        "fallback": RunnableLambda(asks).with_fallbacks([RunnableLambda(lambda _: None)]),
+        "gather": gathers,
+        "handoff": beside_a_question(lambda: leave),
+        "tool": calls_tool,
+    }[how]
+    run = await shop.start(shop.chain(buys("tea"), node, buys("cup")))
+    assert (run.status, shop.log) == ("compensated", ["tea", "undo tea"])
+    assert "unanswered interrupt" in str(run.error)
+
+
+async def test_error_handler_beside_an_interrupt_rolls_back_after_a_later_pause(shop):
+    def handler(state):
+        return Command(goto="later")
+
+    builder = StateGraph(State).add_node("sub", beside_a_question(lambda: 1 / 0), error_handler=handler)
+    graph = builder.add_node("later", asks).add_edge(START, "sub").compile(shop.saver)
+    run = await shop.start(graph)
+    run = await shop.run(graph, Command(resume={each.id: True for each in run.interrupts}))
+    assert run.status == "compensated"
+    assert "unanswered interrupt in question" in str(run.error)
+
+
+async def test_retry_beside_an_interrupt_asks_again_and_commits(shop):
+    divisors = iter([0])
+    subgraph = beside_a_question(lambda: {"notes": [1 / next(divisors, 1)]})
+    retry = RetryPolicy(initial_interval=0.01, jitter=False, retry_on=ZeroDivisionError)
+    graph = shop.chain(subgraph, node_options={"retry_policy": retry})
+    assert (await shop.start(graph)).status == "paused"
+    assert (await shop.run(graph, YES)).status == "committed"
