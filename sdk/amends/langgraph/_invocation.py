@@ -7,6 +7,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
+from uuid import UUID
 
 from langchain_core.runnables.config import merge_configs
 from langgraph.types import Command
@@ -34,7 +35,9 @@ if TYPE_CHECKING:
     from amends.v1.saga_pb2 import Saga
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
-ANSWER_NOTE = "amends_answer"
+ANSWER_NOTE, UPDATE_NOTE = "amends_answer", "amends_update"
+COMMAND_TASK, RESUME_CHANNEL = str(UUID(int=0)), "__resume__"
+"""A checkpoint holds the writes of a `Command` input under this task id, and its answer in this channel."""
 INTERRUPT_ID = re.compile("[0-9a-f]{32}")
 """LangGraph takes a dict as answers by id if all its keys have this form."""
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
@@ -206,5 +209,16 @@ class Invocation:
             await self.thread.note(ANSWER_NOTE, key, [key, digests[key]])
         if any(digests.get(key, first) != first for key, first in await self.thread.notes(ANSWER_NOTE)):
             raise GraphRunError("another run has given this interrupt a different answer; repeat that one, or abort")
-        if answers is resume:
-            self._input = replace(command, resume=fresh)
+        if (command.update or command.goto) and await self._is_applied(state, command, sorted(answers)):
+            command = replace(command, update=None, goto=())
+        self._input = replace(command, resume=fresh) if answers is resume else command
+
+    async def _is_applied(self, state: StateSnapshot, command: Command[Any], interrupts: list[str]) -> bool:
+        """Whether an earlier run has stored the command's `update` and `goto`. LangGraph would apply both copies."""
+        checkpoint_id = checkpoint_of(state.config)
+        found = await self.thread.get("", checkpoint_id)
+        writes = (found.pending_writes if found else None) or ()
+        count = sum(task == COMMAND_TASK and channel != RESUME_CHANNEL for task, channel, _ in writes)
+        key = self.thread.digest([checkpoint_id, interrupts, command.update, command.goto])
+        await self.thread.note(UPDATE_NOTE, key, [key, count])
+        return any(noted == key and before < count for noted, before in await self.thread.notes(UPDATE_NOTE))

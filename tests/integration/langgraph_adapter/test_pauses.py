@@ -9,6 +9,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, RetryPolicy, interrupt
 
 from tests.integration.langgraph_adapter.nodes import State, asks, buys
+from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow
 
@@ -77,3 +78,27 @@ async def test_retry_beside_an_interrupt_asks_again_and_commits(shop):
     graph = shop.chain(subgraph, node_options={"retry_policy": retry})
     assert (await shop.start(graph)).status == "paused"
     assert (await shop.run(graph, YES)).status == "committed"
+
+
+@pytest.mark.parametrize("earlier", [[], ["edit"]])
+async def test_answer_repeated_after_a_crash_applies_its_update_once(shop, earlier):
+    answered = asyncio.Event()
+
+    async def hangs_once(state):
+        interrupt("approve?")
+        if not answered.is_set():
+            answered.set()
+            await asyncio.Event().wait()
+
+    graph, answer = shop.chain(hangs_once), Command(update={"notes": ["tip"]}, resume=True)
+    await shop.start(graph)
+    if earlier:
+        await shop.run(graph, Command(update={"notes": earlier}))
+    crashed = asyncio.create_task(shop.run(graph, answer))
+    await answered.wait()
+    while "tip" not in (await graph.aget_state(shop.config)).values["notes"]:
+        await pause(0.01)
+    crashed.cancel()
+    await asyncio.wait([crashed])
+    run = await shop.run(graph, answer)
+    assert (run.status, run.values["notes"]) == ("committed", [*earlier, "tip"])
