@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from amends.v1.saga_pb2 import Saga
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
-ANSWER_NOTE, UPDATE_NOTE = "amends_answer", "amends_update"
+ANSWER_NOTE, UPDATE_NOTE, BREAKPOINT_NOTE = "amends_answer", "amends_update", "amends_breakpoint"
 COMMAND_TASK, RESUME_CHANNEL = str(UUID(int=0)), "__resume__"
 """A checkpoint holds the writes of a `Command` input under this task id, and its answer in this channel."""
 INTERRUPT_ID = re.compile("[0-9a-f]{32}")
@@ -119,7 +119,7 @@ class Invocation:
         state = await self.state(latest=True)
         await self.check_tasks(state)
         if self._starts:
-            self._repeat(state)
+            await self._repeat(state)
         elif self._input is not None and self._input.resume is not None:
             await self._claim_answers(state, self._input)
 
@@ -154,6 +154,10 @@ class Invocation:
             options = {**self._options, "durability": "async" if given in (None, "exit") else given}
             await cast("Any", self._graph).ainvoke(self._input, config, **options)
 
+    async def note_breakpoint(self, checkpoint_id: str) -> None:
+        """Record a stop at a breakpoint, because `get_subgraphs` does not find every subgraph that has one."""
+        await self.thread.note(BREAKPOINT_NOTE, checkpoint_id, checkpoint_id)
+
     async def state(self, *, latest: bool = False) -> StateSnapshot:
         """Return the graph's state. Unless `latest`, it is the saga's last one if a later saga has the thread."""
         if not latest and not await self.owns_thread() and (own := await self.thread.latest_of(self._saga_id)):
@@ -170,13 +174,14 @@ class Invocation:
     def _graphs(self) -> list[Any]:
         return [self._graph, *dict[str, Any](cast("Any", self._graph).get_subgraphs(recurse=True)).values()]
 
-    def _repeat(self, state: StateSnapshot) -> None:
+    async def _repeat(self, state: StateSnapshot) -> None:
         """A repeated start or answer continues a crashed run, but is no approval: None would pass a breakpoint."""
         has_breakpoints = any(
             self._options.get(option) or any(getattr(graph, f"{option}_nodes", None) for graph in self._graphs())
             for option in ("interrupt_before", "interrupt_after")
         )
-        self._input, self._stays_paused = None, bool(state.interrupts or (state.tasks and has_breakpoints))
+        noted = self._own is not None and self._own.checkpoint["id"] in await self.thread.notes(BREAKPOINT_NOTE)
+        self._input, self._stays_paused = None, bool(state.interrupts or noted or (state.tasks and has_breakpoints))
 
     async def _claim_answers(self, state: StateSnapshot, command: Command[Any]) -> None:
         """Let the first answer to an interrupt win, and refuse a new answer that no interrupt would get.
@@ -203,7 +208,7 @@ class Invocation:
                 "update_state; resume with None to get the pending questions"
             )
         if not (fresh := {key: answers[key] for key in pending if key in answers}):
-            self._repeat(state)
+            await self._repeat(state)
             return
         for key in fresh:
             await self.thread.note(ANSWER_NOTE, key, [key, digests[key]])

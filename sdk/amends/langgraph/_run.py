@@ -195,6 +195,8 @@ async def _roll_back(saga: GraphSaga, error: Exception) -> None:
 
 async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
     """Return the reason to roll back, if there is one."""
+    if saga.tasks.breakpoint:
+        await invocation.note_breakpoint(saga.tasks.breakpoint)
     if not await invocation.owns_thread():
         return GraphRunError("another run has taken over the thread")
     state = await invocation.state()

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from langchain_core.runnables import RunnableConfig
-    from langgraph.callbacks import GraphResumeEvent
+    from langgraph.callbacks import GraphInterruptEvent, GraphResumeEvent
 
 TASK_KEY = "langgraph_checkpoint_ns"
 STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE = "amends_step", "amends_claim", "amends_commit"
@@ -82,6 +82,7 @@ class Tasks(GraphCallbackHandler):
 
     Attributes:
         started: Whether any node has started.
+        breakpoint: The root checkpoint at which a static breakpoint has stopped this run, or "".
         cached: The names of the nodes with a cache policy.
         lost: The steps that the graph must request again, because their checkpoints are gone.
         errors: For each task whose end has failed, the reason. A retry gets it again.
@@ -91,6 +92,7 @@ class Tasks(GraphCallbackHandler):
 
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
         self.started, self.cached, self.lost = False, set[str](), set[str]()
+        self.breakpoint = ""
         self.errors: dict[str, GraphRunError] = {}
         self.loop, self._thread, self._check_running = asyncio.get_running_loop(), thread, check_running
         self._runs: dict[UUID | None, Attempt] = {}
@@ -121,6 +123,10 @@ class Tasks(GraphCallbackHandler):
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
         parent = details.get("parent_run_id")
         self._enter(run_id, self._runs.get(parent), details.get("tool_call_id") or self._tool_calls.get(parent))
+
+    def on_interrupt(self, event: GraphInterruptEvent) -> None:
+        if not event.interrupts and event.run_id not in self._runs:
+            self.breakpoint = event.checkpoint_id
 
     def on_resume(self, event: GraphResumeEvent) -> None:
         if (attempt := self._runs.get(event.run_id)) is not None:

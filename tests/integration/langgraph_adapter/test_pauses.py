@@ -102,3 +102,15 @@ async def test_answer_repeated_after_a_crash_applies_its_update_once(shop, earli
     await asyncio.wait([crashed])
     run = await shop.run(graph, answer)
     assert (run.status, run.values["notes"]) == ("committed", [*earlier, "tip"])
+
+
+async def test_repeated_start_stays_at_the_breakpoint_of_a_subgraph_that_is_looked_up(shop):
+    subgraphs = {"pay": shop.chain(buys("tea"), buys("cup"), subgraph=True, interrupt_before=["n1"])}
+
+    async def node(state):
+        return await subgraphs["pay"].ainvoke(state)
+
+    graph = shop.chain(node)
+    for _ in range(2):
+        assert ((await shop.start(graph)).status, shop.log) == ("paused", ["tea"])
+    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea", "cup"])
