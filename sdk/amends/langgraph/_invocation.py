@@ -48,6 +48,7 @@ class Invocation:
 
     Attributes:
         labels: What a repeated start must match.
+        stays_paused: Whether the call repeats an earlier one and must not pass an interrupt or a breakpoint.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class Invocation:
         options: dict[str, Any],
     ) -> None:
         self._graph, self._config, self._saga_id, self._options = graph, config, saga_id, options
-        self._starts, self._stays_paused = not (given is None or isinstance(given, Command)), False
+        self._starts, self.stays_paused = not (given is None or isinstance(given, Command)), False
         self._input: Any = given
         self._own: CheckpointTuple | None = None
         self.thread = Thread(getattr(graph, "checkpointer", None), merge_configs(graph.config, config), saga_id)
@@ -146,7 +147,7 @@ class Invocation:
 
     async def invoke(self, handlers: list[BaseCallbackHandler], metadata: dict[str, str]) -> None:
         """Run the graph until it pauses or ends."""
-        if not self._stays_paused:
+        if not self.stays_paused:
             ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": handlers}
             config = merge_configs(self._config, ours)
             config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
@@ -156,7 +157,8 @@ class Invocation:
 
     async def note_breakpoint(self, checkpoint_id: str) -> None:
         """Record a stop at a breakpoint, because `get_subgraphs` does not find every subgraph that has one."""
-        await self.thread.note(BREAKPOINT_NOTE, checkpoint_id, checkpoint_id)
+        if checkpoint_id:
+            await self.thread.note(BREAKPOINT_NOTE, checkpoint_id, checkpoint_id)
 
     async def state(self, *, latest: bool = False) -> StateSnapshot:
         """Return the graph's state. Unless `latest`, it is the saga's last one if a later saga has the thread."""
@@ -176,12 +178,12 @@ class Invocation:
 
     async def _repeat(self, state: StateSnapshot) -> None:
         """A repeated start or answer continues a crashed run, but is no approval: None would pass a breakpoint."""
-        has_breakpoints = any(
+        before, after = (
             self._options.get(option) or any(getattr(graph, f"{option}_nodes", None) for graph in self._graphs())
             for option in ("interrupt_before", "interrupt_after")
         )
         noted = self._own is not None and self._own.checkpoint["id"] in await self.thread.notes(BREAKPOINT_NOTE)
-        self._input, self._stays_paused = None, bool(state.interrupts or noted or (state.tasks and has_breakpoints))
+        self._input, self.stays_paused = None, bool(state.interrupts or noted or after or (state.tasks and before))
 
     async def _claim_answers(self, state: StateSnapshot, command: Command[Any]) -> None:
         """Let the first answer to an interrupt win, and refuse a new answer that no interrupt would get.

@@ -195,21 +195,21 @@ async def _roll_back(saga: GraphSaga, error: Exception) -> None:
 
 async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
     """Return the reason to roll back, if there is one."""
-    if saga.tasks.breakpoint:
-        await invocation.note_breakpoint(saga.tasks.breakpoint)
+    await invocation.note_breakpoint(saga.tasks.breakpoint)
     if not await invocation.owns_thread():
         return GraphRunError("another run has taken over the thread")
     state = await invocation.state()
     if saga.tasks.lost:
         return dropped_error(saga.tasks.lost)
-    if not state.tasks:
+    paused = state.tasks or saga.tasks.breakpoint or invocation.stays_paused  # no task follows the last node
+    if not paused:
         await invocation.check_tasks(state)
         if error := await saga.tasks.unanswered() or await saga.check_claims(checkpoint_of(state.config) or ""):
             return error
     found = await saga.read()
     if not is_open(found):
         await saga.settle()
-    if state.tasks or saga.outcome is not None:
+    if paused or saga.outcome is not None:
         return None
     done = {each.step for each in found.intents if each.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)}
     if missing := [step for step in ending.required_steps if step not in done]:

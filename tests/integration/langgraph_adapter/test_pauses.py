@@ -9,6 +9,7 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, RetryPolicy, interrupt
 
 from tests.integration.langgraph_adapter.nodes import State, asks, buys
+from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow
@@ -114,3 +115,13 @@ async def test_repeated_start_stays_at_the_breakpoint_of_a_subgraph_that_is_look
     for _ in range(2):
         assert ((await shop.start(graph)).status, shop.log) == ("paused", ["tea"])
     assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea", "cup"])
+
+
+@pytest.mark.parametrize("where", ["compile", "call"])
+async def test_breakpoint_after_the_last_node_pauses_before_the_pivot(shop, where):
+    options = {"compile": {}, "call": {}, where: {"interrupt_after": ["n0"]}}
+    graph = shop.chain(buys("tea"), **options["compile"])
+    given = {"pivot": lambda _: take(Item("cup")), **options["call"]}
+    for _ in range(2):
+        assert ((await shop.start(graph, **given)).status, shop.log) == ("paused", ["tea"])
+    assert ((await shop.run(graph, None, **given)).status, shop.log) == ("committed", ["tea", "cup"])
