@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 
 from langchain_core.runnables.config import merge_configs
+from langgraph.channels import LastValueAfterFinish, NamedBarrierValue, NamedBarrierValueAfterFinish
 from langgraph.types import Command
 
 from amends._client.session import is_open
@@ -87,13 +88,18 @@ class Invocation:
         self._own = await thread.latest_of(self._saga_id)
         if self._own is not None:
             return
-        owner = recorded(await thread.origin(), SAGA_KEY)
+        latest, owner = await thread.get(), recorded(await thread.origin(), SAGA_KEY)
         if not self._starts:
             holder = f"belongs to saga {owner!r}" if owner else "was not started by run_graph"
             raise GraphRunError(f"saga {self._saga_id!r} cannot resume thread {thread.id!r}, which {holder}")
         with suppress(SagaNotFoundError):
             if owner not in ("", self._saga_id) and is_open(await client.get(owner)):
                 raise GraphRunError(f"thread {thread.id!r} still has the open saga {owner!r}; resume or abort it first")
+        if latest is not None and owner != self._saga_id and (waiting := self._leftover_triggers(latest)):
+            raise GraphRunError(
+                f"an earlier run on thread {thread.id!r} has left a join or a deferred node waiting "
+                f"({', '.join(waiting)}), which this saga would inherit; use a new thread_id"
+            )
 
     def check_saga(self, saga: Saga) -> None:
         """Refuse a saga that another thread or input began. One from `client.attach` has no labels to compare."""
@@ -172,6 +178,17 @@ class Invocation:
             return set()
         nodes = ((graph, *each) for graph in graphs for each in getattr(graph, "nodes", {}).items())
         return {name for graph, name, node in nodes if node.cache_policy or graph.cache_policy}
+
+    def _leftover_triggers(self, latest: CheckpointTuple) -> list[str]:
+        """Return the triggers that are set but not ready. A new input discards only the ready ones."""
+        kinds, names = (NamedBarrierValue, NamedBarrierValueAfterFinish, LastValueAfterFinish), list[str]()
+        for name, value in latest.checkpoint["channel_values"].items():
+            empty: Any = self._graph.channels.get(name)
+            if issubclass(type(empty), kinds):
+                channel = empty.from_checkpoint(value)
+                if not channel.is_available() and channel.checkpoint() != empty.checkpoint():
+                    names.append(name)
+        return names
 
     def _graphs(self) -> list[Any]:
         return [self._graph, *dict[str, Any](cast("Any", self._graph).get_subgraphs(recurse=True)).values()]

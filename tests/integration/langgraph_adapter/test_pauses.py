@@ -8,7 +8,8 @@ from langchain_core.tools import tool
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, RetryPolicy, interrupt
 
-from tests.integration.langgraph_adapter.nodes import State, asks, buys
+from amends.langgraph import GraphRunError
+from tests.integration.langgraph_adapter.nodes import State, asks, buys, fails
 from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
 
@@ -125,3 +126,17 @@ async def test_breakpoint_after_the_last_node_pauses_before_the_pivot(shop, wher
     for _ in range(2):
         assert ((await shop.start(graph, **given)).status, shop.log) == ("paused", ["tea"])
     assert ((await shop.run(graph, None, **given)).status, shop.log) == ("committed", ["tea", "cup"])
+
+
+@pytest.mark.parametrize("check", [fails, buys("tea")], ids=["rolled_back", "committed"])
+@pytest.mark.parametrize(("sources", "defer"), [(["ask", "check"], False), (["ask", "check"], True), ("ask", True)])
+async def test_new_saga_does_not_inherit_a_waiting_join_or_deferred_node(shop, check, sources, defer):
+    builder = StateGraph(State).add_sequence([("ask", asks), ("check", check)]).add_edge(START, "ask")
+    graph = builder.add_node("pay", buys("cup"), defer=defer).add_edge(sources, "pay").compile(shop.saver)
+    await shop.start(graph)
+    await shop.run(graph, YES)
+    if check is fails:
+        with pytest.raises(GraphRunError, match="use a new thread_id"):
+            await shop.start(graph, saga_id="second")
+    else:
+        assert (await shop.start(graph, saga_id="second")).status == "paused"
