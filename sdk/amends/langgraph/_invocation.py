@@ -11,6 +11,7 @@ from uuid import UUID
 
 from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValueAfterFinish, NamedBarrierValue, NamedBarrierValueAfterFinish
+from langgraph.errors import is_invalid_resume
 from langgraph.types import Command
 
 from amends._client.session import is_open
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
 ANSWER_NOTE, UPDATE_NOTE, BREAKPOINT_NOTE = "amends_answer", "amends_update", "amends_breakpoint"
+INVALID_NOTE = "amends_invalid_answer"
 COMMAND_TASK, RESUME_CHANNEL = str(UUID(int=0)), "__resume__"
 """A checkpoint holds the writes of a `Command` input under this task id, and its answer in this channel."""
 INTERRUPT_ID = re.compile("[0-9a-f]{32}")
@@ -63,6 +65,7 @@ class Invocation:
         self._graph, self._config, self._saga_id, self._options = graph, config, saga_id, options
         self._starts, self.stays_paused = not (given is None or isinstance(given, Command)), False
         self._input: Any = given
+        self._typed_answers: dict[str, str] = {}
         self._own: CheckpointTuple | None = None
         self.thread = Thread(getattr(graph, "checkpointer", None), merge_configs(graph.config, config), saga_id)
         self.labels = {THREAD_LABEL: self.thread.id[:256]}
@@ -166,6 +169,14 @@ class Invocation:
         if checkpoint_id:
             await self.thread.note(BREAKPOINT_NOTE, checkpoint_id, checkpoint_id)
 
+    async def refuse_invalid_answer(self, error: Exception) -> None:
+        """Refuse the call if its answer has failed a `response_schema`, and let the interrupt take another answer."""
+        if self._typed_answers and is_invalid_resume(error):
+            for each in (await self.state()).interrupts:
+                if slot := self._typed_answers.get(each.id):
+                    await self.thread.note(INVALID_NOTE, slot, slot)
+            raise GraphRunError("the answer does not match the interrupt's response_schema; answer again") from error
+
     async def state(self, *, latest: bool = False) -> StateSnapshot:
         """Return the graph's state. Unless `latest`, it is the saga's last one if a later saga has the thread."""
         if not latest and not await self.owns_thread() and (own := await self.thread.latest_of(self._saga_id)):
@@ -218,7 +229,8 @@ class Invocation:
         elif not answers:
             raise GraphRunError("LangGraph takes an empty dict as no answer; use Command(resume={id: {}})")
         digests = {key: self.thread.digest(answer) for key, answer in answers.items()}
-        given = dict[str, str](await self.thread.notes(ANSWER_NOTE))
+        invalid = await self.thread.notes(INVALID_NOTE)
+        given = await self._first_answers(invalid)
         if (state.metadata or {}).get("source") != "update":  # otherwise a plain answer may be for a dropped question
             given[""] = digests[""] if digests.get("") in given.values() else ""
         if any(key not in pending and given.get(key) != digest for key, digest in digests.items()):
@@ -229,13 +241,22 @@ class Invocation:
         if not (fresh := {key: answers[key] for key in pending if key in answers}):
             await self._repeat(state)
             return
-        for key in fresh:
-            await self.thread.note(ANSWER_NOTE, key, [key, digests[key]])
-        if any(digests.get(key, first) != first for key, first in await self.thread.notes(ANSWER_NOTE)):
+        # A note cannot be replaced, so each invalid answer moves its interrupt to a new slot.
+        slots = {key: key + "+" * len({slot for slot in invalid if slot.startswith(key)}) for key in fresh}
+        for key, slot in slots.items():
+            await self.thread.note(ANSWER_NOTE, slot, [slot, digests[key]])
+        if any(digests.get(key, first) != first for key, first in (await self._first_answers(invalid)).items()):
             raise GraphRunError("another run has given this interrupt a different answer; repeat that one, or abort")
         if (command.update or command.goto) and await self._is_applied(state, command, sorted(answers)):
             command = replace(command, update=None, goto=())
-        self._input = replace(command, resume=fresh) if answers is resume else command
+        typed = (each.id for each in state.interrupts if each.response_schema is not None)
+        self._typed_answers = {key: slots[key] for key in typed if key in slots}
+        # LangGraph stores a plain answer before it validates it, and would give an invalid one to the next question.
+        self._input = replace(command, resume=fresh) if answers is resume or self._typed_answers else command
+
+    async def _first_answers(self, invalid: list[str]) -> dict[str, str]:
+        """Return the digest of each interrupt's first answer, without the answers in the `invalid` slots."""
+        return {slot.rstrip("+"): first for slot, first in await self.thread.notes(ANSWER_NOTE) if slot not in invalid}
 
     async def _is_applied(self, state: StateSnapshot, command: Command[Any], interrupts: list[str]) -> bool:
         """Whether an earlier run has stored the command's `update` and `goto`. LangGraph would apply both copies."""

@@ -110,7 +110,8 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         **options: Passed to `graph.ainvoke`, for example `context`. `durability="exit"` counts as "async".
 
     Raises:
-        GraphRunError: The call does not fit the thread or the saga. Neither has changed.
+        GraphRunError: The call does not fit the thread or the saga. Neither has changed, except that
+            LangGraph keeps the update of an answer that fails its `response_schema`.
         CoordinatorUnavailableError: The saga's state is unknown. Call again.
     """
     if CURRENT.get() is not None:
@@ -174,6 +175,8 @@ async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Ex
     except Exception as error:
         if not saga.tasks.started:
             raise  # LangGraph refused the call, for example an ambiguous answer. That must not cost the saga.
+        if not (saga.failures or saga.tasks.errors or saga.outcome):
+            await invocation.refuse_invalid_answer(error)
         return next(iter(saga.failures.values()), error) if isinstance(error, GraphRunError) else error
     finally:
         CURRENT.reset(token)

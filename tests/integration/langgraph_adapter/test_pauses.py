@@ -140,3 +140,20 @@ async def test_new_saga_does_not_inherit_a_waiting_join_or_deferred_node(shop, c
             await shop.start(graph, saga_id="second")
     else:
         assert (await shop.start(graph, saga_id="second")).status == "paused"
+
+
+@pytest.mark.parametrize("nested", [False, True])
+async def test_answer_that_fails_its_schema_is_refused_and_can_be_corrected(shop, nested):
+    async def asks_twice(state):
+        return {"notes": [interrupt("how many?", response_schema=int), interrupt("approve?")]}
+
+    graph = shop.chain(buys("tea"), shop.chain(asks_twice, subgraph=True) if nested else asks_twice)
+    (question,) = (await shop.start(graph)).interrupts
+    for answer in ("many", "many", "few"):
+        with pytest.raises(GraphRunError, match="response_schema"):
+            await shop.run(graph, Command(resume=answer))
+    assert (await shop.run(graph, None)).interrupts == (question,)
+    run = await shop.run(graph, Command(resume={question.id: 3}))
+    assert [each.value for each in run.interrupts] == ["approve?"]
+    run = await shop.run(graph, YES)
+    assert (run.status, run.values["notes"][-2:], shop.log) == ("committed", [3, True], ["tea"])
