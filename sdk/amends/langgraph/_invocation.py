@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from langchain_core.runnables.config import merge_configs
 from langgraph.channels import LastValueAfterFinish, NamedBarrierValue, NamedBarrierValueAfterFinish
@@ -18,6 +19,7 @@ from amends._client.session import is_open
 from amends.errors import SagaNotFoundError
 from amends.langgraph._thread import (
     SAGA_KEY,
+    STORE_POLL_S,
     GraphRunError,
     Thread,
     checkpoint_of,
@@ -41,6 +43,8 @@ ANSWER_NOTE, UPDATE_NOTE, BREAKPOINT_NOTE = "amends_answer", "amends_update", "a
 INVALID_NOTE = "amends_invalid_answer"
 COMMAND_TASK, RESUME_CHANNEL = str(UUID(int=0)), "__resume__"
 """A checkpoint holds the writes of a `Command` input under this task id, and its answer in this channel."""
+UPDATE_WAIT_S = 5.0
+"""How long a repeat waits for the first run to store a command. After that, the first run counts as crashed."""
 INTERRUPT_ID = re.compile("[0-9a-f]{32}")
 """LangGraph takes a dict as answers by id if all its keys have this form."""
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
@@ -261,9 +265,17 @@ class Invocation:
     async def _is_applied(self, state: StateSnapshot, command: Command[Any], interrupts: list[str]) -> bool:
         """Whether an earlier run has stored the command's `update` and `goto`. LangGraph would apply both copies."""
         checkpoint_id = checkpoint_of(state.config)
+        key, run = self.thread.digest([checkpoint_id, interrupts, command.update, command.goto]), uuid4().hex
+        await self.thread.note(UPDATE_NOTE, key, [key, run, await self._count_command_writes(checkpoint_id)])
+        first, before = next(rest for noted, *rest in await self.thread.notes(UPDATE_NOTE) if noted == key)
+        if first != run:
+            for _ in range(int(UPDATE_WAIT_S / STORE_POLL_S)):
+                if await self._count_command_writes(checkpoint_id) > before:
+                    return True
+                await asyncio.sleep(STORE_POLL_S)
+        return False
+
+    async def _count_command_writes(self, checkpoint_id: str | None) -> int:
         found = await self.thread.get("", checkpoint_id)
         writes = (found.pending_writes if found else None) or ()
-        count = sum(task == COMMAND_TASK and channel != RESUME_CHANNEL for task, channel, _ in writes)
-        key = self.thread.digest([checkpoint_id, interrupts, command.update, command.goto])
-        await self.thread.note(UPDATE_NOTE, key, [key, count])
-        return any(noted == key and before < count for noted, before in await self.thread.notes(UPDATE_NOTE))
+        return sum(task == COMMAND_TASK and channel != RESUME_CHANNEL for task, channel, _ in writes)

@@ -157,3 +157,13 @@ async def test_answer_that_fails_its_schema_is_refused_and_can_be_corrected(shop
     assert [each.value for each in run.interrupts] == ["approve?"]
     run = await shop.run(graph, YES)
     assert (run.status, run.values["notes"][-2:], shop.log) == ("committed", [3, True], ["tea"])
+
+
+async def test_answer_given_twice_at_once_applies_its_update_once(shop):
+    seen = []
+    graph = shop.chain(asks, lambda state: seen.append(state["notes"]))
+    await shop.start(graph)
+    answer = Command(update={"notes": ["tip"]}, resume=True)
+    runs = await asyncio.gather(shop.run(graph, answer), shop.run(graph, answer))
+    assert "committed" in {run.status for run in runs}
+    assert all(notes == ["tip"] for notes in seen)
