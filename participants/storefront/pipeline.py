@@ -17,7 +17,7 @@ class Plan(BaseModel):
 
 def cancel_order(reason: str, tool_context: ToolContext) -> None:
     """Cancel the order and undo everything done so far."""
-    tool_context.state["saga_abort"] = reason
+    tool_context.state["saga_abort"] = reason or True
 
 
 def order_pipeline(model: BaseLlm | str, coordinator: SagaClient | str) -> SagaSequence:

@@ -179,10 +179,9 @@ async def _must_stop(run: Run, event: Event | None = None) -> bool:
     failure = ended_invocation(run) if event is None else observe(run, event) or model_failure(event)
     if event is not None and event.long_running_tool_ids and not event.partial and run.cannot_pause:
         failure = failure or f"{event.author} paused, but {run.cannot_pause}"
-    values = (event.actions.state_delta.get("saga_abort") if event else None, run.ctx.session.state.get("saga_abort"))
-    requested = next((each for each in values if each or isinstance(each, str)), None)  # A model may give no reason.
-    if requested is not None and not run.is_decided:
-        failure = str(requested) if requested and requested is not True else "saga_abort was set"
+    requested = (event and event.actions.state_delta.get("saga_abort")) or run.ctx.session.state.get("saga_abort")
+    if requested and not run.is_decided:
+        failure = "saga_abort was set" if requested is True else str(requested)
     if run.ctx.is_aborted:
         failure = "the invocation was aborted"
     if first := run.failure or failure:

@@ -49,11 +49,10 @@ STATUSES = {Committed: "committed", Compensated: "compensated", CompensationFail
 class SagaSequence(BaseAgent):
     """Runs its sub-agents in order, and undoes their stages and `saga_tool` calls, newest first, if one of them fails.
 
-    An exception, an error event, an escalation, a declined confirmation or a `saga_abort` state key with `True` or any
-    string starts the rollback. The coordinator runs the compensations, so they need neither a model nor this process.
-    The saga stays open while a question to the user has no answer. The last event sets the state keys `saga_id`,
-    `saga_status` ("committed", "compensated" or "compensation_failed") and `saga_reason`. In a `Workflow`, the status
-    is the route.
+    An exception, an error event, an escalation, a declined confirmation or a truthy `saga_abort` state key starts the
+    rollback. The coordinator runs the compensations, so they need neither a model nor this process. The saga stays
+    open while a question to the user has no answer. The last event sets the state keys `saga_id`, `saga_status`
+    ("committed", "compensated" or "compensation_failed") and `saga_reason`. In a `Workflow`, the status is the route.
     """
 
     coordinator: SagaClient | str = Field(exclude=True)
