@@ -5,6 +5,7 @@ import itertools
 import random
 import time
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from datetime import timedelta
 
 import grpc
 
@@ -25,6 +26,8 @@ MAX_IN_FLIGHT = 64
 """On a slow machine this lowers the rate, so that overload does not look like a fault."""
 FINISH_BOUND_S = 150
 QUIET_S = 6
+DRIVER_PATIENCE = timedelta(minutes=1)
+"""A driver retries for its saga's idle timeout. The load shortens that, so this restores the default's length."""
 
 
 class Load:
@@ -62,7 +65,7 @@ class Load:
 
 @asynccontextmanager
 async def running_load(system, *, rate, seed=0):
-    """Start `rate` sagas per second during the block, then wait for them. The clients have default settings."""
+    """Start `rate` sagas per second during the block, then wait for them."""
     async with AsyncExitStack() as cleanup:
         databases = {name: Database(name, time.time, system.data / f"{name}.db") for name in PARTICIPANTS}
         for database in databases.values():
@@ -71,18 +74,21 @@ async def running_load(system, *, rate, seed=0):
         channels = [await cleanup.enter_async_context(grpc.aio.insecure_channel(each)) for each in addresses]
         operators = itertools.cycle([OperatorServiceStub(channel) for channel in channels])
 
-        def host_of(client):
+        def new_driver():
+            return SagaClient(system.target, unavailable_timeout=DRIVER_PATIENCE)
+
+        async def new_host():
+            driver = await cleanup.enter_async_context(new_driver())
             return Host(
-                client=client,
-                connect=lambda own: SagaClient(system.target) if own else nullcontext(client),
+                client=await cleanup.enter_async_context(SagaClient(system.target)),
+                connect=lambda own: new_driver() if own else nullcontext(driver),
                 operator=lambda: next(operators),
                 databases=databases,
                 now=time.time,
                 quiet_s=QUIET_S,
             )
 
-        clients = [await cleanup.enter_async_context(SagaClient(system.target)) for _ in range(CLIENTS)]
-        load = Load(map(host_of, clients), databases)
+        load = Load([await new_host() for _ in range(CLIENTS)], databases)
         generating = asyncio.create_task(load.generate(rate, seed))
         try:
             yield load
