@@ -45,7 +45,7 @@ def unmasked(stored: Any, dump: Any, again: Any) -> Any:
     `again` is a second dump of the same text. A mask stays if its secret differs there, because it was generated, or if
     its list was edited, because the elements may have moved.
     """
-    if isinstance(dump, _SECRETS):
+    if issubclass(dump.__class__, _SECRETS):
         return dump if stored == _MASK and dump == again else stored
     if stored.__class__ is dict and dump.__class__ is dict and again.__class__ is dict:
         keys = {str(key): key for key in dump}  # JSON has only text keys.

@@ -198,8 +198,8 @@ class Invocation:
         """Return the triggers that are set but not ready. A new input discards only the ready ones."""
         kinds, names = (NamedBarrierValue, NamedBarrierValueAfterFinish, LastValueAfterFinish), list[str]()
         for name, value in latest.checkpoint["channel_values"].items():
-            empty: Any = self._graph.channels.get(name)
-            if issubclass(type(empty), kinds):
+            empty = cast("Any", self._graph).channels.get(name)
+            if issubclass(type(cast("object", empty)), kinds):
                 channel = empty.from_checkpoint(value)
                 if not channel.is_available() and channel.checkpoint() != empty.checkpoint():
                     names.append(name)

@@ -22,13 +22,14 @@ def beside_a_question(action):
     """Compile a subgraph in which `action` runs after a parallel branch has called `interrupt()`."""
     asked = asyncio.Event()
 
-    async def question(state):
+    async def on_interrupt(_):
         asked.set()
-        await asks(state)
+
+    async def question(state):
+        await RunnableLambda(asks).with_alisteners(on_error=on_interrupt).ainvoke(state)
 
     async def other(state):
         await asked.wait()
-        await asyncio.sleep(0.1)
         return action()
 
     builder = StateGraph(State).add_node(question).add_node(other)
