@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.guards import ROLLING_BACK
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.effects import (
@@ -26,7 +25,7 @@ from amends_coordinator.core.model.effects import (
     IgnoreLateAnswer,
     WakeAt,
 )
-from amends_coordinator.core.model.events import AttemptEnded, ClientRequested, Event, EventContext, Woken
+from amends_coordinator.core.model.events import AttemptEnded, Event, EventContext, Woken
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
@@ -34,6 +33,7 @@ from amends_coordinator.engine.execution.holds import ActiveHolds
 from amends_coordinator.engine.execution.pauses import PAUSE_US, PauseDetector
 from amends_coordinator.engine.execution.quotas import pending_quota_names, queued_us, quota_name
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
+from amends_coordinator.engine.execution.submissions import Submission, Submissions
 from amends_coordinator.engine.execution.uptime import UptimeTracker
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError, StoredSaga, SupersededError, Write
 from amends_coordinator.ports.participants import FULL
@@ -112,14 +112,6 @@ class DriverContext:
             self.telemetry.saga_moved(decision.saga)
 
 
-@dataclass(frozen=True, slots=True)
-class Submission:
-    """A client's request that waits for its turn."""
-
-    request: ClientRequest
-    result: asyncio.Future[StoredSaga | None]
-
-
 class ActiveCall:
     """A call that can be cancelled without ending its task, which may have other work."""
 
@@ -179,12 +171,16 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
         self._draining = False
         self._exited = False
-        self._linger: asyncio.TimerHandle | None = None  # keeps the saga in memory for the client's next request
+        self._submissions = Submissions(context)
 
     @property
     def stored(self) -> StoredSaga:
         """The last durable version known to this driver."""
         return StoredSaga(saga=self._saga, version=self._version, owner=self._context.node)
+
+    @property
+    def version(self) -> int:
+        return self._version
 
     async def run(self, first: Event | None, effects: tuple[Effect, ...] = ()) -> None:
         """Run the saga until it ends or goes idle.
@@ -224,8 +220,7 @@ class Driver:
         if self._context.ledger.shared:
             for key in self._calls:
                 self._context.participants.withdraw(idempotency_key(self._saga.id, *key))
-        if not self._deciding:
-            self._exit_if_idle()
+        self.exit_if_idle()
 
     def withdraw_held_calls(self) -> None:
         """End the calls that a new hold covers and that still wait for a slot."""
@@ -253,51 +248,10 @@ class Driver:
             self._spawn(self._resume(), f"saga {self._saga.id} serves its client")
         return await submission.result
 
-    async def _serve(self, submission: Submission) -> None:
-        result, stored = submission.result, None
-        if result.cancelled():
-            return
-        self._stop_lingering()
-        self._linger = asyncio.get_running_loop().call_later(self._context.settings.idle_unload_s, self._linger_ended)
-        try:
-            await self._decide_request(submission.request)
-            stored = self.stored
-        except CommandRefusedError as refusal:
-            if not result.done():
-                result.set_exception(refusal)
-        finally:
-            if not result.done():
-                result.set_result(stored)
-
-    async def _decide_request(self, request: ClientRequest) -> None:
-        """Without a write, nothing proves that this driver's copy is current, so the version is checked."""
-        while True:
-            version = self._version
-            try:
-                await self._decide(ClientRequested(self._context.event_context(), request))
-                if self._version != version or await self._is_current():
-                    return
-            except CommandRefusedError:
-                if self._version == version and await self._is_current():
-                    raise
-            await self._decide(None)
-            self._begin_calls()
-
-    async def _is_current(self) -> bool:
-        try:
-            return await self._context.ledger.write_counts([self._saga.id]) == {self._saga.id: self._version}
-        except LedgerUnavailableError:
-            return False
-
-    def _stop_lingering(self) -> None:
-        if self._linger is not None:
-            self._linger.cancel()
-            self._linger = None
-
-    def _linger_ended(self) -> None:
-        self._linger = None
-        if not self._deciding:
-            self._exit_if_idle()
+    async def catch_up(self) -> None:
+        """Reload the saga and start the calls that are due. Only the task that is deciding may call this."""
+        await self.decide(None)
+        self._begin_calls()
 
     async def _decide_all(self) -> None:
         """Decide all queued events, unless another task is doing so. The caller starts the last decision's calls."""
@@ -309,13 +263,14 @@ class Driver:
                 if self._to_call:
                     self._begin_calls()
                 event = self._events.popleft()
-                await (self._serve(event) if isinstance(event, Submission) else self._decide(event))
+                await (self._submissions.serve(self, event) if isinstance(event, Submission) else self.decide(event))
         finally:
             self._deciding = False
-        self._exit_if_idle()
+        self.exit_if_idle()
 
-    def _exit_if_idle(self) -> None:
-        if self._running is None:
+    def exit_if_idle(self) -> None:
+        """Let `run` return if nothing keeps the saga in memory. A task that is deciding checks when it ends."""
+        if self._running is None or self._deciding:
             return
         if not self._is_idle():
             self._set_timer()
@@ -327,7 +282,7 @@ class Driver:
     def _is_idle(self) -> bool:
         if self._events or self._calls or self._to_call:
             return False
-        if self._linger is not None and not self._draining and not self._reservation.blocks_others:
+        if self._submissions.lingering and not self._draining and not self._reservation.blocks_others:
             return False
         if self._wake_time is None or self._draining:
             return True
@@ -335,7 +290,8 @@ class Driver:
             return True
         return self._wake_time - self._context.clock.now() > self._context.settings.idle_unload_s * 1e6
 
-    async def _decide(self, event: Event | None) -> None:
+    async def decide(self, event: Event | None) -> None:
+        """Decide and write one event, or reload for None. Only the task that is deciding may call this."""
         if event is None:
             await self._reload()
             event = Woken(self._context.event_context())
@@ -347,7 +303,7 @@ class Driver:
             if isinstance(event, AttemptEnded):
                 self._emit_attempt(event)
             if self._saga.state is not before:
-                self._stop_lingering()
+                self._submissions.stop_lingering()
             self._wake_time = None
             self._on_write(self.stored)
         for effect in decision.effects:
@@ -585,10 +541,10 @@ class Driver:
         """Cancel and await all child tasks, so that no call outlives its driver."""
         self._reservation.release()
         self._exited = True
-        self._stop_lingering()
+        self._submissions.stop_lingering()
         for event in self._events:
-            if isinstance(event, Submission) and not event.result.done():
-                event.result.set_result(None)
+            if isinstance(event, Submission):
+                event.abandon()
         if self._timer is not None:
             self._timer.cancel()
         self._running = None  # later failures go to telemetry
