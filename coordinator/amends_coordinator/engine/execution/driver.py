@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
-
 from amends_coordinator.core.guards import ROLLING_BACK
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.effects import (
@@ -29,14 +27,14 @@ from amends_coordinator.core.model.events import AttemptEnded, Event, EventConte
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
+from amends_coordinator.engine.execution.admission import Admission
 from amends_coordinator.engine.execution.holds import ActiveHolds
 from amends_coordinator.engine.execution.pauses import PAUSE_US, PauseDetector
-from amends_coordinator.engine.execution.quotas import pending_quota_names, queued_us, quota_name
+from amends_coordinator.engine.execution.quotas import pending_quota_names
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
 from amends_coordinator.engine.execution.submissions import Submission, Submissions
 from amends_coordinator.engine.execution.uptime import UptimeTracker
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError, StoredSaga, SupersededError, Write
-from amends_coordinator.ports.participants import FULL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -52,7 +50,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.settings import EngineSettings
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import Ledger
-    from amends_coordinator.ports.participants import CallRequest, Directory, Participants
+    from amends_coordinator.ports.participants import Directory, Participants
     from amends_coordinator.ports.telemetry import Telemetry
 
 
@@ -61,9 +59,6 @@ LEDGER_RETRY_DELAY_S = 0.5
 
 SLOW_WRITE_US = 250_000
 """A write that takes longer is not charged to the attempts that it announces."""
-
-
-_QUOTA_FULL = "participant {name} has reached its quota of sagas in memory; this saga is queued in the ledger"
 
 
 class SagaLostError(Exception):
@@ -157,9 +152,9 @@ class Driver:
         self._definition = definition
         self._context = context
         self._reservation = reservation
+        self._admission = Admission(stored, context, reservation)
         self._on_write = on_write
         self._events: deque[Event | Submission | None] = deque()  # None requests a reload
-        self._queued_us = queued_us(stored, context.clock.now(), context.uptime)
         self._deciding = False
         self._to_call: deque[Call] = deque()
         self._calls: dict[tuple[StepName, Direction], ActiveCall] = {}
@@ -169,7 +164,6 @@ class Driver:
         self._failure: BaseException | None = None
         self._wake_time: Instant | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._draining = False
         self._exited = False
         self._submissions = Submissions(context)
 
@@ -212,21 +206,13 @@ class Driver:
             await self._shut_down()
 
     def drain(self) -> None:
-        """Return from `run` as soon as no call is in flight, because the node is stopping.
-
-        In a cluster, unsent calls are left to the next owner. Cancelling them later would make their outcome unknown.
-        """
-        self._draining = True
-        if self._context.ledger.shared:
-            for key in self._calls:
-                self._context.participants.withdraw(idempotency_key(self._saga.id, *key))
+        """Return from `run` as soon as no call is in flight, because the node is stopping."""
+        self._admission.drain(self._saga.id, self._calls)
         self.exit_if_idle()
 
     def withdraw_held_calls(self) -> None:
         """End the calls that a new hold covers and that still wait for a slot."""
-        for intent in self._saga.pending:
-            if intent.key in self._calls and self._context.holds.covering(self._saga.plan.name, intent.participant):
-                self._context.participants.withdraw(idempotency_key(self._saga.id, *intent.key))
+        self._admission.withdraw_held(self._saga, self._calls)
 
     def nudge(self) -> None:
         """Reload the saga after a command. If the driver is already exiting, the sweeper takes over."""
@@ -282,11 +268,11 @@ class Driver:
     def _is_idle(self) -> bool:
         if self._events or self._calls or self._to_call:
             return False
-        if self._submissions.lingering and not self._draining and not self._reservation.blocks_others:
-            return False
-        if self._wake_time is None or self._draining:
+        if self._admission.must_yield:
             return True
-        if self._reservation.blocks_others or (self._context.holds.active and self._context.holds.queue_of(self._saga)):
+        if self._submissions.lingering:
+            return False
+        if self._wake_time is None or self._admission.hold_queue(self._saga):
             return True
         return self._wake_time - self._context.clock.now() > self._context.settings.idle_unload_s * 1e6
 
@@ -344,14 +330,13 @@ class Driver:
     async def _append(self, decision: Decision) -> int:
         """Retry the write through an outage, so that a received answer is never lost."""
         records, names = decision.records, pending_quota_names(decision.saga)
-        hold_queue = self._context.holds.queue_of(decision.saga) if self._context.holds.active else None
         write = Write(
             saga=decision.saga,
             seen_version=self._version,
             intents=records.intents,
             dead_letters=records.dead_letters,
             steps=records.steps,
-            waits_for=hold_queue or self._reservation.waits_for(decision.saga, names),
+            waits_for=self._admission.waits_for(decision.saga, names),
         )
         while True:
             began_s = self._context.clock.elapsed_s()
@@ -445,7 +430,7 @@ class Driver:
 
     async def _call(self, call: ActiveCall) -> None:
         """Make one attempt and queue its result, unless it is cancelled."""
-        effect, context = call.effect, self._context
+        effect, context, admission = call.effect, self._context, self._admission
         token, interrupted, name = context.pauses.enter(), False, ""
         try:
             if not context.lease.holds:
@@ -456,12 +441,13 @@ class Driver:
             request = call_request(
                 self._saga, intent, effect, self._definition, context.settings, now, directory=context.directory
             )
-            held = context.holds.answer(self._saga, request) if context.holds.active else None
-            names = self._reservation.names
-            name = names[0] if len(names) == 1 else quota_name(request.participant, request.method)
-            answer = held or await self._send(request, name)
-            if held is None and answer.outcome is Outcome.NOT_SENT and context.holds.active:
-                held = context.holds.answer(self._saga, request)  # a new hold may have withdrawn the call
+            held, name = admission.held(self._saga, request), admission.quota_name(request)
+            answer = held or admission.refusal(name)
+            if answer is None:
+                answer = await context.participants.call(request)
+                self._reservation.record_answer(name, answer)
+            if held is None and answer.outcome is Outcome.NOT_SENT:
+                held = admission.held(self._saga, request)  # a new hold may have withdrawn the call
                 answer = held or answer
             interrupted |= held is not None  # time under a hold is not charged
         except asyncio.CancelledError:
@@ -474,24 +460,8 @@ class Driver:
         finally:
             interrupted |= context.pauses.exit(token)
         self._calls.pop(call.key, None)
-        at = context.event_context(interrupted=interrupted)
-        slot_denied = answer.outcome is Outcome.NOT_SENT and (answer.reason == FULL or name in self._reservation.denied)
-        if slot_denied or call.key in self._queued_us:
-            waited_us, silent_us = self._queued_us.pop(call.key, 0), self._reservation.silent_us(name)
-            at = replace(at, queued_us=waited_us, silent_us=silent_us, slot_denied=slot_denied and not interrupted)
+        at = admission.attempt_context(call.key, name, answer, interrupted=interrupted)
         self._events.append(AttemptEnded(at, *call.key, effect.attempt, answer))
-
-    async def _send(self, request: CallRequest, name: str) -> Answer:
-        if self._draining and self._context.ledger.shared:
-            return Answer(
-                outcome=Outcome.NOT_SENT, message="this node is stopping; the saga's next owner makes the call"
-            )
-        reservation = self._reservation
-        if not reservation.admits(name):
-            return Answer(outcome=Outcome.NOT_SENT, message=_QUOTA_FULL.format(name=name))
-        answer = await self._context.participants.call(request)
-        reservation.record_answer(name, answer)
-        return answer
 
     async def _resume(self) -> None:
         await self._decide_all()

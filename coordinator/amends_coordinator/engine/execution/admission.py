@@ -1,0 +1,94 @@
+"""Decides whether holds, draining and quotas admit a saga's call, and whether its saga must make room for others."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.saga import idempotency_key
+from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.engine.execution.quotas import queued_us, quota_name
+from amends_coordinator.ports.participants import FULL
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable
+
+    from amends_coordinator.core.model.events import EventContext
+    from amends_coordinator.core.model.ids import SagaId, StepName
+    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.states import Direction
+    from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.engine.execution.quotas import QuotaReservation
+    from amends_coordinator.ports.ledger import StoredSaga
+    from amends_coordinator.ports.ledger.waiting import WaitReason
+    from amends_coordinator.ports.participants import CallRequest
+
+    CallKey = tuple[StepName, Direction]
+
+_QUOTA_FULL = "participant {name} has reached its quota of sagas in memory; this saga is queued in the ledger"
+_STOPPING = "this node is stopping; the saga's next owner makes the call"
+
+
+class Admission:
+    """The gate in front of one loaded saga's calls. A call that is not admitted ends as not sent."""
+
+    __slots__ = ("_context", "_queued_us", "draining", "reservation")
+
+    def __init__(self, stored: StoredSaga, context: DriverContext, reservation: QuotaReservation) -> None:
+        self._context = context
+        self._queued_us = queued_us(stored, context.clock.now(), context.uptime)
+        self.reservation = reservation
+        self.draining = False
+
+    def drain(self, saga_id: SagaId, calls: Iterable[CallKey]) -> None:
+        """In a cluster, leave unsent calls to the next owner. Cancelled later, their outcome would be unknown."""
+        self.draining = True
+        if self._context.ledger.shared:
+            for key in calls:
+                self._context.participants.withdraw(idempotency_key(saga_id, *key))
+
+    def withdraw_held(self, saga: Saga, calls: Container[CallKey]) -> None:
+        """End the calls that a new hold covers and that still wait for a slot."""
+        for intent in saga.pending:
+            if intent.key in calls and self._context.holds.covering(saga.plan.name, intent.participant):
+                self._context.participants.withdraw(idempotency_key(saga.id, *intent.key))
+
+    @property
+    def must_yield(self) -> bool:
+        """Whether the node is stopping, or other sagas wait for a slot that this one holds."""
+        return self.draining or self.reservation.blocks_others
+
+    def hold_queue(self, saga: Saga) -> WaitReason | None:
+        """Return the queue of the hold that alone blocks the saga, if any."""
+        return self._context.holds.queue_of(saga) if self._context.holds.active else None
+
+    def waits_for(self, saga: Saga, names: tuple[str, ...]) -> WaitReason | None:
+        """Return the queue to store as `Write.waits_for`."""
+        return self.hold_queue(saga) or self.reservation.waits_for(saga, names)
+
+    def quota_name(self, request: CallRequest) -> str:
+        names = self.reservation.names
+        return names[0] if len(names) == 1 else quota_name(request.participant, request.method)
+
+    def held(self, saga: Saga, request: CallRequest) -> Answer | None:
+        """Return the result of an attempt that a hold covers, or None."""
+        return self._context.holds.answer(saga, request) if self._context.holds.active else None
+
+    def refusal(self, name: str) -> Answer | None:
+        """Return the result of an attempt that draining or a full quota keeps back, or None if it may be sent."""
+        if self.draining and self._context.ledger.shared:
+            return Answer(outcome=Outcome.NOT_SENT, message=_STOPPING)
+        if not self.reservation.admits(name):
+            return Answer(outcome=Outcome.NOT_SENT, message=_QUOTA_FULL.format(name=name))
+        return None
+
+    def attempt_context(self, key: CallKey, name: str, answer: Answer, *, interrupted: bool) -> EventContext:
+        """Return the context for the end of an attempt, with the time that it spent in a quota's queue."""
+        at, reservation = self._context.event_context(interrupted=interrupted), self.reservation
+        slot_denied = answer.outcome is Outcome.NOT_SENT and (answer.reason == FULL or name in reservation.denied)
+        if not slot_denied and key not in self._queued_us:
+            return at
+        waited_us, silent_us = self._queued_us.pop(key, 0), reservation.silent_us(name)
+        return replace(at, queued_us=waited_us, silent_us=silent_us, slot_denied=slot_denied and not interrupted)
