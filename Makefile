@@ -175,6 +175,10 @@ bench-peers: $(VENV)/.ready ## Compare with DBOS and Restate (Restate needs npm,
 bench-growth: $(VENV)/.ready ## Measure growth with concurrency, steps, payloads, history and backlog (6 GB of disk)
 	@$(RUN)/python -m benchmarks.bench_growth $(ARGS)
 
+.PHONY: bench-limits
+bench-limits: $(VENV)/.ready ## Run every limit at a tenth, in full and past it, in 512 MiB; ARGS="'fan_out*'" selects cases
+	@$(RUN)/python -m benchmarks.bench_limits $(ARGS)
+
 .PHONY: bench-report
 bench-report: $(BENCH_VENV)/.ready ## Redraw the performance page from the last bench, bench-peers and bench-growth
 	@$(BENCH_VENV)/bin/python -m benchmarks.report

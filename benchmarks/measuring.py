@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import os
 import platform
+import re
 import statistics
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeAlias
@@ -96,6 +99,33 @@ def cpu_s(pid: int) -> float:
 def rss_mib(pid: int) -> float:
     """Return the resident memory of a process (Linux)."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+
+def family(pid: int) -> list[int]:
+    """Return a process and its descendants (Linux)."""
+    children: list[str] = []
+    with suppress(OSError):  # it has just exited
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):
+                children += (thread / "children").read_text().split()
+    return [pid, *(descendant for child in children for descendant in family(int(child)))]
+
+
+def own_cpu_s(pid: int) -> float:
+    """Return the CPU time of one process, far more precisely than `cpu_s`, or 0 if it has exited (Linux)."""
+    clock = ctypes.c_int()
+    with suppress(OSError):
+        if ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)) == 0:
+            return time.clock_gettime(clock.value)
+    return 0.0
+
+
+def peak_rss_bytes(pid: int) -> int:
+    """Return the highest resident memory that a process has had, or 0 if it has exited (Linux)."""
+    with suppress(OSError):
+        if found := re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text()):
+            return int(found[1]) * 1_024
+    return 0
 
 
 def progress(message: str) -> None:

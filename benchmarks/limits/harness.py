@@ -1,0 +1,203 @@
+"""Runs one case of `make bench-limits` on new coordinator processes, and measures their CPU time and memory.
+
+After a warm-up, each round runs the case several times at a tenth of its limit and once at the limit. An operation's
+cost at a size is that of its cheapest round, because other load on the machine only adds CPU time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import signal
+import tempfile
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+
+import grpc
+
+from amends import ParticipantServer, SagaClient, Service
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
+from benchmarks.measuring import family, own_cpu_s, peak_rss_bytes
+from benchmarks.scratch import scratch
+from benchmarks.testbed import Node, Testbed
+
+MEMORY_CAP_BYTES = 512 << 20
+"""What the Helm chart requests. A coordinator whose resident memory exceeds it is killed, as in a container."""
+MEMORY_GOAL_BYTES = 400_000_000
+"""A case fails above this peak, which leaves room for the node's other sagas."""
+SAMPLE_INTERVAL_S = 0.02
+CASE_TIMEOUT_S = 300
+PAST = "past the limit"
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One limit and the operations that must work up to it.
+
+    Attributes:
+        name: Selects the case on the command line.
+        limit: The largest size.
+        unit: What the size counts, such as "item".
+        run: Does the work at a size, checks its results, and wraps each operation in `Trial.measure`.
+        past: Exceeds the limit, which it is given, and checks the refusal. None if nothing is refused.
+        rounds: How often both sizes are measured.
+        repeats: The runs at a tenth of the limit in each round.
+        settings: Coordinator settings, named without `AMENDS_`.
+        postgres: Whether the ledger is on PostgreSQL instead of SQLite.
+    """
+
+    name: str
+    limit: int
+    unit: str
+    run: Callable[[Trial, int], Awaitable[None]]
+    past: Callable[[Trial, int], Awaitable[None]] | None = None
+    rounds: int = 2
+    repeats: int = 3
+    settings: Mapping[str, str] = field(default_factory=dict)
+    postgres: bool = False
+
+
+@dataclass(slots=True)
+class Result:
+    """What a case measured. `cpu_s` has each operation's CPU time per unit, by size."""
+
+    cpu_s: dict[str, dict[int, float]] = field(default_factory=dict)
+    past_cpu_s: float | None = None
+    peak_bytes: int = 0
+    failure: str = ""
+
+    def growth(self) -> dict[str, float]:
+        """Return each operation's CPU time per unit at the limit, over that at a tenth of it."""
+        return {name: cost[max(cost)] / cost[min(cost)] for name, cost in self.cpu_s.items() if len(cost) == 2}
+
+
+class Trial:
+    """The coordinators of one case, which share a ledger. `node` and the clients belong to the first."""
+
+    node: Node
+
+    def __init__(self, testbed: Testbed, settings: Mapping[str, str], cap_bytes: int) -> None:
+        self.testbed, self.settings = testbed, settings
+        self.peak_bytes = 0
+        self._cap_bytes = cap_bytes
+        self._nodes: list[Node] = []
+        self._served: set[Service] = set()
+        self._cpu_s: dict[int, float] = {}  # by process, so that the time of one that has ended still counts
+        self._spent_s: Counter[str] = Counter()
+        self._units: Counter[str] = Counter()
+
+    @property
+    def client(self) -> SagaClient:
+        return self.node.clients[0]
+
+    @cached_property
+    def sagas(self) -> SagaServiceStub:
+        """A default gRPC client, which accepts responses of up to 4 MiB."""
+        return SagaServiceStub(self._channel)
+
+    @cached_property
+    def operator(self) -> OperatorServiceStub:
+        return OperatorServiceStub(self._channel)
+
+    async def add_node(self, **settings: str) -> Node:
+        """Start a coordinator that is measured and capped, also after its process is restarted."""
+        self._nodes.append(node := await self.testbed.node(**{**self.settings, **settings}))
+        return node
+
+    async def serve(self, service: Service) -> None:
+        """Serve function steps from this process until the case ends. Safe to repeat."""
+        if service not in self._served:
+            self._served.add(service)
+            name = f"limits-{len(self._served)}"
+            server = ParticipantServer(name, coordinator=self.node.process.address, stop_grace_s=0.1)
+            server.add(service)
+            await self.testbed.stack.enter_async_context(server)
+
+    @contextmanager
+    def measure(self, operation: str, units: int) -> Generator[None]:
+        """Charge the CPU time that all coordinators use during the block to `units` units of an operation."""
+        before_s = self._sample()
+        yield
+        self._spent_s[operation] += self._sample() - before_s
+        self._units[operation] += units
+
+    def take_costs(self) -> dict[str, float]:
+        """Return each operation's CPU time per unit since the last call."""
+        costs = {name: spent_s / self._units[name] for name, spent_s in self._spent_s.items()}
+        self._spent_s, self._units = Counter(), Counter()
+        return costs
+
+    async def enforce_cap(self) -> None:
+        """Sample the coordinators until one exceeds the memory cap. Raises `MemoryError` then."""
+        while self.peak_bytes <= self._cap_bytes:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            self._sample()
+        raise MemoryError(f"killed at the memory cap of {self._cap_bytes >> 20} MiB")
+
+    @cached_property
+    def _channel(self) -> grpc.aio.Channel:
+        channel = grpc.aio.insecure_channel(self.node.process.address)
+        self.testbed.stack.push_async_callback(channel.close)
+        return channel
+
+    def _sample(self) -> float:
+        """Update the peak memory, which the kernel tracks between samples, and return the total CPU time."""
+        for node in self._nodes:
+            pids = family(node.process.pid) if node.process.running else []
+            self._cpu_s |= {pid: max(own_cpu_s(pid), self._cpu_s.get(pid, 0.0)) for pid in pids}
+            self.peak_bytes = max(self.peak_bytes, used_bytes := sum(map(peak_rss_bytes, pids)))
+            if used_bytes > self._cap_bytes:
+                with suppress(ProcessLookupError):
+                    os.kill(node.process.pid, signal.SIGKILL)
+        return sum(self._cpu_s.values())
+
+
+async def run_case(case: Case, *, cap_bytes: int = MEMORY_CAP_BYTES) -> Result:
+    """Measure a case. An error, a timeout or too much memory is the result's `failure`."""
+    result = Result()
+    async with _started(case, cap_bytes) as trial:
+        try:
+            async with asyncio.timeout(CASE_TIMEOUT_S), asyncio.TaskGroup() as tasks:
+                cap = tasks.create_task(trial.enforce_cap())
+                await _measure(case, trial, result)
+                cap.cancel()
+        except* Exception as errors:  # noqa: BLE001 - the other cases still run
+            result.failure = repr(errors.exceptions[0])[:500]
+        result.peak_bytes = trial.peak_bytes
+    if not result.failure and result.peak_bytes > MEMORY_GOAL_BYTES:
+        result.failure = f"peak memory is above {MEMORY_GOAL_BYTES // 10**6} MB"
+    return result
+
+
+@asynccontextmanager
+async def _started(case: Case, cap_bytes: int) -> AsyncGenerator[Trial]:
+    with tempfile.TemporaryDirectory(prefix="limits-", dir=scratch()) as folder:
+        async with AsyncExitStack() as stack:
+            testbed = Testbed(stack, Path(folder))
+            url = testbed.database() if case.postgres else f"sqlite:///{folder}/ledger.db"
+            trial = Trial(testbed, {"LEDGER_URL": url, **case.settings}, cap_bytes)
+            trial.node = await trial.add_node()
+            yield trial
+
+
+async def _measure(case: Case, trial: Trial, result: Result) -> None:
+    tenth = max(1, case.limit // 10)
+    await case.run(trial, tenth)  # Imports, connections and caches would make the small size look expensive.
+    trial.take_costs()
+    for _ in range(case.rounds):
+        for size, repeats in ((tenth, case.repeats), (case.limit, 1)):
+            for _ in range(repeats):
+                await case.run(trial, size)
+            for operation, cost_s in trial.take_costs().items():
+                costs = result.cpu_s.setdefault(operation, {})
+                costs[size] = min(cost_s, costs.get(size, math.inf))
+    if case.past is not None:
+        with trial.measure(PAST, 1):
+            await case.past(trial, case.limit)
+        result.past_cpu_s = trial.take_costs()[PAST]

@@ -1,0 +1,86 @@
+"""The function steps, and the operations on a saga, that the cases share."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import aclosing, contextmanager
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+import grpc
+
+from amends import Rejected, Service
+from amends.errors import CoordinatorError
+from amends.v1.saga_service_pb2 import GetSagaRequest
+from benchmarks.limits.harness import Trial
+
+READS = 3
+
+
+@dataclass
+class Job:
+    """A saga's input."""
+
+    items: list[str] = field(default_factory=list)
+    document: str = ""
+    reply_bytes: int = 0
+    reject: bool = False
+
+
+@dataclass
+class Work:
+    """A step's request. The step replies with `reply_bytes` of text, unless it is told to `reject`."""
+
+    item: str = ""
+    document: str = ""
+    reply_bytes: int = 0
+    reject: bool = False
+
+
+@dataclass
+class Done:
+    text: str = ""
+
+
+worker = Service("limits.Worker", timeout=timedelta(minutes=1))
+
+
+@worker.step
+async def work(request: Work) -> Done:
+    if request.reject:
+        raise Rejected("as requested")
+    return Done("r" * request.reply_bytes)
+
+
+@work.compensate
+async def undo(request: Work, done: Done | None) -> None:
+    """Undo nothing."""
+
+
+def items(count: int) -> list[str]:
+    return [f"item-{number}" for number in range(count)]
+
+
+async def read(trial: Trial, saga_id: str, units: int) -> None:
+    """Measure reading and watching an ended saga with the SDK, and reading it with a default gRPC client."""
+    for _ in range(READS):
+        with trial.measure("read", units):
+            saga = await trial.client.get(saga_id)
+        with trial.measure("read by gRPC", units):
+            plain = (await trial.sagas.GetSaga(GetSagaRequest(saga_id=saga_id))).saga
+        with trial.measure("watch", units):
+            async with aclosing(trial.client.watch(saga_id)) as changes:
+                watched = await anext(changes)
+        assert len(saga.intents) == len(plain.intents) == len(watched.intents) > 0
+
+
+@contextmanager
+def refused(text: str) -> Generator[None]:
+    """Check that the coordinator refuses the block's request with a message that contains `text`."""
+    try:
+        yield
+    except (CoordinatorError, grpc.RpcError) as error:
+        if text not in str(error):
+            raise
+    else:
+        raise AssertionError(f"expected a refusal that says {text!r}")
