@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId, StepName
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.core.model.states import Direction
-    from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.engine.execution.quotas import QuotaReservation
     from amends_coordinator.ports.ledger import StoredSaga
     from amends_coordinator.ports.ledger.waiting import WaitReason

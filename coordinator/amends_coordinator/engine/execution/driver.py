@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from dataclasses import dataclass
-from functools import cached_property
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.guards import ROLLING_BACK
@@ -23,17 +21,16 @@ from amends_coordinator.core.model.effects import (
     IgnoreLateAnswer,
     WakeAt,
 )
-from amends_coordinator.core.model.events import AttemptEnded, Event, EventContext, Woken
+from amends_coordinator.core.model.events import AttemptEnded, Event, Woken
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.engine.execution.admission import Admission
-from amends_coordinator.engine.execution.holds import ActiveHolds
-from amends_coordinator.engine.execution.pauses import PAUSE_US, PauseDetector
+from amends_coordinator.engine.execution.context import DriverContext
+from amends_coordinator.engine.execution.pauses import PAUSE_US
 from amends_coordinator.engine.execution.quotas import pending_quota_names
 from amends_coordinator.engine.execution.requests import call_request, decide_and_bind, postpone_attempts
 from amends_coordinator.engine.execution.submissions import Submission, Submissions
-from amends_coordinator.engine.execution.uptime import UptimeTracker
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError, StoredSaga, SupersededError, Write
 
 if TYPE_CHECKING:
@@ -42,17 +39,12 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.effects import Call, Effect
-    from amends_coordinator.core.model.ids import NodeId, StepName
+    from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.definitions.compiled import CompiledDefinition
-    from amends_coordinator.engine.execution.lease import Lease
     from amends_coordinator.engine.execution.quotas import QuotaReservation
-    from amends_coordinator.engine.settings import EngineSettings
-    from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.ledger import Ledger
-    from amends_coordinator.ports.participants import Directory, Participants
-    from amends_coordinator.ports.telemetry import Telemetry
 
+__all__ = ["Driver", "DriverContext", "SagaLostError"]
 
 LEDGER_RETRY_DELAY_S = 0.5
 
@@ -63,48 +55,6 @@ SLOW_WRITE_US = 250_000
 
 class SagaLostError(Exception):
     """Another node owns the saga now. The driver must make no further call."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class DriverContext:
-    """The dependencies shared by all drivers of a node."""
-
-    ledger: Ledger
-    participants: Participants
-    directory: Directory
-    clock: Clock
-    telemetry: Telemetry
-    settings: EngineSettings
-    node: NodeId
-    lease: Lease
-
-    @cached_property
-    def pauses(self) -> PauseDetector:
-        return PauseDetector(self.clock)
-
-    @cached_property
-    def uptime(self) -> UptimeTracker:
-        return UptimeTracker(self.clock.now(), sweep_interval_s=self.settings.sweep_interval_s)
-
-    @cached_property
-    def holds(self) -> ActiveHolds:
-        # Half an interval makes every regular sweep reload, but not every early one.
-        return ActiveHolds(self.ledger, self.clock, self.directory, max_age_s=self.settings.sweep_interval_s / 2)
-
-    def event_context(self, *, interrupted: bool = False) -> EventContext:
-        """Return the context for an event that happens now."""
-        grace_us = int(self.settings.abort_grace_s * 1e6)
-        return EventContext(
-            self.clock.now(), self.node, self.clock.fraction(), grace_us, interrupted, ledger_uptime=self.uptime.current
-        )
-
-    def emit(self, decision: Decision, *, before: SagaState) -> None:
-        """Report the new dead letters and the state change of a durable decision to telemetry."""
-        for letter in decision.records.dead_letters:
-            if letter.closed_time is None:
-                self.telemetry.dead_letter_opened(decision.saga, letter)
-        if decision.saga.state is not before:
-            self.telemetry.saga_moved(decision.saga)
 
 
 class ActiveCall:

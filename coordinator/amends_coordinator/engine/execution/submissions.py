@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.events import ClientRequested
@@ -12,8 +12,21 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.client import ClientRequest
-    from amends_coordinator.engine.execution.driver import Driver, DriverContext
+    from amends_coordinator.core.model.events import Event
+    from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.ports.ledger import StoredSaga
+
+
+class Decider(Protocol):
+    """The part of `Driver` that serves a request."""
+
+    @property
+    def version(self) -> int: ...
+    @property
+    def stored(self) -> StoredSaga: ...
+    async def decide(self, event: Event | None) -> None: ...
+    async def catch_up(self) -> None: ...
+    def exit_if_idle(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +64,7 @@ class Submissions:
             self._linger.cancel()
             self._linger = None
 
-    async def serve(self, driver: Driver, submission: Submission) -> None:
+    async def serve(self, driver: Decider, submission: Submission) -> None:
         """Decide a request and complete its future. Only the task that is deciding may call this."""
         result, stored = submission.result, None
         if result.cancelled():
@@ -69,7 +82,7 @@ class Submissions:
             if not result.done():
                 result.set_result(stored)
 
-    async def _decide(self, driver: Driver, request: ClientRequest) -> None:
+    async def _decide(self, driver: Decider, request: ClientRequest) -> None:
         """Without a write, nothing proves that the driver's copy is current, so the version is checked."""
         while True:
             version = driver.version
@@ -88,6 +101,6 @@ class Submissions:
         except LedgerUnavailableError:
             return False
 
-    def _linger_ended(self, driver: Driver) -> None:
+    def _linger_ended(self, driver: Decider) -> None:
         self._linger = None
         driver.exit_if_idle()

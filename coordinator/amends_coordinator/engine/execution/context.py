@@ -1,0 +1,65 @@
+"""The dependencies that all drivers of a node share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core.model.events import EventContext
+from amends_coordinator.engine.execution.holds import ActiveHolds
+from amends_coordinator.engine.execution.pauses import PauseDetector
+from amends_coordinator.engine.execution.uptime import UptimeTracker
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.decision import Decision
+    from amends_coordinator.core.model.ids import NodeId
+    from amends_coordinator.core.model.states import SagaState
+    from amends_coordinator.engine.execution.lease import Lease
+    from amends_coordinator.engine.settings import EngineSettings
+    from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.ledger import Ledger
+    from amends_coordinator.ports.participants import Directory, Participants
+    from amends_coordinator.ports.telemetry import Telemetry
+
+
+@dataclass(frozen=True, kw_only=True)
+class DriverContext:
+    """The dependencies shared by all drivers of a node."""
+
+    ledger: Ledger
+    participants: Participants
+    directory: Directory
+    clock: Clock
+    telemetry: Telemetry
+    settings: EngineSettings
+    node: NodeId
+    lease: Lease
+
+    @cached_property
+    def pauses(self) -> PauseDetector:
+        return PauseDetector(self.clock)
+
+    @cached_property
+    def uptime(self) -> UptimeTracker:
+        return UptimeTracker(self.clock.now(), sweep_interval_s=self.settings.sweep_interval_s)
+
+    @cached_property
+    def holds(self) -> ActiveHolds:
+        # Half an interval makes every regular sweep reload, but not every early one.
+        return ActiveHolds(self.ledger, self.clock, self.directory, max_age_s=self.settings.sweep_interval_s / 2)
+
+    def event_context(self, *, interrupted: bool = False) -> EventContext:
+        """Return the context for an event that happens now."""
+        grace_us = int(self.settings.abort_grace_s * 1e6)
+        return EventContext(
+            self.clock.now(), self.node, self.clock.fraction(), grace_us, interrupted, ledger_uptime=self.uptime.current
+        )
+
+    def emit(self, decision: Decision, *, before: SagaState) -> None:
+        """Report the new dead letters and the state change of a durable decision to telemetry."""
+        for letter in decision.records.dead_letters:
+            if letter.closed_time is None:
+                self.telemetry.dead_letter_opened(decision.saga, letter)
+        if decision.saga.state is not before:
+            self.telemetry.saga_moved(decision.saga)
