@@ -55,7 +55,9 @@ class Committed(Generic[Out_co]):
     purged: bool = False
     """Whether retention has removed the details. A saga with an output raises `OutputPurgedError` instead."""
     failed_steps: tuple[str, ...] = ()
-    """The best-effort steps that failed. `SagaHandle.get` returns their errors."""
+    """The best-effort steps that failed. `SagaHandle.get` returns their errors. Empty if `purged`."""
+    unproven: bool = False
+    """Whether this outcome rests on an assumption that no participant confirmed. A step may have run twice."""
 
 
 @dataclass(frozen=True, slots=True)

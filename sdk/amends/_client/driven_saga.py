@@ -15,6 +15,7 @@ from amends._client.claims import Claims
 from amends._client.effect import shorten
 from amends._client.handle import (
     action_intent,
+    commit_of,
     deadline_after,
     failure_of,
     rollback_error,
@@ -256,5 +257,5 @@ class DrivenSaga(SagaReferences, ABC):
 
 def outcome_of(saga: Saga) -> Committed[None] | Compensated | CompensationFailed:
     if saga.state == Saga.STATE_COMMITTED:
-        return Committed(saga.saga_id, None, purged=saga.purged)
+        return commit_of(saga, None)
     return rollback_of(saga)

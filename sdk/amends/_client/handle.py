@@ -114,7 +114,7 @@ class SagaHandle(Generic[Out]):
         With authentication on, those two mask `debug_redact` fields. Use `wait` to get the whole output.
         """
         if saga.state == saga_pb2.Saga.STATE_COMMITTED:
-            return Committed(saga.saga_id, cast("Out", self._output(saga)), saga.purged, tuple(saga.failed_steps))
+            return commit_of(saga, cast("Out", self._output(saga)))
         return rollback_of(saga)
 
     def _output(self, saga: saga_pb2.Saga) -> object:
@@ -122,7 +122,7 @@ class SagaHandle(Generic[Out]):
         if declared is None:
             return saga.output if isinstance(self._saga, SagaName) and saga.HasField("output") else None
         if saga.purged and not saga.HasField("output"):
-            raise errors.OutputPurgedError(Committed(saga.saga_id, None, purged=True))
+            raise errors.OutputPurgedError(commit_of(saga, None))
         subject = f"the output of saga {saga.saga_id!r} ({saga.definition_name})"
         return unpack(saga.output, declared, subject, advice="; check that the id belongs to this definition")
 
@@ -150,6 +150,10 @@ def action_intent(saga: saga_pb2.Saga, step: str) -> saga_pb2.Intent:
 
 def failure_of(failure: saga_pb2.Failure) -> SagaFailure:
     return SagaFailure(failure.step, failure.reason, failure.status_code, failure.message, dict(failure.metadata))
+
+
+def commit_of(saga: saga_pb2.Saga, output: Out) -> Committed[Out]:
+    return Committed(saga.saga_id, output, saga.purged, tuple(saga.failed_steps), saga.unproven)
 
 
 def rollback_of(saga: saga_pb2.Saga) -> Compensated | CompensationFailed:

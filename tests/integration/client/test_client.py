@@ -199,6 +199,16 @@ async def test_a_saga_without_output_commits_with_none(client: SagaClient, coord
     assert await handle.wait() == Committed("trip-1", None)
 
 
+async def test_committed_outcome_can_be_unproven(client: SagaClient, coordinator: FakeCoordinator) -> None:
+    """Guards S3."""
+    handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
+    await coordinator.end(ended(State.STATE_COMMITTED, unproven=True, purged=True))
+    assert await client.handle("trip", "trip-1").wait() == Committed("trip-1", None, purged=True, unproven=True)
+    with pytest.raises(OutputPurgedError) as caught:
+        await handle.wait()
+    assert caught.value.end.unproven
+
+
 async def test_compensated_outcome_has_the_cause(client: SagaClient, coordinator: FakeCoordinator) -> None:
     """Guards S4."""
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
