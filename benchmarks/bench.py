@@ -9,8 +9,10 @@ from __future__ import annotations
 import argparse
 import asyncio
 
-from benchmarks.load import client_driven
+from benchmarks.effects import create_tables
+from benchmarks.load import client_driven, inserting
 from benchmarks.measuring import Figures, Load, Rounds, publish
+from benchmarks.participant import Behaviour
 from benchmarks.testbed import Testbed, has_postgres, running
 from tests.support.telemetry.receiver import receiver
 
@@ -30,6 +32,9 @@ async def variants(testbed: Testbed, *, postgres: bool) -> dict[str, Load]:
     if postgres:
         loads["postgres"] = (await testbed.node(LEDGER_URL=testbed.database())).load()
         loads["postgres_2_workers"] = (await testbed.node(LEDGER_URL=testbed.database(), WORKERS="2")).load()
+        url = create_tables(testbed.database(migrated=False))
+        loads["plain"] = stream.load(inserting, url=url, behaviour=Behaviour.INSERT)
+        loads["barrier"] = stream.load(inserting, url=url, behaviour=Behaviour.INSERT_BEHIND_BARRIER)
     return loads | {"compensated": stream.load(rejected=True), "client_driven": stream.load(client_driven)}
 
 
@@ -59,6 +64,7 @@ def report(busy: Rounds, alone: Rounds, in_flight: int) -> Figures:
         f"ratio_{name}_vs_bare_{in_flight}": ratio for name, ratio in ({"postgres": "missing"} | ratios).items()
     }
     figures |= {f"latency_{name}_vs_bare_1": alone.ratio(name, "bare", "p50_ms") for name in alone if name != "bare"}
+    figures["ratio_barrier_vs_plain"] = busy.ratio("barrier", "plain") if "barrier" in busy else "missing"
     return figures | {"telemetry_cost": 1 - busy.ratio("telemetry", "stream")}
 
 

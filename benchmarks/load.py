@@ -43,6 +43,17 @@ def declared(client: SagaClient, *, steps: int = 3, payload_bytes: int = 5, reje
     return one
 
 
+def inserting(client: SagaClient, *, url: str, behaviour: Behaviour) -> OneOrder:
+    """Run orders as declared sagas whose steps each insert a row into the database at `url`."""
+    saga = order_saga()
+
+    async def one() -> None:
+        outcome = await client.run(saga, ScenarioInput(amount=behaviour, note=url))
+        assert isinstance(outcome, Committed), f"unexpected outcome: {outcome}"
+
+    return one
+
+
 def client_driven(client: SagaClient) -> OneOrder:
     """Run orders as client-driven sagas."""
 

@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 import grpc
 
 from amends import ParticipantServer, Rejected, TryLater
+from benchmarks.effects import insert_effect
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, UndoRequest, UndoResponse
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer
 
@@ -29,6 +30,9 @@ class Behaviour(IntEnum):
     WAIT_AT_GATE = 4
     CLOSE_GATE = 5
     OPEN_GATE = 6
+    INSERT = 7
+    """Insert a row into the database whose URL is the request's name."""
+    INSERT_BEHIND_BARRIER = 8
 
 
 class NoOpService(StepServiceServicer):
@@ -72,6 +76,8 @@ class ScriptedService(NoOpService):
                 self._gate.clear()
             case Behaviour.OPEN_GATE:
                 self._gate.set()
+            case Behaviour.INSERT | Behaviour.INSERT_BEHIND_BARRIER:
+                await insert_effect(request.name, guarded=request.amount == Behaviour.INSERT_BEHIND_BARRIER)
         return DoResponse(effect_id="effect", name=request.name)
 
 
