@@ -91,6 +91,9 @@ class GuardedWork(ABC):
     def record(self, session: Session, refusal: Rejected) -> Verdict:
         """Record a rejection if it is final, in a new session, and return the reply."""
 
+    def release(self, session: Session) -> None:  # noqa: B027 - most work holds nothing
+        """Stop watching a session that is about to close. A `scoped_session` gives it to later calls."""
+
     def _check_block_completed(self) -> None:
         if not self._entered:
             raise BarrierUseError(
@@ -125,7 +128,7 @@ class AsyncBlock(_Block):
         except UndecidedError as error:
             work.verdict = wire.aborted(str(error))
         if work.verdict is not None:
-            await self._session.close()
+            await self._close()
             raise Decided
         return work
 
@@ -144,21 +147,25 @@ class AsyncBlock(_Block):
         try:
             return await self._session.run_sync(self.work.finish, response.SerializeToString(), abort_reason)
         finally:
-            await self._session.close()
+            await self._close()
 
     async def raised(self, fault: BaseException) -> Verdict | None:
         """Roll back, and record a rejection."""
         if isinstance(fault, Rejected):
             return await self._refuse(fault)
-        await self._session.close()
+        await self._close()
         return None
 
     async def _refuse(self, refusal: Rejected | TryLater) -> Verdict:
-        await self._session.close()
+        await self._close()
         if isinstance(refusal, TryLater):
             return wire.try_later(refusal)
         async with self._sessions() as session:
             return await session.run_sync(self.work.record, refusal)
+
+    async def _close(self) -> None:
+        self.work.release(self._session.sync_session)
+        await self._session.close()
 
 
 class SyncBlock(_Block):
@@ -175,7 +182,7 @@ class SyncBlock(_Block):
         except UndecidedError as error:
             work.verdict = wire.aborted(str(error))
         if work.verdict is not None:
-            self._session.close()
+            self._close()
             raise Decided
         return work
 
@@ -194,21 +201,25 @@ class SyncBlock(_Block):
         try:
             return self.work.finish(self._session, response.SerializeToString(), abort_reason)
         finally:
-            self._session.close()
+            self._close()
 
     def raised(self, fault: BaseException) -> Verdict | None:
         """See `AsyncBlock.raised`."""
         if isinstance(fault, Rejected):
             return self._refuse(fault)
-        self._session.close()
+        self._close()
         return None
 
     def _refuse(self, refusal: Rejected | TryLater) -> Verdict:
-        self._session.close()
+        self._close()
         if isinstance(refusal, TryLater):
             return wire.try_later(refusal)
         with self._sessions() as session:
             return self.work.record(session, refusal)
+
+    def _close(self) -> None:
+        self.work.release(self._session)
+        self._session.close()
 
 
 def _attach(guard: AsyncBlock | SyncBlock, name: str) -> GuardedCall:

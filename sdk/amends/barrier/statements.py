@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import bindparam, delete, extract, select, text, tuple_, update
 from sqlalchemy.dialects import postgresql, sqlite
 
+from amends.barrier.compiled import Compiled
 from amends.barrier.errors import UndecidedError
 from amends.barrier.rules import RowState
 from amends.barrier.tables import BARRIER, HORIZON
@@ -48,13 +49,14 @@ class Row:
 
 
 _INSERT = {
-    name: insert(BARRIER).on_conflict_do_nothing().inline().execution_options(preserve_rowcount=True)
+    name: Compiled(insert(BARRIER).on_conflict_do_nothing().inline())
     for name, insert in (("postgresql", postgresql.insert), ("sqlite", sqlite.insert))
 }
 _OF_KEY = (BARRIER.c.ledger == bindparam("of_ledger"), BARRIER.c.key == bindparam("of_key"))
 _READ = select(*(BARRIER.c[field.name] for field in fields(Row))).where(*_OF_KEY)
 _UPDATE = update(BARRIER).where(*_OF_KEY, BARRIER.c.state == bindparam("of_state"))
-_UPDATE_UNLESS_RESUMED = _UPDATE.where(BARRIER.c.message.is_(None))
+_TRANSITION = Compiled(_UPDATE)
+_TRANSITION_UNLESS_RESUMED = Compiled(_UPDATE.where(BARRIER.c.message.is_(None)))
 _TOUCH = update(BARRIER).where(*_OF_KEY).values(state=BARRIER.c.state)
 _REOPEN = _UPDATE.where(BARRIER.c.response == bindparam("of_response"))
 
@@ -71,7 +73,7 @@ def read(connection: Connection, ledger: str, key: str) -> Row | None:
 def claim_or_read(connection: Connection, values: Values) -> Row | None:
     """Insert a row and return None, or return the existing row. Raises `UndecidedError` if it keeps disappearing."""
     for _ in range(MAX_CLAIM_ATTEMPTS):
-        if connection.execute(_INSERT[connection.dialect.name], dict(values)).rowcount == 1:
+        if _INSERT[connection.dialect.name].run(connection, values) == 1:
             return None
         row = read(connection, str(values["ledger"]), str(values["key"]))
         if row is not None:
@@ -84,7 +86,7 @@ def transition(
 ) -> bool:
     """Update a key's row if its state is `was`. Return whether it was updated."""
     of = {"of_ledger": ledger, "of_key": key, "of_state": was.value}
-    return connection.execute(_UPDATE_UNLESS_RESUMED if unless_resumed else _UPDATE, {**of, **values}).rowcount == 1
+    return (_TRANSITION_UNLESS_RESUMED if unless_resumed else _TRANSITION).run(connection, {**of, **values}) == 1
 
 
 def reopen(connection: Connection, ledger: str, row: Row) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, TypeVar, overload
+from weakref import WeakSet
 
 from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
@@ -23,6 +24,9 @@ from amends.participant.errors import Rejected
 
 AsyncSessionT = TypeVar("AsyncSessionT", bound=AsyncSession)
 SessionT = TypeVar("SessionT", bound=Session)
+
+_LENT: WeakSet[Session] = WeakSet()
+"""The sessions that handlers hold. One listener watches them all, because a listener per session is slow."""
 
 
 @overload
@@ -80,8 +84,6 @@ class SyncTransaction(SyncBlock):
 class GuardedTransaction(GuardedWork):
     """Lends a transaction to the handler, forbids committing it, and detects if the handler ended it another way."""
 
-    _committing = False
-
     def enter(self, session: Session) -> None:
         """Claim the key, then watch the session."""
         if self.call.step.direction is Direction.LOOKUP:
@@ -92,7 +94,7 @@ class GuardedTransaction(GuardedWork):
         super().enter(session)
         if self._entered:
             self._transaction = session.get_transaction()
-            event.listen(session, "before_commit", self._forbid_commit)
+            _LENT.add(session)
 
     def _claim(self, connection: Connection) -> tuple[Verdict | None, bool]:
         claim = claims.claim(connection, self.call)
@@ -119,9 +121,13 @@ class GuardedTransaction(GuardedWork):
                 f"the amends_barrier row of key {step.key} has changed: the handler modified it, or rolled back to a "
                 "savepoint from before the block"
             )
-        self._committing = True
+        self.release(session)
         commit(session)
         return Answer(response=response, abort_reason=abort_reason)
+
+    def release(self, session: Session) -> None:
+        """Allow commits again."""
+        _LENT.discard(session)
 
     def record(self, session: Session, refusal: Rejected) -> Verdict:
         """Record the rejection. If another call claimed the key since the rollback, its row decides the reply."""
@@ -150,10 +156,12 @@ class GuardedTransaction(GuardedWork):
         assert verdict is not None, "an existing row always decides the reply"
         return verdict
 
-    def _forbid_commit(self, session: Session) -> None:
-        # SQLAlchemy also fires this event when it releases a savepoint, which is allowed.
-        if not self._committing and not session.in_nested_transaction():
-            raise BarrierUseError(
-                "the barrier commits this session together with the response: leave the commit out "
-                "(session.flush() and savepoints are allowed)"
-            )
+
+@event.listens_for(Session, "before_commit")
+def _forbid_commit(session: Session) -> None:
+    # SQLAlchemy also fires this event when it releases a savepoint, which is allowed.
+    if session in _LENT and not session.in_nested_transaction():
+        raise BarrierUseError(
+            "the barrier commits this session together with the response: leave the commit out "
+            "(session.flush() and savepoints are allowed)"
+        )

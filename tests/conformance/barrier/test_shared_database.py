@@ -8,8 +8,9 @@ from datetime import UTC, datetime, timedelta
 import grpc
 import psycopg
 import pytest
+from sqlalchemy.schema import CreateSchema
 
-from tests.support.barrier.stage import Held, Step, rig_at, staged
+from tests.support.barrier.stage import Held, Step, make_tables, rig_at, staged
 from tests.support.pgbouncer import pgbouncer
 from tests.support.waiting import eventually
 
@@ -82,3 +83,15 @@ async def test_duplicate_under_serializable_isolation_runs_once(empty_postgres):
         held.go_on.set()
         assert (await duplicate).code is ABORTED
         assert (await other.do(STEP)).effect_id == (await first).effect_id
+
+
+@BOTH_KINDS
+async def test_schema_translate_map_moves_every_statement(postgres, sync):
+    url = postgres.url(postgres.create_database()).replace("postgresql:", "postgresql+psycopg:")
+    moved = {"schema_translate_map": {None: "tenant"}}
+    async with rig_at(url, plain=sync, execution_options=moved) as rig:
+        with rig.outside.begin() as connection:
+            connection.execute(CreateSchema("tenant"))
+        rig.outside.update_execution_options(**moved)
+        make_tables(rig.outside)
+        await check_every_statement(rig)
