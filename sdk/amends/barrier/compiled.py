@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from sqlalchemy import Connection, Insert, Update
     from sqlalchemy.engine import Dialect
@@ -17,7 +17,7 @@ _OPTIONS = {"preserve_rowcount": True}
 class _Text(NamedTuple):
     sql: str
     positional: bool
-    parameters: list[tuple[str, Callable[[Any], object] | None]]
+    parameters: Sequence[tuple[str, Callable[[Any], object] | None]]
     """Each parameter's name, and the function that converts its value for the driver."""
 
 

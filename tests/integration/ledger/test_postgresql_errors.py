@@ -16,6 +16,7 @@ from sqlalchemy.exc import DBAPIError
 from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
 from amends_coordinator.core.model.saga import Failure, Saga
 from amends_coordinator.ledger.sql.ledger import SqlLedger
+from amends_coordinator.ledger.sql.postgresql.arrays import ColumnStatement
 from amends_coordinator.ports.ledger import (
     AuditEntry,
     LedgerUnavailableError,
@@ -326,3 +327,16 @@ async def test_cancelled_wait_for_the_standby_is_not_acknowledged(postgres_ledge
         ask(postgres_ledger, "SELECT pg_reload_conf()")
         await ledger.close()
     assert (await starting).started
+
+
+async def test_duplicate_start_loses_although_the_server_counts_skipped_rows(postgres_ledger, monkeypatch):
+    """S9: Citus counts the rows that ON CONFLICT DO NOTHING skipped."""
+    run = ColumnStatement.run
+    monkeypatch.setattr(
+        ColumnStatement, "run", lambda self, connection, rows: max(run(self, connection, rows), len(rows))
+    )
+    ledger, _ = await open_server(postgres_ledger)
+    (first,) = await started(ledger, 1)
+    other = replace(first, input=b"other")
+    assert await ledger.start(new(other, request="request-2")) == Started(started=False, stored=stored(first, 1))
+    await ledger.close()

@@ -221,7 +221,8 @@ class Transaction:
             return
         starts.sort(key=lambda start: start[0].saga_id)
         sagas = [_rows(decision).saga for decision, _ in starts]
-        if self._statements.insert_saga.run(self._connection, sagas) == len(sagas):
+        count = self._statements.insert_saga.run(self._connection, sagas)
+        if self._statements.counts_exactly and count == len(sagas):
             verdicts.update((decision, Applied(1)) for decision, _ in starts)
             inserted = [_rows(decision) for decision, _ in starts]
         else:
@@ -245,7 +246,7 @@ class Transaction:
     def _started_by_this(
         self, batch: Batch, starts: Sequence[tuple[Decision, NewSaga]], verdicts: dict[Decision, Verdict]
     ) -> list[DecisionRows]:
-        """Compare start tokens after an id conflict, and return the rows of the sagas that this batch inserted."""
+        """Compare start tokens, and return the rows of the sagas that this batch inserted."""
         ids = [decision.saga_id for decision, _ in starts]
         found = {row[0]: row for row in self._statements.tokens.fetch(self._connection, ids)}
         passed: dict[SagaId, DecisionRows] = {}
@@ -269,6 +270,8 @@ class Statements:
 
     def __init__(self, dialect: SqlDialect, compiler: Dialect) -> None:
         many = dialect.bulk_statements(compiler)
+        self.counts_exactly = not dialect.shared
+        """SQLite counts in this process. A server such as Citus may also count the rows that an insert skipped."""
         self.insert_saga = many.insert_new(schema.saga, encode.SAGA_COLUMNS)
         self.update_saga = many.update(schema.saga, encode.SAGA_CHANGES, key=("id",))
         self.update_progress = many.update(schema.saga, encode.SAGA_PROGRESS, key=("id",))

@@ -159,9 +159,10 @@ def put_definition(
     }
     same_name = table.c.name == definition.name
     ranks = select(func.coalesce(func.max(table.c.default_rank), 0)).where(same_name)
-    top_rank = ranks.correlate(None).scalar_subquery()
-    connection.execute(dialect.insert_new(table).values(default_rank=top_rank), row)
+    # A separate query, because Citus refuses a subquery in an INSERT's values.
+    connection.execute(dialect.insert_new(table), row | {"default_rank": connection.execute(ranks).scalar_one()})
     if make_default:
+        top_rank = ranks.correlate(None).scalar_subquery()
         chosen = update(table).where(same_name, table.c.version == definition.version)
         connection.execute(chosen.values(default_rank=top_rank + 1))
     stored = reads.get_definition(connection, definition.name, definition.version)
