@@ -14,7 +14,7 @@ from types import ModuleType
 import pytest
 from msgspec import structs
 
-from amends_coordinator.core import budget, decide, flow, forward, guards, outages, settle
+from amends_coordinator.core import barrier, budget, decide, flow, forward, guards, outages, restore, settle
 from amends_coordinator.core import command_rules as operate
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.events import AttemptEnded
@@ -76,6 +76,10 @@ def _only_if_declared_none(step, intent, _):
 
 def _charge_pauses(intent, retry, answer, at):
     return budget.charge(intent, retry, answer, structs.replace(at, interrupted=False))
+
+
+def _resume_without_correction(saga, _, at, resume=restore.resume_paused):
+    return resume(saga, at.now, at)
 
 
 CALM = Scenario(shape="C-C", outages=False, crashes=False, timeouts=False)
@@ -144,7 +148,12 @@ STOPPED = Scenario(
 )
 UNBUILT = Scenario(shape="(C|C)", lookup=False, bindings=True, crashes=False, aborts=False, timeouts=False)
 OUTAGE = replace(CALM, lookup=False, outages=True, aborts=False)
+RESTORED = replace(OUTAGE, outages=False, restores=True)
 PLANTED = (
+    (barrier, "mark_barrier_missing", lambda _, intent: intent, Scenario(shape="P", rolls=True), "S6"),
+    (restore, "with_doubt", lambda saga: saga, replace(RESTORED, shape="C", aborts=True), "S3"),
+    (restore, "may_repeat_lost_call", _never, replace(RESTORED, shape="U-O", guarantee=NONE, outages=True), "S4"),
+    (restore, "resume_paused", _resume_without_correction, replace(RESTORED, shape="W"), "S12"),
     (flow, "items_meet_an_outage", _never, replace(OUTAGE, shape="O3~/"), "L2"),
     (outages.RollbackOutages, "covers_fan_out", _never, replace(OUTAGE, shape="C-C2-O"), "L1"),
     (outages.RollbackOutages, "target_down", _nothing, replace(OUTAGE, shape="C*-C-C-O"), "L1"),

@@ -3,9 +3,9 @@
 The time between the backup and the release does not count against any timeout. Budgets need no correction, because they
 are charged per attempt. Idempotency windows keep running, because participants expire keys by their own clocks.
 
-A saga that was running at the backup may have ended either way in the lost time, so its outcome is unproven. The client
-of an open saga may have committed and gone. Until a client returns, a timeout therefore opens a dead letter instead of
-starting a rollback.
+A saga that was running at the backup may have ended either way in the lost time, so its outcome is unproven. So is
+that of a rollback whose lost calls can take effect twice. The client of an open saga may have committed and gone. Until
+a client returns, a timeout therefore opens a dead letter instead of starting a rollback.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from amends_coordinator.core import guards
 from amends_coordinator.core.client_driven import effect_deadline, idle_due_time, is_idle, restart_idle_timeout
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.states import RUNNING, DeadLetterReason
+from amends_coordinator.core.model.states import ACTION, RUNNING, DeadLetterReason, Direction, Guarantee, IntentState
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
@@ -39,8 +39,7 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
         return Instant(min(at.now, time + lost_us))
 
     draft.change(deadline_time=Instant(saga.deadline_time + lost_us))
-    if saga.state is RUNNING:
-        draft.change(unproven=True)
+    draft.change(unproven=with_doubt(saga).unproven)
     if saga.client is not None and guards.abort_applies(saga):
         draft.change(client=replace(saga.client, restored=True))
     restart_idle_timeout(draft)
@@ -54,6 +53,27 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
             end_time = None if last.end_time is None else moved(last.end_time)
             draft.put(intent, attempts=(*earlier, replace(last, start_time=moved(last.start_time), end_time=end_time)))
     return draft.finished(None if saga.due_time is None else at.now)
+
+
+def with_doubt(saga: Saga) -> Saga:
+    """Mark a paused saga unproven if a lost write can make its outcome false.
+
+    Apply it before an operator's command too, because the command may end the saga before the release.
+    """
+    return replace(saga, unproven=True) if saga.state is RUNNING or may_repeat_lost_call(saga) else saga
+
+
+def may_repeat_lost_call(saga: Saga) -> bool:
+    """Whether a compensation or `on_compensated` step that ran after the backup can take effect again."""
+    undone = [saga.plan.by_name[each.step] for each in saga.intents if each.direction is ACTION]
+    calls = [(step, Direction.COMPENSATION) for step in undone if step.compensation and not saga.state.ended]
+    calls += [(step, ACTION) for step in saga.plan.on_compensated]
+    for step, direction in calls:
+        call, intent = step.call(direction), saga.intent(step.name, direction)
+        remembers = step.guarantee is not Guarantee.NONE and call.guarantee_declared and not call.idempotency_window_us
+        if not remembers and (intent is None or intent.state is not IntentState.SUCCEEDED):
+            return True
+    return False
 
 
 def awaits_client(saga: Saga) -> bool:

@@ -27,6 +27,7 @@ from amends_coordinator.core.commands import (
 )
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution
+from amends_coordinator.core.restore import with_doubt
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.ports.engine import Actor, SagaBusyError
 from amends_coordinator.ports.ledger import AuditEntry, LedgerUnavailableError, StoredSaga, SupersededError, Write
@@ -204,7 +205,7 @@ class CommandRunner:
             if stored is None:
                 return None
             command = make_command()
-            decision = decide_command(stored.saga, command)
+            decision = decide_command(stored.saga if stored.paused_time is None else with_doubt(stored.saga), command)
             if isinstance(command, Signal) and not decision.changed:
                 return stored
             audit = self._audit(request, command.at.now, audit_id)

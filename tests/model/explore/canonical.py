@@ -54,6 +54,7 @@ class IntentKey(NamedTuple):
     resolution: Resolution | None
     request: bytes
     spent_attempts: int
+    barrier_missing: tuple[bool, ...]
 
 
 class SagaKey(NamedTuple):
@@ -176,7 +177,13 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         intent.resolution,
         intent.request,
         min(intent.spent_attempts, call.retry.maximum_attempts) if is_open else 0,
+        _missing_barriers(intent) if intent.barrier_missing else (False,),
     )
+
+
+def _missing_barriers(intent: Intent) -> tuple[bool, ...]:
+    """An attempt inherits the mark of the one before it only when it ends."""
+    return tuple(attempt.barrier_missing for attempt in intent.attempts[-2 if intent.in_flight else -1 :])
 
 
 def _oldest(step: StepPlan, direction: Direction) -> int:
@@ -189,7 +196,10 @@ def _oldest(step: StepPlan, direction: Direction) -> int:
 def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
     started = Instant(key.started)
     ended = None if key.ended is None else Instant(key.ended)
-    attempt = Attempt(number=key.attempt, node=NODE, start_time=started, end_time=ended)
+    attempts = tuple(
+        Attempt(number=key.attempt, node=NODE, start_time=started, end_time=ended, barrier_missing=missing)
+        for missing in key.barrier_missing
+    )
     return Intent(
         step=key.step,
         direction=key.direction,
@@ -197,7 +207,7 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
         participant=step.call(key.direction).method.partition("/")[0],
         state=key.state,
         attempt=key.attempt,
-        attempts=(attempt,) if key.attempt else (),
+        attempts=attempts if key.attempt else (),
         next_attempt_time=None if key.waits is None else Instant(key.waits),
         unsettled=key.unsettled,
         refusals=key.refusals,

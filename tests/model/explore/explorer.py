@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from tests.model.explore.shapes import Scenario
 
 State = tuple[int, ...]
-"""The saga's index, then the index of each step's `Truth`."""
+"""The saga's index, then the index of each step's `Truth`. After a backup, the index of its saga or `RESTORED`."""
+RESTORED = -1
 
 
 @dataclass(slots=True)
@@ -62,6 +63,9 @@ class Explorer:
         self.findings = Findings()
         model = ArbitraryParticipant if scenario.arbitrary else Participant
         self._participants = [model(step, scenario) for step in self.graph.steps]
+        changes = {self._deployments: scenario.redeploys, self._rollouts: scenario.rolls}
+        changes[self._restores] = scenario.restores
+        self._changes = [change for change, is_chosen in changes.items() if is_chosen]
         self._max_states = max_states
         self._enough = enough
         self._wanted = wanted
@@ -116,13 +120,13 @@ class Explorer:
     def _next(self, state: State) -> Iterator[tuple[str, State]]:
         graph, number = self.graph, state[0]
         facts = graph.facts[number]
-        if graph.scenario.declines or graph.scenario.redeploys:
+        if graph.scenario.declines or graph.scenario.redeploys or graph.scenario.rolls:
             state = self._with_terms(state)
-        if graph.scenario.redeploys:
-            yield from self._deployments(state)
+        for change in self._changes:
+            yield from change(state)
         for place in facts.in_flight:
             at, participant = place[0] + 1, self._participants[place[0]]
-            changed = participant.truths[state[at]].barrier_added
+            changed = participant.truths[state[at]].barrier_added or participant.truths[state[at]].old_instance
             for answer, truth in participant.responses(state[at], place[1]):
                 answered = (number, *state[1:at], truth, *state[at + 1 :])
                 for edge in graph.answered(number, place, answer, barrier_changed=changed):
@@ -156,7 +160,25 @@ class Explorer:
                 truth = participant.redeployed(state[step + 1])
                 yield f"the participant of step {step} is redeployed", (*state[: step + 1], truth, *state[step + 2 :])
 
+    def _rollouts(self, state: State) -> Iterator[tuple[str, State]]:
+        for step, participant in enumerate(self._participants):
+            truth = participant.rolled_out(state[step + 1])
+            yield f"the old instance of step {step} leaves", (*state[: step + 1], truth, *state[step + 2 :])
+
+    def _restores(self, state: State) -> Iterator[tuple[str, State]]:
+        """The participants keep what happened after the backup, and the calls in flight may still arrive."""
+        *current, backup = state
+        if len(state) == len(self._participants) + 1:
+            yield "the ledger is backed up", (*state, state[0])
+        elif backup != RESTORED:
+            for edge in self.graph.restored(backup):
+                lost = edge._replace(left=self.graph.facts[state[0]].in_flight)
+                yield edge.label, self._follow((*current, RESTORED), lost)
+
     def _follow(self, state: State, edge: Edge) -> State:
+        if self.graph.scenario.rolls:
+            steps = tuple(n for n, each in enumerate(self._participants) if each.truths[state[n + 1]].old_instance)
+            edge = edge._replace(target=self.graph.without_barrier(edge.target, steps))
         landed = self.graph.facts[edge.target].landed
         if not edge.left and not landed:
             return (edge.target, *state[1:])
@@ -175,7 +197,7 @@ class Explorer:
         arbitrary = self.graph.scenario.arbitrary
         if facts.state is SagaState.RUNNING and not arbitrary:
             return
-        truths = [p.truths[number] for p, number in zip(self._participants, state[1:], strict=True)]
+        truths = [p.truths[number] for p, number in zip(self._participants, state[1:], strict=False)]
         saga = self.graph.sagas[state[0]]
         for violation in unsupported_claims(saga, truths) if arbitrary else contradictions(self.graph, facts, truths):
             self._report(violation, state, f"now {', '.join(str(truth) for truth in truths)}")

@@ -6,13 +6,14 @@ The core is pure, so each decision is made and checked once, then reused for eve
 from __future__ import annotations
 
 import dataclasses
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from amends_coordinator.core import barrier, restore
 from amends_coordinator.core.abort import abort_failure, accept_abort
-from amends_coordinator.core.barrier import barrier_terms
 from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import Command, CommandRefusedError, Refusal, Signal
 from amends_coordinator.core.decide import decide
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.plan import Plan
+
+LOST_US = 2 * FAR_US
+"""The time from a backup until its release, which is longer than every timeout."""
 
 CallKey = tuple[int, Direction]
 """A step's index and a call direction."""
@@ -91,6 +95,8 @@ class Graph:
         self._numbers: dict[SagaKey, int] = {}
         self._edges: dict[int, tuple[Edge, ...]] = {}
         self._answers: dict[tuple[int, CallKey, Answer, bool], tuple[Edge, ...]] = {}
+        self._restored: dict[int, tuple[Edge, ...]] = {}
+        self._marked: dict[tuple[int, tuple[int, ...]], int] = {}
         self._place = {step.name: number for number, step in enumerate(self.steps)}
 
     def starts(self) -> Iterator[Edge]:
@@ -127,7 +133,45 @@ class Graph:
         undo, action = (
             self._in_flight(self.sagas[number], (step, each)) for each in (Direction.COMPENSATION, Direction.ACTION)
         )
-        return barrier_terms(self.steps[step], undo, action, barrier_added=barrier_added)
+        return barrier.barrier_terms(self.steps[step], undo, action, barrier_added=barrier_added)
+
+    def without_barrier(self, number: int, steps: tuple[int, ...]) -> int:
+        """Return the saga as the engine writes it while an instance of these steps lacks the declared barrier."""
+        if (number, steps) not in self._marked:
+            saga = self.sagas[number]
+            intents = tuple(
+                barrier.mark_barrier_missing(saga.plan.by_name[each.step], each)
+                if each.in_flight and self._place[each.step] in steps
+                else each
+                for each in saga.intents
+            )
+            self._marked[number, steps] = self._number(replace(saga, intents=intents), 0)
+        return self._marked[number, steps]
+
+    def restored(self, number: int) -> tuple[Edge, ...]:
+        """Return the transitions from a saga in a backup to its first decision after the release."""
+        if number not in self._restored:
+            self._restored[number] = tuple(self._released(self.sagas[number]))
+        return self._restored[number]
+
+    def _released(self, backup: Saga) -> Iterator[Edge]:
+        label, adopted = "the backup is restored", Adopted(moment(LOST_US))
+        if backup.state.ended and backup.due_time is None:
+            yield Edge(label, self._number(backup, 0), ())
+            return
+        paused = [(label, backup)]
+        for command in inputs.commands(backup, self.scenario):
+            with suppress(CommandRefusedError):
+                late = dataclasses.replace(command, at=moment(LOST_US // 2))
+                decided = decide_command(restore.with_doubt(backup), late)
+                paused.append((f"{label}, and while it is paused {describe(command)}", decided.saga))
+        for text, saga in paused:
+            resumed = restore.resume_paused(saga, Instant(0), adopted.at).saga
+            yield from self._decided(resumed, adopted, text)
+            if saga is backup and not (self.scenario.window or self.scenario.settle):
+                restarted, released = decide(backup, Adopted(NOW)).saga, decide(resumed, adopted).saga
+                if key_of(replace(restarted, unproven=released.unproven), 0) != key_of(released, LOST_US):
+                    self.broken.append(("S12: the time lost to a restore counts against a timer", text))
 
     def edges(self, number: int) -> tuple[Edge, ...]:
         """Return the transitions other than answers."""

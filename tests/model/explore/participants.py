@@ -57,7 +57,7 @@ class Truth(NamedTuple):
     """A participant's state for one step.
 
     `standing` counts uncompensated effects. `actions`, `undos` and `asks` count the copies still in the network.
-    `terms` are those of the latest compensation.
+    `terms` are those of the latest compensation. `old_instance` is live and lacks the barrier that its methods declare.
     """
 
     memory: Memory = Memory.NOTHING
@@ -69,6 +69,7 @@ class Truth(NamedTuple):
     asks: int = 0
     terms: BarrierTerms = NO_TERMS
     barrier_added: bool = False
+    old_instance: bool = False
 
 
 class Participant:
@@ -82,7 +83,8 @@ class Participant:
         self._responses: dict[tuple[int, Direction], tuple[tuple[Answer, int], ...]] = {}
         self._arrivals: dict[int, tuple[tuple[str, int], ...]] = {}
         self._changes: dict[tuple[int, str], int] = {}
-        self.start = self._number(_performed(Truth()) if step.form == UNDO_ONLY else Truth())
+        start = Truth(old_instance=scenario.rolls)
+        self.start = self._number(_performed(start) if step.form == UNDO_ONLY else start)
 
     def responses(self, number: int, direction: Direction) -> tuple[tuple[Answer, int], ...]:
         """Return each possible answer to a call, with the next state."""
@@ -113,6 +115,10 @@ class Participant:
         if truth.barrier_added:
             return number
         return self._number(truth._replace(memory=Memory.NOTHING, actions=0, undos=0, barrier_added=True))
+
+    def rolled_out(self, number: int) -> int:
+        """Return the state after the last instance without the barrier has left."""
+        return self._number(self.truths[number]._replace(old_instance=False))
 
     def left(self, number: int, direction: Direction) -> int:
         """Return the state after the coordinator abandons an in-flight call."""
@@ -189,6 +195,8 @@ class Participant:
         if direction is Direction.LOOKUP and self.scenario.elsewhere:
             yield NOT_FOUND_SEALED, truth
             return
+        if truth.old_instance:
+            yield from self._at_old_instance(truth, direction)
         match Guarantee.BARRIER if truth.barrier_added else self.step.guarantee:
             case Guarantee.BARRIER:
                 yield from self._behind_barrier(truth, direction)
@@ -196,6 +204,12 @@ class Participant:
                 yield from self._with_key(truth, direction)
             case Guarantee.NONE:
                 yield from self._with_nothing(truth, direction)
+
+    def _at_old_instance(self, truth: Truth, direction: Direction) -> Iterator[tuple[Answer, Truth]]:
+        """It checks keys in the service's own data, and neither reads nor writes the barrier's rows."""
+        own = truth._replace(memory=Memory.DONE if truth.effects else Memory.NOTHING)
+        for answer, after in self._with_key(own, direction):
+            yield answer, after._replace(memory=truth.memory)
 
     def _behind_barrier(self, truth: Truth, direction: Direction) -> Iterator[tuple[Answer, Truth]]:
         seals = self.step.kind is not StepKind.RETRIABLE
@@ -223,7 +237,8 @@ class Participant:
                 yield NOT_FOUND_SEALED, truth
 
     def _run_behind_barrier(self, truth: Truth, *, seals: bool) -> Iterator[tuple[Answer, Truth]]:
-        yield from self._done(_performed(truth))
+        is_known = self.scenario.rolls and truth.effects  # the service keeps its own key check inside the block
+        yield from self._done(truth._replace(memory=Memory.DONE) if is_known else _performed(truth))
         yield (REFUSED_SEALED, truth._replace(memory=Memory.SEALED)) if seals else (REFUSED, truth)
         if self.scenario.declines:
             yield DECLINED, truth._replace(memory=Memory.DECLINED) if seals or self.scenario.released else truth

@@ -189,11 +189,33 @@ def _barriers() -> list[Scenario]:
             replace(added, shape="P", rounds=2),
             replace(base, redeploys=True, operator=True),
         ]
-    return found
+    for shape, lookup in product(("C", "P"), (False, True)):
+        rolls = replace(PLAIN, shape=shape, lookup=lookup, rolls=True, timeouts=False)
+        rounds = 1 if lookup and shape == "C" else 2
+        found += [replace(rolls, rounds=rounds), replace(rolls, operator=True, crashes=False)]
+    return [*found, replace(PLAIN, shape="R", rolls=True, timeouts=False)]
+
+
+def _restores() -> list[Scenario]:
+    """Every pair of a backup and a later state. Their number is the square of the usual one, so the sagas are small."""
+    calm = replace(PLAIN, lookup=False, restores=True, crashes=False, timeouts=False, aborts=False)
+    return [
+        *(replace(calm, shape="C", guarantee=each, aborts=True) for each in Guarantee),
+        *(replace(calm, shape=shape) for shape in ("P", "L", "W", "C-P", "C2")),
+        replace(calm, shape="P", terminate=True),
+        replace(calm, shape="C", operator=True, terminate=True),
+        replace(calm, shape="W-C", terminate=True),
+        replace(calm, shape="U-O", guarantee=Guarantee.NONE, outages=True),
+        replace(calm, shape="U-O", guarantee=Guarantee.NONE, outages=True, undeclared=True),
+        replace(calm, shape="U-O", guarantee=Guarantee.KEY, outages=True, window=True),
+        replace(calm, shape="U-O", guarantee=Guarantee.KEY, follow_up=True),
+        replace(calm, shape="O", guarantee=Guarantee.NONE, follow_up=True, outages=True),
+        replace(calm, shape="C", guarantee=Guarantee.KEY, window=True, aborts=True),
+    ]
 
 
 FLOW, BARRIERS = tuple(_flow()), tuple(_barriers())
-EVERYTHING = (*FLOW, *BARRIERS, *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
+EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
 
 
 def _is_in_the_slice(scenario: Scenario) -> bool:
@@ -202,6 +224,8 @@ def _is_in_the_slice(scenario: Scenario) -> bool:
         return scenario.shape.count("-") < 2 and not re.search("C[23]|P-R2", scenario.shape)
     if scenario in BARRIERS:
         return scenario.shape in KINDS_ALONE and not scenario.lookup
+    if scenario.restores:
+        return scenario.shape in ("P", "W")
     if scenario.arbitrary or scenario.undeclared or scenario.clock_faults:
         return True
     if scenario.shape in KINDS_ALONE:

@@ -77,6 +77,8 @@ class Scenario:
         declines: Participants may also refuse in an OK response that matches `rejected_if`.
         released: Barriers are those of the releases, which ignore `BarrierTerms` and refuse a conditional compensation.
         redeploys: A deployment gives a KEY participant a barrier, or moves a barrier to an empty database.
+        rolls: The methods declare a barrier, but an instance without it gets some calls until it leaves.
+        restores: The ledger is backed up at any moment, and restored at any later one.
         attempts: The `maximum_attempts` of every call.
     """
 
@@ -113,6 +115,8 @@ class Scenario:
     declines: bool = False
     released: bool = False
     redeploys: bool = False
+    rolls: bool = False
+    restores: bool = False
     attempts: int = 0
 
     def __str__(self) -> str:
@@ -197,6 +201,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             rejection_in={b"declined": Rejection("DECLINED", "")}.get if scenario.declines else None,
             rejected_if="declined" if scenario.declines else "",
             idempotency_window_us=window_us,
+            barrier_annotated=scenario.rolls,
         ),
         compensation=CallPlan(
             method="shop.Shop/Undo",
@@ -204,13 +209,19 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             retry=retry,
             needs_response=scenario.needs_response,
             idempotency_window_us=window_us,
+            barrier_annotated=scenario.rolls,
         )
         if may_be_undone
         else None,
-        lookup=CallPlan(method=ELSEWHERE if scenario.elsewhere else "shop.Shop/Find", timeout_us=TICK_US, retry=retry)
+        lookup=CallPlan(
+            method=ELSEWHERE if scenario.elsewhere else "shop.Shop/Find",
+            timeout_us=TICK_US,
+            retry=retry,
+            barrier_annotated=scenario.rolls,
+        )
         if looked_up
         else None,
-        participant=REDEPLOYED if scenario.redeploys else "",
+        participant=REDEPLOYED if scenario.redeploys or scenario.rolls else "",
         guarantee=scenario.guarantee,
         lookup_seals=looked_up
         and not scenario.elsewhere

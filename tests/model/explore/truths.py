@@ -17,12 +17,16 @@ UNDOING = (SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED, SagaState.COMP
 
 def contradictions(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[str]:
     """Yield each claim of the saga's state that the participants contradict."""
+    if graph.scenario.restores and facts.unproven:
+        return  # anything may have happened after the backup
     if facts.state is SagaState.COMMITTED:
         yield from _committed(graph, facts, truths)
     elif facts.state in UNDOING:
         yield from _never_passed(graph, facts, truths)
         if facts.state is SagaState.COMPENSATED:
             yield from _compensated(graph, facts, truths)
+            if any(truth.effects > 1 for truth in truths[len(graph.plan.steps) :]) and not facts.unproven:
+                yield "S4: compensated, and an `on_compensated` step happened more than once"
 
 
 def _committed(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[str]:
@@ -55,7 +59,7 @@ def _compensated(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterato
             yield f"S4: compensated, but the undo of {step.name} was skipped although the step succeeded"
         elif truth.undo_runs > truth.effects and not facts.unproven:
             yield f"S4: compensated, but {step.name} was undone more often than it happened"
-    proven = scenario.guarantee is Guarantee.BARRIER and not (scenario.settle or facts.forced)
+    proven = scenario.guarantee is Guarantee.BARRIER and not (scenario.settle or scenario.rolls or facts.forced)
     if facts.unproven and proven:
         yield "S4: marked unproven although a barrier proves everything"
 

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from amends import Retry, Saga, is_set
+from amends import Guarantee, Retry, Saga, is_set
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
 from amends_coordinator.core.model.plan import StoredDefinition
@@ -266,3 +266,37 @@ async def test_rollback_of_a_declared_saga_is_unproven(cluster):
     await asyncio.sleep(70)
     ended = cluster.saga()
     assert (ended.state, ended.unproven) == (SagaState.COMPENSATED, True)
+
+
+@in_cluster
+async def test_saga_that_is_terminated_while_paused_is_unproven(cluster):
+    """S4: the ledger has nothing to undo, so the saga ends at once. Its later steps may be among the lost writes."""
+    saga = Saga("order", input=ScenarioInput)
+    saga.wait_for("approval", DoResponse, timeout=2 * MINUTE)
+    saga.step("a", Do(name="a")).compensated_by(Undo(name="a"), by_key=True)
+    await start(node := await cluster.add(), saga)
+    node = await restore(cluster, node)
+    await node.engine.commands.terminate("s", ACTOR)
+    assert (cluster.saga().state, cluster.saga().unproven) == (SagaState.COMPENSATED, True)
+
+
+@pytest.mark.parametrize(
+    ("options", "unproven"),
+    [
+        ({"guarantee": Guarantee.BARRIER}, False),
+        ({"guarantee": Guarantee.KEY}, False),
+        ({"guarantee": Guarantee.NONE}, True),
+        ({}, True),
+    ],
+)
+@in_cluster
+async def test_restored_rollback_is_unproven_if_a_lost_call_can_run_twice(cluster, options, unproven):
+    """S4: an operator may have retried the compensation after the backup."""
+    saga = order(**options)
+    saga.wait_for("approval", DoResponse, timeout=HOUR)
+    await start(node := await cluster.add(), saga)
+    await asyncio.sleep(1)
+    await node.engine.commands.terminate("s", ACTOR)
+    await release(await restore(cluster, node))
+    await asyncio.sleep(10)
+    assert (cluster.saga().state, cluster.saga().unproven) == (SagaState.COMPENSATION_FAILED, unproven)
