@@ -12,5 +12,7 @@ modules:
       use: [STANDARD]
       # A lookup answers with the response of the action it asks about.
       except: [RPC_REQUEST_RESPONSE_UNIQUE, RPC_RESPONSE_STANDARD_NAME]
+      ignore_only:
+        RPC_REQUEST_STANDARD_NAME: [tests/protos/scripted] # its three services share their messages
 breaking:
   use: [FILE]

@@ -10,7 +10,7 @@ import grpc
 from amends.testing import Answer, NoFault, Outcome
 from amends_coordinator.ledger.memory.store import MemoryAccess
 from amends_coordinator.ports.ledger import LedgerUnavailableError
-from tests.support.generated.scenario import LONGEST_DELAY_S
+from tests.support.generated.scenario import LONGEST_DELAY_S, UNGUARDED
 
 RESET = Answer(outcome=Outcome.UNKNOWN, status_code="UNAVAILABLE", message="the connection was reset")
 UNDELIVERED = {
@@ -35,14 +35,17 @@ class Network(NoFault):
         crash_before_write, crash_after_write, crash_before_commit: A coordinator or a participant dies at that point.
         upgrade_before_call: The "upgraded" service gains its barrier between two calls.
         lose_api_replies: Clients lose every other reply.
-        crash, crash_leaving_calls, hold, redeploy: See `simulation.py`.
+        crash, crash_leaving_calls, hold, redeploy, rollout, restore, clock_step, clock_correction: See `simulation.py`.
+
+    Attributes:
+        has_second_instance: During a rollout, a second instance gets half of the calls.
     """
 
     def __init__(self, scenario, databases):
         self._scenario, self._databases = scenario, databases
         self._sagas = {saga.name: saga for saga in scenario.sagas}
         self._counts = Counter()
-        self.rehearsal = None
+        self.rehearsal, self.has_second_instance = None, False
 
     async def call(self, site, send):
         kind, name = self._fault_of(site), f"{site.key} {site.attempt}"
@@ -52,6 +55,8 @@ class Network(NoFault):
             kind = "lose_request"
         if ".Upgraded/" in site.method and "upgrade_before_call" in self._count("upgraded call"):
             self._databases[site.participant].upgraded = True
+        if self.has_second_instance and self._fraction(f"{name} instance") < 0.5:
+            self._databases[site.participant].second_instance.add((site.key, site.attempt))
         await asyncio.sleep(self._latency_s(name))
         if kind in UNDELIVERED:
             return UNDELIVERED[kind]
@@ -125,7 +130,7 @@ class Network(NoFault):
         step = self._sagas[site.saga_id.partition("-")[0]].step(site.step)
         faults = (each for each in step.faults if each.direction == site.direction and site.attempt <= each.count)
         kind = next((each.kind for each in faults), "")
-        return "" if kind == "duplicate" and (step.guard == "none" or step.conflicts) else kind
+        return "" if kind == "duplicate" and (step.guard in UNGUARDED or step.conflicts) else kind
 
     def _is_active(self, kind, participant=""):
         now_s = asyncio.get_running_loop().time()

@@ -15,7 +15,7 @@ import amends
 from amends import barrier
 from amends.v1 import operator_service_pb2
 from tests.generated.simulation import simulate
-from tests.support.generated import actors, declared, participants
+from tests.support.generated import actors, declared, participants, services
 from tests.support.generated.draw import draw_scenario
 
 OWNERS = (
@@ -183,7 +183,7 @@ def required_options():
 @pytest.mark.timeout(300)
 def test_generator_uses_every_public_option(used):
     required, seen = required_options(), Counter()
-    for guard in participants.METHODS:
+    for guard in services.FUNCTION_GUARDS:
         participants.service_of(None, guard)
     for scenario in map(draw_scenario, range(3_000)):
         if required <= used:

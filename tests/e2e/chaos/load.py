@@ -4,13 +4,15 @@ import asyncio
 import itertools
 import random
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from datetime import timedelta
 
 import grpc
 
-from amends import SagaClient
+from amends import SagaClient, SyncSagaClient
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from tests.e2e.chaos.threaded import Threaded
 from tests.support.generated.actors import Host, play
 from tests.support.generated.draw import draw_real_time_saga
 from tests.support.generated.evidence import Evidence
@@ -74,12 +76,16 @@ async def running_load(system, *, rate, seed=0):
         channels = [await cleanup.enter_async_context(grpc.aio.insecure_channel(each)) for each in addresses]
         operators = itertools.cycle([OperatorServiceStub(channel) for channel in channels])
 
+        threads = ThreadPoolExecutor(4 * MAX_IN_FLIGHT)
+        cleanup.callback(threads.shutdown, wait=False)
+        blocking = cleanup.enter_context(SyncSagaClient(system.target, unavailable_timeout=DRIVER_PATIENCE))
+
         def new_driver():
             return SagaClient(system.target, unavailable_timeout=DRIVER_PATIENCE)
 
         async def new_host():
             driver = await cleanup.enter_async_context(new_driver())
-            return Host(
+            host = Host(
                 client=await cleanup.enter_async_context(SagaClient(system.target)),
                 connect=lambda own: new_driver() if own else nullcontext(driver),
                 operator=lambda: next(operators),
@@ -87,6 +93,8 @@ async def running_load(system, *, rate, seed=0):
                 now=time.time,
                 quiet_s=QUIET_S,
             )
+            host.blocking = Threaded(blocking, threads)
+            return host
 
         load = Load([await new_host() for _ in range(CLIENTS)], databases)
         generating = asyncio.create_task(load.generate(rate, seed))

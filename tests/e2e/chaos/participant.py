@@ -8,9 +8,14 @@ from pathlib import Path
 
 import grpc
 
-from amends import ParticipantServer
+from amends import ParticipantServer, StepInterceptor
+from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from scripted.v1 import scripted_pb2_grpc
+from tests.support.generated.actors import until_answered
 from tests.support.generated.options import RESETS_HEADER
-from tests.support.generated.participants import Database, services_of
+from tests.support.generated.participants import Database
+from tests.support.generated.scenario import STATIC
+from tests.support.generated.services import registration_of, services_of
 
 MAX_DELAY_S = 0.2
 """The delay before and after each commit. It keeps calls in flight for the faults to hit."""
@@ -41,6 +46,28 @@ async def serve(name, coordinators, port, path):
     is_restart = Path(path).exists()  # noqa: ASYNC240 - nothing else runs yet
     database = Database(name, time.time, path)
     database.upgraded = is_restart
+    if name == STATIC:
+        await serve_static(name, coordinators, port, database, is_restart)
+    else:
+        await serve_registered(name, coordinators, port, database)
+
+
+async def serve_static(name, coordinators, port, database, is_restart):
+    """Serve on a plain gRPC server. An operator adds it once, and a restart keeps its port."""
+    servicers, server = services_of(database), grpc.aio.server(interceptors=[Network(), StepInterceptor(name)])
+    for servicer in servicers:
+        getattr(scripted_pb2_grpc, f"add_{type(servicer).__base__.__name__}_to_server")(servicer, server)
+    request = registration_of(name, servicers)
+    request.connection.target = f"127.0.0.1:{server.add_insecure_port(f'127.0.0.1:{port}')}"
+    await server.start()
+    if not is_restart:
+        async with grpc.aio.insecure_channel(coordinators.partition(",")[0]) as channel:
+            await until_answered(lambda: RegistryServiceStub(channel).RegisterParticipant, request)
+    print(f"listening on {request.connection.target}", flush=True)  # noqa: T201 - the parent waits for this line
+    await server.wait_for_termination()
+
+
+async def serve_registered(name, coordinators, port, database):
     server = ParticipantServer(name, coordinator=coordinators, port=int(port), interceptors=[Network()])
     for service in services_of(database):
         server.add(service)

@@ -7,17 +7,17 @@ import time
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from amends_coordinator.ledger.factory import upgrade
+from tests.support.generated.scenario import PARTICIPANTS
 from tests.support.ledger.servers import ask
 from tests.support.postgres import PostgresServer
 from tests.support.scenarios.processes import Process
 
-PARTICIPANTS = ("left", "right")
 BOUND_S = 60
 UNFINISHED = "state NOT IN ('COMMITTED', 'COMPENSATED')"
 
 
 class System:
-    """Three nodes, two participants, and a PostgreSQL primary with a synchronous standby.
+    """Three nodes, three participants, and a PostgreSQL primary with a synchronous standby.
 
     Attributes:
         takeovers_s: For each kill, the time until none of the node's sagas was left without a live owner.
@@ -79,7 +79,7 @@ class System:
         await self.until("SELECT 1 FROM node WHERE starts_with(node_id, %s) AND NOT fenced", node_id.split("-")[0])
 
     async def kill_participant(self):
-        self.participants.reverse()
+        self.participants.append(self.participants.pop(0))
         await self.participants[0].kill()
         await self.participants[0].start()
 

@@ -1,19 +1,28 @@
 """Plays one generated saga: its client, the commands from outside, and an operator who reads the real data."""
 
 import asyncio
+from contextlib import suppress
 
 import grpc
 
 from amends import Committed, Compensated
 from amends._definition.payloads import to_message
-from amends.errors import PastPointOfNoReturnError, SagaNotFoundError
+from amends.errors import (
+    CoordinatorUnavailableError,
+    PastPointOfNoReturnError,
+    SagaNotFoundError,
+    SagaNotRunningError,
+    WaitTimeoutError,
+)
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1 import saga_pb2
-from tests.support.generated.declared import run_declared, start
-from tests.support.generated.driven import run_driven
-from tests.support.generated.evidence import BY_HAND, Letter, Outcome, Summary
+from tests.support.generated.declared import record_outcome, run_declared, send_signals, start
+from tests.support.generated.driven import Program, run_driven
+from tests.support.generated.evidence import BY_HAND, Letter, Outcome, Pause, Summary
 from tests.support.generated.options import script_of
 from tests.support.generated.participants import Receipt, Undo
+from tests.support.generated.scenario import Run
+from tests.support.generated.services import payload_of
 
 ENDED = (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED)
 AUDIT = {"reason": "generated", "claimed_actor": "operator"}
@@ -37,36 +46,68 @@ class Host:
         databases: Each participant's `Database`.
         now: The clock of those databases.
         quiet_s: The time after which no earlier request can still reach a participant.
+        blocking: A client for the sagas that use `SyncSagaClient`.
+        purges: Retention purges an ended saga within the run.
+        restore: The task that restores the ledger and releases its hold, if any.
+        loses_writes: That restore loses writes.
     """
+
+    blocking, purges, restore, loses_writes = None, False, None, False
 
     def __init__(self, *, client, connect, operator, databases, now, quiet_s):
         self.client, self.connect, self.operator = client, connect, operator
         self.databases, self.now, self.quiet_s = databases, now, quiet_s
 
+    def client_of(self, saga):
+        return self.blocking if saga.blocking else self.client
+
     def record(self, evidence, end, run=0):
         """Record a client's result, unless an operator can still change it."""
-        if isinstance(end, Committed):
-            evidence.outcomes.append(Outcome("COMMITTED", self.now(), output=end.output and end.output.ticket, run=run))
-        elif isinstance(end, Compensated):
-            evidence.outcomes.append(Outcome("COMPENSATED", self.now(), end.unproven, run=run))
+        if isinstance(end, Committed | Compensated):
+            output = end.output.ticket if isinstance(end, Committed) and end.output else None
+            state = type(end).__name__.upper()
+            evidence.outcomes.append(Outcome(state, self.now(), end.unproven, output, run, end.purged))
 
     async def command(self, rpc, request):
         """Send an operator's command until it gets a reply. Return the error if it is refused."""
-        while True:
-            try:
-                await getattr(self.operator(), rpc)(request, timeout=15)
-                return None
-            except grpc.aio.AioRpcError as error:
-                if error.code() in REFUSALS:
-                    return error
-                if error.code() not in OUTAGES:
-                    raise
-            await asyncio.sleep(1)
+        try:
+            await until_answered(lambda: getattr(self.operator(), rpc), request)
+        except grpc.aio.AioRpcError as error:
+            if error.code() in REFUSALS:
+                return error
+            raise
+        return None
 
     async def hold(self, scope, target, duration_s):
         await self.command("PlaceHold", pb.PlaceHoldRequest(scope=scope, target=target, **AUDIT))
         await asyncio.sleep(duration_s)
         await self.command("ReleaseHold", pb.ReleaseHoldRequest(scope=scope, target=target, **AUDIT))
+
+
+async def until_answered(method, request):
+    """Repeat an RPC during outages. `method` returns the stub's method for each attempt."""
+    while True:
+        try:
+            return await method()(request, timeout=15)
+        except grpc.aio.AioRpcError as error:
+            if error.code() not in OUTAGES:
+                raise
+        await asyncio.sleep(1)
+
+
+async def release_restored(host, evidences, stopped_s, hold_s):
+    """Follow the guide after a restore: inspect the paused sagas, repeat lost signals, and release the hold."""
+    paused = []
+    for evidence in evidences:
+        with suppress(SagaNotFoundError):
+            found = await host.client.get(evidence.saga_id)
+            paused += [(evidence, _summary(found))] * found.HasField("pause_time")
+            if host.loses_writes:
+                await send_signals(host.client, evidence, at_once=True)
+    await asyncio.sleep(hold_s)
+    for evidence, summary in paused:
+        evidence.pause = Pause(summary.state, summary.failure_reason, stopped_s, host.now())
+    await host.command("ReleaseHold", pb.ReleaseHoldRequest(scope=pb.Hold.SCOPE_EVERYTHING, **AUDIT))
 
 
 async def play(host, evidence):
@@ -76,10 +117,27 @@ async def play(host, evidence):
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task((run_driven if saga.runs else run_declared)(host, evidence))]
             tasks += [group.create_task(_send(host, evidence, command)) for command in saga.commands]
-            await Operator(host, evidence).attend(tasks)
+            await Operator(host, evidence).attend([*tasks, host.restore] if host.restore else tasks)
+        if host.purges and evidence.summary is not None:
+            await _return_after_purge(host, evidence)
     except* Exception as errors:  # noqa: BLE001 - the oracle reports them
         evidence.errors += [(type(error).__name__, str(error)) for error in _leaves(errors)]
     evidence.finished = True
+
+
+async def _return_after_purge(host, evidence):
+    """S9: the client comes back with the same id once retention has purged the saga."""
+    while not (await host.client.get(evidence.saga_id)).purged:  # noqa: ASYNC110 - on virtual time
+        await asyncio.sleep(host.quiet_s)
+    evidence.purged_s = host.now()
+    if evidence.saga.runs:
+        host.record(evidence, await host.client.handle(evidence.saga.name, evidence.saga_id).wait())
+        with suppress(SagaNotRunningError):
+            async with host.client.open(evidence.saga_id, name=evidence.saga.name, resume=True) as saga:
+                saga.detach()
+    else:
+        with suppress(WaitTimeoutError, CoordinatorUnavailableError):
+            await record_outcome(host, evidence)
 
 
 def _leaves(error):
@@ -115,7 +173,7 @@ class Operator:
 
     def __init__(self, host, evidence):
         self._host, self._evidence, self._saga = host, evidence, evidence.saga
-        self._first_seen_s, self._retried = {}, set()
+        self._first_seen_s, self._retried, self._has_seen_end = {}, set(), False
 
     async def attend(self, tasks):
         """Return once the tasks are done and the saga needs nothing more."""
@@ -131,9 +189,11 @@ class Operator:
                 if not running:  # the client died before its first request arrived
                     return
                 continue
-            self._evidence.summary = _summary(found)
+            if not (found.purged and self._has_seen_end):
+                self._evidence.summary = _summary(found)
             letters = [letter for letter in found.dead_letters if not letter.HasField("close_time")]
-            if is_last and found.state in ENDED and not letters and not found.HasField("due_time"):
+            self._has_seen_end = found.state in ENDED and not letters and not found.HasField("due_time")
+            if is_last and self._has_seen_end:
                 return
             for letter in letters:
                 await self._settle(letter, found)
@@ -144,6 +204,8 @@ class Operator:
         retries_first = self._saga.operator in ("retry", "force") or reason == "TERMINATED"
         if reason in NOTICES:
             await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED)
+        elif reason == "OUTCOME_UNKNOWN" and not letter.step:
+            await self._decide_restored(letter, call)
         elif reason != "LATE_REPORT" and retries_first and call not in self._retried:
             await self._retry(letter, call)
         elif self._host.now() >= first_seen_s + self._host.quiet_s:
@@ -152,6 +214,18 @@ class Operator:
                 finding = self._repair(account, letter, step, found)
             if finding is not None:
                 await self._resolve(letter, *finding)
+
+    async def _decide_restored(self, letter, call):
+        """Decide a restored saga whose client has not returned. Only sagas that should commit lose writes."""
+        if self._saga.operator == "resolve" and call not in self._retried:  # this decides nothing, so another opens
+            self._retried.add(call)
+            await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED)
+        elif self._host.loses_writes:
+            await Program(self._host, self._evidence, 0, Run(resume="rerun")).run()
+        else:
+            with suppress(PastPointOfNoReturnError):
+                await self._host.client.abort(self._evidence.saga_id, "the client is gone")
+                self._evidence.accepted.add("abort")
 
     async def _retry(self, letter, call):
         forced = self._saga.operator == "force"
@@ -184,7 +258,7 @@ class Operator:
             self._evidence.accepted.add(f"waive:{letter.step}")
             return saga_pb2.RESOLUTION_DID_NOT_HAPPEN, None
         response = Undo(script_of(self._saga, step), live[0]) if step.form == "effect" else Receipt(live[0])
-        return saga_pb2.RESOLUTION_HAPPENED, response
+        return saga_pb2.RESOLUTION_HAPPENED, payload_of(step, response)
 
     async def _resolve(self, letter, resolution, response=None):
         request = pb.ResolveDeadLetterRequest(dead_letter_id=letter.dead_letter_id, resolution=resolution, **AUDIT)
@@ -209,4 +283,5 @@ def _summary(saga):
     state, letters = saga_pb2.Saga.State.Name(saga.state).removeprefix("STATE_"), tuple(map(_letter, saga.dead_letters))
     failure = saga.failure
     failure_s = max(0, failure.failure_time.ToMilliseconds() - saga.create_time.ToMilliseconds()) / 1_000
-    return Summary(state, saga.unproven, failure.step, failure.reason, tuple(saga.failed_steps), letters, failure_s)
+    failed = tuple(saga.failed_steps)
+    return Summary(state, saga.unproven, failure.step, failure.reason, failed, letters, failure_s, saga.purged)

@@ -2,11 +2,11 @@
 
 import math
 
-from tests.support.generated.scenario import NEVER
+from tests.support.generated.scenario import EXACT_GUARDS, NEVER
 
-INTERRUPTIONS = ("crash", "ledger_outage", "lose_write_reply", "processes")
+INTERRUPTIONS = ("crash", "ledger_outage", "lose_write_reply", "processes", "restore", "clock_correction")
 """Prefixes of the incidents that can leave a call in flight without an outcome. "processes" is the chaos test."""
-LOCAL_KINDS = ("down", "hung", "redeploy", "upgrade_before_call")
+LOCAL_KINDS = ("down", "hung", "redeploy", "upgrade_before_call", "rollout")
 SLACK_S = 12
 """Two sweeps of a rehearsal's coordinator, and some network latency."""
 TAKEOVER_S = 25
@@ -15,13 +15,32 @@ SHORT_BUDGET_S = 3
 
 
 class Causes:
-    """The causes of setbacks that exist for one saga."""
+    """The causes of setbacks that exist for one saga. `is_paused`: a restore paused it, which stops its timers."""
 
-    def __init__(self, saga, scenario):
-        self._saga, self._scenario = saga, scenario
+    def __init__(self, saga, scenario, *, is_paused=False):
+        self._saga, self._scenario, self._is_paused = saga, scenario, is_paused
         self._kinds = {incident.kind for incident in scenario.incidents}
         self.is_interrupted = any(kind.startswith(INTERRUPTIONS) for kind in self._kinds)
         self._is_real = "processes" in self._kinds
+
+    def is_exact(self, step):
+        """Whether every instance that may get a call of the step has a barrier."""
+        return step.guard in EXACT_GUARDS and not self._meets_old_instance(step)
+
+    def _meets_old_instance(self, step):
+        return step.guard == "rolling" and "rollout" in self._kinds
+
+    @property
+    def can_purge(self):
+        return self._scenario.retention_s is not None
+
+    @property
+    def loses_writes(self):
+        return any(each.lost_s for each in self._scenario.incidents)
+
+    def can_misjudge_window(self, step):
+        """Whether a restart with an earlier clock can hide the age of the step's key."""
+        return bool(step.window_s) and "clock_correction" in self._kinds
 
     def can_fail(self, step):
         """Whether the step's action can end without a success."""
@@ -50,7 +69,7 @@ class Causes:
 
     def can_expire(self, step):
         """Whether an effect's timeout can end while its client waits for the coordinator."""
-        return step.form == "effect" and self._stall_s() >= (step.timeout_s or self._saga.idle_timeout_s)
+        return step.form == "effect" and self._stall_s(for_client=True) >= (step.timeout_s or self._saga.idle_timeout_s)
 
     def can_miss_report(self, step):
         """Whether an effect that ran in time can lack its report. An outage only delays the report."""
@@ -95,7 +114,8 @@ class Causes:
 
     def can_park(self, step):
         """Whether any call of the step can need an operator."""
-        return self.can_fail(step) or self.can_be_unknown(step) or step.undo_behavior == "reject"
+        is_refused = step.undo_behavior == "reject" or self._meets_old_instance(step)  # its action may have no row
+        return self.can_fail(step) or self.can_be_unknown(step) or is_refused
 
     @property
     def stops_client(self):
@@ -107,6 +127,11 @@ class Causes:
 
     def can_go_idle(self):
         return any(run.interrupt or run.ending == "detach" for run in self._saga.runs)
+
+    def can_miss_client(self):
+        """Whether a restored saga can wait for its client until one of its timeouts."""
+        has_left = self.loses_writes or self._saga.wait_timeout_s or any(run.attach for run in self._saga.runs)
+        return bool(has_left or self.can_go_idle() or self.can_time_out())
 
     def can_time_out(self):
         return self._longest_s() >= (self._saga.timeout_s or 3_600)
@@ -134,13 +159,20 @@ class Causes:
         """On a full node, a saga also waits for the others."""
         return 3_600 * (len(self._scenario.sagas) > 1)
 
-    def _stall_s(self):
+    def _stall_s(self, *, for_client=False):
         """Return the longest time for which incidents and holds can stop all of the saga's work."""
         if self._is_real:
             return REAL_STALL_S
         incidents = [each for each in self._scenario.incidents if each.kind not in LOCAL_KINDS]
         holds = [command for command in self._saga.commands if command.kind == "hold"]
-        return sum(2 * each.duration_s + TAKEOVER_S for each in (*incidents, *holds)) + 0.6
+        return sum(self._lost_s(each, for_client) + TAKEOVER_S for each in (*incidents, *holds)) + 0.6
+
+    def _lost_s(self, event, for_client):
+        if event.kind == "restore" and for_client:
+            return event.duration_s + event.amount_s
+        if event.kind == "restore":  # a saga that starts after the restore waits as under any other hold
+            return 0 if self._is_paused else event.amount_s
+        return event.amount_s if event.kind.startswith("clock") else 2 * event.duration_s
 
     def _hits(self, step, kind):
         return any((each.kind, each.participant) == (kind, step.participant) for each in self._scenario.incidents)

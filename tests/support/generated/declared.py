@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
 from grpc import StatusCode
@@ -11,6 +11,7 @@ import amends
 from amends import is_one_of, is_set, not_
 from amends.errors import (
     CoordinatorUnavailableError,
+    OutputPurgedError,
     SagaCompensated,
     SagaCompensationFailed,
     SagaNotFoundError,
@@ -20,7 +21,8 @@ from amends.errors import (
 from amends.v1 import saga_pb2
 from tests.support.generated import options
 from tests.support.generated.options import RETRIES, given, seconds
-from tests.support.generated.participants import METHODS, Receipt, Refund, Undo, Work
+from tests.support.generated.participants import Receipt, Refund, Undo, Work
+from tests.support.generated.services import is_protobuf, methods_of
 
 
 @dataclass
@@ -39,6 +41,7 @@ class Order:
     tier: str = "gold"
     left: str = "left"
     right: str = "right"
+    legacy: str = "legacy"
 
 
 @dataclass
@@ -82,8 +85,10 @@ class Builder:
         if step.form == "step" and step.undo != "declared":
             item = {} if step.items is None else {"item": added.item}
             call = options.undo_call(step, script, self.built, added.response, **item)
-            if step.undo == "filled":  # only a protobuf request can leave its fields out here
-                call = METHODS[step.guard].refund(Refund(added.request.script, added.response.ticket))
+            if step.undo == "filled" and is_protobuf(step):
+                call = methods_of(step).refund.method()
+            elif step.undo == "filled":  # only a protobuf request can leave its fields out here
+                call = methods_of(step).refund(Refund(added.request.script, added.response.ticket))
             added.compensated_by(
                 call,
                 **self._undo_options(step),
@@ -100,9 +105,8 @@ class Builder:
             )
 
     def _undo_only(self, step):
-        call = METHODS[step.guard].release.method.with_request(
-            Undo(self._script(step), action_key=self.built.action_key)
-        )
+        release, undo = methods_of(step).release, Undo(self._script(step), action_key=self.built.action_key)
+        call = release(undo) if is_protobuf(step) else release.method.with_request(undo)
         chosen = self._undo_options(step) | self._flow(step) | self._route(step)
         return self.built.undo_only(step.name, call, **chosen, **given(guarantee=options.guarantee_of(step)))
 
@@ -189,22 +193,29 @@ async def start(client, evidence, *, by_name=False):
 
 async def run_declared(host, evidence):
     """Do the work that undo-only steps cover, start the saga, send its signals and record its outcome."""
-    saga = evidence.saga
+    saga, client = evidence.saga, host.client_of(evidence.saga)
     for step in saga.steps:
         if step.form == "undo_only" and step.when not in ("standard", "not_gold"):
             with host.databases[step.participant].account(evidence.saga_id, step.name) as account:
                 account.do()
     async with asyncio.TaskGroup() as group:
-        for step in saga.steps:
-            if step.form == "wait_for" and step.signal_s is not None:
-                group.create_task(_signal(host.client, evidence, step))
+        group.create_task(send_signals(client, evidence))
         try:
-            with suppress(SagaCompensationFailed):
-                host.record(evidence, await _outcome(host.client, evidence))
+            await record_outcome(host, evidence)
         except (WaitTimeoutError, CoordinatorUnavailableError):
             if saga.wait_timeout_s is None:
                 raise
-            await start(host.client, evidence)  # the timeout may have preceded the start
+            await start(client, evidence)  # the timeout may have preceded the start
+
+
+async def record_outcome(host, evidence):
+    """Start the saga, or repeat its start, and wait for it."""
+    with suppress(SagaCompensationFailed):
+        try:
+            end = await _outcome(host.client_of(evidence.saga), evidence)
+        except OutputPurgedError as error:
+            end = error.end
+        host.record(evidence, end)
 
 
 async def _outcome(client, evidence):
@@ -223,14 +234,22 @@ async def _outcome(client, evidence):
         return handle.end(versions[-1])
     if saga.waits_by == "result":
         with suppress(SagaCompensated):
-            return amends.Committed(evidence.saga_id, await handle.result(**timeout))
+            output = await handle.result(**timeout)
+            return replace(await handle.wait(**timeout), output=output)
     return await client.handle(saga.name, evidence.saga_id, output=definition.output_class).wait(**timeout)
 
 
-async def _signal(client, evidence, step):
+async def send_signals(client, evidence, *, at_once=False):
+    async with asyncio.TaskGroup() as group:
+        for step in evidence.saga.steps:
+            if step.form == "wait_for" and step.signal_s is not None:
+                group.create_task(_signal(client, evidence, step, 0 if at_once else step.signal_s))
+
+
+async def _signal(client, evidence, step, delay_s):
     decision = Decision(f"{evidence.saga_id}/{step.name}#1", approved=step.behavior != "decline")
     handle = client.handle(build(evidence.saga)[0], evidence.saga_id)
-    await asyncio.sleep(step.signal_s)
+    await asyncio.sleep(delay_s)
     with suppress(SignalNotExpectedError):
         while True:
             try:
@@ -240,4 +259,8 @@ async def _signal(client, evidence, step):
                 await asyncio.sleep(0.5)
         evidence.accepted.add(f"signal:{step.name}")
     if f"signal:{step.name}" in evidence.accepted:
-        await handle.signal(step.name, decision, reason="repeated")
+        try:
+            await handle.signal(step.name, decision, reason="repeated")
+        except SignalNotExpectedError:
+            if not (await client.get(evidence.saga_id)).purged:
+                raise

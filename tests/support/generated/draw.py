@@ -6,6 +6,8 @@ from dataclasses import replace
 from tests.support.generated.scenario import (
     NEVER,
     PARTICIPANTS,
+    STATIC,
+    UNGUARDED,
     CallFault,
     Command,
     Incident,
@@ -18,6 +20,7 @@ from tests.support.generated.scenario import (
 
 CALL_FAULTS = ("reset", "reset", "lose_reply", "lose_request", "late", "late", "duplicate", "refuse", "unimplemented")
 NODE_CRASHES = ("crash", "crash_before_write", "crash_after_write", "crash_leaving_calls")
+RESTARTS = (*NODE_CRASHES, "restore", "clock_correction")
 INCIDENTS = (*NODE_CRASHES, "lose_write_reply")
 INCIDENTS += (
     "ledger_outage",
@@ -28,36 +31,72 @@ INCIDENTS += (
     "redeploy",
     "crash_before_commit",
     "lose_api_replies",
+    "restore",
+    "restore",
+    "clock_step",
+    "clock_correction",
 )
+GUARDS = ("barrier", "barrier", "barrier", "key", "key", "none", "provider", "upgraded", "rolling", "naive")
 BUDGETS = ("short", "short", "one_attempt", "two_attempts", "two_refusals")
 READ_FORMS = ("read_only", "wait_for", "poll")
 THEMES = ("decline", "decline", "decline", "reject", "abort", "fail", "effects", "effects", "effects")
 CROWD_EVERY = 25
 """One seed in this many starts enough sagas to reach the participant quotas."""
+LOST_WRITES_EVERY = 20
+"""One seed in this many restores a backup that lacks the last writes."""
 
 
 def draw_scenario(seed):
     dice = Dice(seed)
     if seed % CROWD_EVERY == CROWD_EVERY - 1:
         return dice.crowd(seed)
-    dice.favorite = dice.maybe(0.5, ("barrier", "provider", "key", "none", "upgraded", "upgraded"))
+    if seed % LOST_WRITES_EVERY == LOST_WRITES_EVERY // 2:
+        return dice.lost_writes(seed)
+    dice.favorite = dice.maybe(0.55, ("barrier", "provider", "key", "none", "naive", *("upgraded", "rolling") * 2))
     sagas = tuple(dice.saga(f"s{number}") for number in range(dice.choice((1, 2, 2, 3))))
-    incidents = tuple(dice.incident() for _ in range(dice.choice((0, 0, 1, 1, 2, 3))))
-    if any(each.kind == "ledger_outage" for each in incidents):  # a rehearsal cannot start a node without its ledger
-        incidents = tuple(each for each in incidents if each.kind not in NODE_CRASHES)
-    if dice.favorite == "upgraded":
+    incidents = _compatible([dice.incident() for _ in range(dice.choice((0, 0, 1, 1, 2, 3)))])
+    if dice.favorite == "upgraded" and dice.chance(0.5):
         incidents += (Incident("upgrade_before_call", at_count=dice.randint(2, 4)),)
-    return Scenario(seed, sagas, incidents, capacity=dice.maybe(0.08, (2, 4), None))
+    elif dice.favorite in ("upgraded", "rolling"):
+        duration_s = dice.choice((0.1, 0.3, 1, 6, 60))
+        incidents += (Incident("rollout", dice.maybe(0.4, (dice.moment(),), 0), duration_s=duration_s),)
+    capacity, retention_s = dice.maybe(0.08, (2, 4), None), dice.maybe(0.15, (1, 20, 20), None)
+    return Scenario(seed, sagas, incidents, capacity, retention_s)
+
+
+def _compatible(incidents):
+    """A rehearsal cannot start a node without its ledger, and nobody else may release a restore's hold."""
+    if any(each.kind == "ledger_outage" for each in incidents):
+        return tuple(each for each in incidents if each.kind not in RESTARTS)
+    restores = [each for each in incidents if each.kind == "restore"][:1]
+    excluded = (("restore", ""), ("hold", "")) if restores else ()
+    return (*restores, *(each for each in incidents if (each.kind, each.participant) not in excluded))
 
 
 def draw_real_time_saga(seed, name):
     """Draw a saga that ends within seconds, and has only the call faults that a real participant can inject."""
-    saga = Dice(seed).saga(name)
+    dice = Dice(seed)
+    saga = dice.saga(name)
+    saga = _for_blocking_client(saga) if dice.chance(0.25) else saga
     commands = tuple(replace(each, at_s=min(each.at_s, 2), duration_s=1) for each in saga.commands)
     runs = tuple(replace(run, delay_s=min(run.delay_s, 1)) for run in saga.runs)
     steps = tuple(map(_for_real_time, saga.steps))
     idle_timeout_s = 8 if any(run.interrupt or run.attach or run.ending == "detach" for run in runs) else 60
     return replace(saga, steps=steps, runs=runs, commands=commands, idle_timeout_s=idle_timeout_s)
+
+
+def _for_blocking_client(saga):
+    """Nothing can cancel or kill a thread."""
+    steps = [replace(step, caller="") if step.caller != "twice" else step for step in saga.steps]
+    steps = [replace(step, behavior="") if step.behavior == "hang" else step for step in steps]
+    runs = tuple(replace(run, interrupt="", impatient=False, gathers=True) for run in saga.runs)
+    return replace(saga, steps=tuple(steps), runs=runs, blocking=True)
+
+
+def _repeatable(step):
+    """The guide asks for an operator if a lost call cannot simply be sent again."""
+    form = "step" if step.form == "effect" else step.form
+    return replace(step, form=form, at_most_once=False, window_s=None, conflicts=False, codes="", polls=1)
 
 
 def _for_real_time(step):
@@ -69,7 +108,7 @@ def _for_real_time(step):
         timeout_s=2 if step.behavior == "hang" else step.timeout_s,
         retry=step.retry or ("short" if repeats and step.form not in ("poll", "wait_for") else ""),
         undo_attempts=min(step.undo_attempts, 2),
-        undo_retry=step.undo_retry or ("short" if step.guard in ("key", "none") else ""),
+        undo_retry=step.undo_retry or ("short" if step.guard in ("key", *UNGUARDED) else ""),
         wait_s=min(step.wait_s, 5),
         signal_s=step.signal_s and min(step.signal_s, 2),
     )
@@ -99,7 +138,12 @@ class Dice(random.Random):
 
     def incident(self):
         kind = self.choice(INCIDENTS)
-        participant = self.choice(("", "left", "right") if kind == "hold" else ("left", "right"))
+        participant = self.choice(("", "left", "right") if kind == "hold" else ("left", "right") * 2 + (STATIC,))
+        if kind == "restore":
+            return Incident(kind, self.moment(), duration_s=self.choice((1, 400)), amount_s=self.choice((1, 20, 400)))
+        if kind.startswith("clock"):
+            amount_s = self.choice((3, 30, 600, 86_400, 86_400))
+            return Incident(kind, self.maybe(0.7, (self.moment(),), 0), duration_s=self.moment(), amount_s=amount_s)
         if kind.endswith(("write", "write_reply", "commit")):
             return Incident(kind, at_count=self.randint(1, 4 if kind.endswith("commit") else 14))
         if kind not in ("down", "hung", "hold", "redeploy"):
@@ -127,8 +171,19 @@ class Dice(random.Random):
         incidents = (replace(outage, at_s=self.moment(), duration_s=20), self.incident())
         return Scenario(seed, (saga,), incidents, capacity=self.choice((4, 8)))
 
-    def saga(self, name, size=4):
-        self.trouble = self.choice((0, 0.5, 1, 1, 2))
+    def lost_writes(self, seed):
+        """Healthy sagas must commit again after a restore to the middle of their run."""
+        sagas = [self.saga(f"s{number}", troubles=(0,)) for number in range(3)]
+        sagas = [
+            replace(saga, steps=tuple(map(_repeatable, saga.steps)), start_s=0, timeout_s=300, wait_timeout_s=None)
+            for saga in sagas
+        ]
+        at_s, lost_s = round(self.uniform(0, 0.3), 3), self.choice((0.05, 0.2, 10))
+        restore = Incident("restore", at_s, duration_s=self.choice((1, 400)), amount_s=20, lost_s=lost_s)
+        return Scenario(seed, tuple(sagas), (restore,))
+
+    def saga(self, name, size=4, troubles=(0, 0.5, 1, 1, 2)):
+        self.trouble = self.choice(troubles)
         self.theme = self.maybe(0.6 * bool(self.trouble), THEMES)
         is_driven = self.theme == "effects" or self.chance(0.4)
         steps = self._driven_steps(size) if is_driven else self._declared_steps(size)
@@ -248,12 +303,11 @@ class Dice(random.Random):
         return replace(run, interrupt=how, at_await=self.randint(1, 6 + 5 * step_count))
 
     def _step(self, name, form):
-        guard = self.choice(("barrier", "barrier", "key", "key", "none", "provider", "upgraded"))
+        guard = self.choice(GUARDS)
         guard = self.favorite if self.favorite and self.chance(0.7) else guard
         participant = self.choice([name for name, guards in PARTICIPANTS.items() if guard in guards])
-        step = Step(
-            name, form, guard, participant, self.maybe(0.5 * (guard in ("provider", "upgraded")), ("service",), "name")
-        )
+        routing = self.maybe(0.5 * (guard in ("provider", "upgraded", "rolling", "naive")), ("service",), "name")
+        step = Step(name, form, guard, participant, routing, protobuf=self.chance(0.35))
         if form == "wait_for":
             signal_s = self.maybe(0.3 * self.trouble, (None, 4, 15), self.choice((0, 0.1, 1)))
             behavior = self.maybe(0.2 * self.trouble, ("decline",))

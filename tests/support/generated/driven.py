@@ -2,12 +2,13 @@
 
 import asyncio
 import types
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from amends.errors import AmendsError, SagaCompensated, SagaCompensationFailed, StepRejected
 from tests.support.generated import options
 from tests.support.generated.options import RETRIES, given, seconds
-from tests.support.generated.participants import METHODS, Undo, Work
+from tests.support.generated.participants import Undo, Work
+from tests.support.generated.services import methods_of, payload_of
 
 PATIENCE_S = 0.03
 """How long an impatient caller waits. The step is often recorded by then, but has no outcome."""
@@ -25,22 +26,24 @@ async def run_driven(host, evidence):
             if previous is not None and not run.overlaps:
                 await previous
             await asyncio.sleep(run.delay_s)
-            previous = group.create_task(Program(host, evidence, number).run())
+            previous = group.create_task(Program(host, evidence, number, run).run())
+    evidence.client_left_s = host.now()
 
 
 class Program:
     """One run."""
 
-    def __init__(self, host, evidence, number):
+    def __init__(self, host, evidence, number, run):
         self._host, self._evidence, self._number = host, evidence, number
-        self._saga, self._run = evidence.saga, evidence.saga.runs[number]
+        self._saga, self._run = evidence.saga, run
         self._requested = evidence.requested.setdefault(number, set())
         self._children, self._await_count = [], 0
         self._interrupted, self._is_dead = asyncio.Event(), False
 
     async def run(self):
         is_killed = self._run.interrupt in ("kill", "in_effect")
-        async with self._host.connect(own=is_killed) as client:
+        blocking = self._saga.blocking and nullcontext(self._host.client_of(self._saga))
+        async with blocking or self._host.connect(own=is_killed) as client:
             task = asyncio.create_task(self._counting(self._program, client))
             task.add_done_callback(lambda _: self._interrupted.set())
             try:
@@ -150,24 +153,24 @@ class Program:
         elif step.undo != "declared":
             chosen |= self._undo_options(step)
             chosen["undo"] = {
-                "filled": METHODS[step.guard].refund,
+                "filled": methods_of(step).refund,
                 "by_key": options.undo_call(step, script, saga, None) if step.undo == "by_key" else None,
                 "ticket": lambda response: options.undo_call(step, script, saga, response),
             }[step.undo]
         if step.lookup == "explicit":
             chosen["lookup"] = options.lookup_call(step, script, saga)
-        receipt = await saga.call(step.name, options.action_of(step), Work(script), **chosen)
+        receipt = await saga.call(step.name, options.action_of(step), payload_of(step, Work(script)), **chosen)
         self._requested.add(step.name)
         self._evidence.responses.append((step.name, receipt.ticket))
 
     async def _effect(self, saga, step):
-        script, release = options.script_of(self._saga, step), METHODS[step.guard].release
+        script, release = options.script_of(self._saga, step), methods_of(step).release
         undo = options.undo_call(step, script, saga, None) if step.undo == "by_key" else release
         chosen = given(timeout=seconds(step.timeout_s), participant=options.participant_of(step))
         async with saga.effect(step.name, undo=undo, **chosen, **self._undo_options(step)) as effect:
             if effect.recorded is None:
                 ticket = await self._post(step, effect, script.behavior_at(self._number + 1))
-                effect.done(Undo(script, ticket))
+                effect.done(payload_of(step, Undo(script, ticket)))
             else:
                 ticket = effect.recorded.ticket
         self._evidence.responses.append((step.name, ticket))
@@ -193,7 +196,7 @@ class Program:
 
     async def _on_compensated(self, saga, step):
         action, work = options.action_of(step), Work(options.script_of(self._saga, step))
-        await saga.on_compensated(step.name, action, work, **options.action_options(step))
+        await saga.on_compensated(step.name, action, payload_of(step, work), **options.action_options(step))
         self._evidence.registered.add(step.name)
 
     async def _commit(self, saga, steps):
@@ -207,7 +210,7 @@ class Program:
                 call = action(Work(script, step.reads, deferred[step.reads].response.ticket))
                 deferred[step.name] = saga.defer(step.name, call, **chosen)
             else:
-                deferred[step.name] = saga.defer(step.name, action, Work(script), **chosen)
+                deferred[step.name] = saga.defer(step.name, action, payload_of(step, Work(script)), **chosen)
         self._requested.update(deferred)
         self._evidence.attempted.update(deferred)
         pivot = deferred.pop(steps[0].name) if steps and steps[0].form == "pivot" else None

@@ -43,6 +43,7 @@ class Outcome(NamedTuple):
     unproven: bool = False
     output: str | None = None
     run: int = 0
+    purged: bool = False
 
 
 class Letter(NamedTuple):
@@ -63,6 +64,16 @@ class Summary(NamedTuple):
     failed_steps: tuple[str, ...]
     letters: tuple[Letter, ...]
     failure_s: float = 0
+    purged: bool = False
+
+
+class Pause(NamedTuple):
+    """What `GetSaga` said of a paused saga after a restore, and the times of the node's stop and of the release."""
+
+    state: str
+    failure_reason: str
+    stopped_s: float
+    released_s: float
 
 
 @dataclass
@@ -71,7 +82,10 @@ class Evidence:
 
     Attributes:
         finished: The clients returned, and the saga has no work left and no open dead letter.
-        summary: None if the saga was never found.
+        summary: None if the saga was never found. It is a purged one only if no reply showed the end with its details.
+        pause: None unless a restore paused the saga.
+        client_left_s: When the last run of a client-driven saga returned.
+        purged_s: When the client saw that retention had purged the saga, and repeated its start.
         responses: (step, ticket) for each response that a client got.
         rejections: The steps for which a client got `StepRejected`.
         attempted: The steps that any run began to request.
@@ -87,6 +101,9 @@ class Evidence:
     saga: Saga
     finished: bool = False
     summary: Summary | None = None
+    pause: Pause | None = None
+    client_left_s: float | None = None
+    purged_s: float | None = None
     outcomes: list[Outcome] = field(default_factory=list)
     responses: list[tuple[str, str]] = field(default_factory=list)
     rejections: set[str] = field(default_factory=set)

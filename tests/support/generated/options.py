@@ -5,8 +5,9 @@ from datetime import timedelta
 from grpc import StatusCode
 
 from amends import Codes, CompensationFailurePolicy, Guarantee, OnUnknown, Retry
-from tests.support.generated.participants import METHODS, TENANT_HEADER, Query, Script, Undo
-from tests.support.generated.scenario import LONGEST_DELAY_S
+from tests.support.generated.participants import TENANT_HEADER, Query, Script, Undo
+from tests.support.generated.scenario import EXACT_GUARDS, LONGEST_DELAY_S
+from tests.support.generated.services import methods_of
 
 RETRIES = {
     "": None,
@@ -23,7 +24,7 @@ CODES = {
     "already_done": Codes(already_done=[StatusCode.ALREADY_EXISTS]),
 }
 """With "undo" instead, the compensation has its own `nothing_to_undo_codes`."""
-GUARANTEES = {"barrier": Guarantee.BARRIER, "provider": Guarantee.BARRIER, "none": Guarantee.NONE}
+GUARANTEES = {**dict.fromkeys(EXACT_GUARDS, Guarantee.BARRIER), "none": Guarantee.NONE, "naive": None}
 RESETS_HEADER = "x-resets"
 TRANSIT_S = 3
 """A participant remembers a key for its idempotency window, plus the time that a request may spend on its way."""
@@ -64,7 +65,7 @@ def start_options(saga):
 
 
 def action_of(step):
-    methods = METHODS[step.guard]
+    methods = methods_of(step)
     if step.form in ("read_only", "poll"):
         return methods.read
     return methods.do_findable if step.lookup == "declared" else methods.do
@@ -97,7 +98,7 @@ def action_options(step):
 
 def undo_call(step, script, references, response, **fields):
     """Return an explicit compensation. `references` is the `Saga` or `OpenSaga`."""
-    release = METHODS[step.guard].release.bind(Undo)
+    release = methods_of(step).release.bind(Undo)
     if step.undo == "by_key":
         key, cause = references.action_key_uuid, references.failure.reason
         return release(script=script, ticket="", action_key=key, cause=cause, **fields)
@@ -105,4 +106,4 @@ def undo_call(step, script, references, response, **fields):
 
 
 def lookup_call(step, script, references):
-    return METHODS[step.guard].find(Query(script, references.action_key))
+    return methods_of(step).find(Query(script, references.action_key))

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from tests.support.generated.causes import Causes
 from tests.support.generated.evidence import BY_HAND, live_tickets
-from tests.support.generated.scenario import EXACT_GUARDS, NEVER, ancestors
+from tests.support.generated.scenario import LONGEST_DELAY_S, NEVER, UNGUARDED, ancestors
 
 READ_FORMS = ("read_only", "wait_for", "poll")
 UNDOABLE_FORMS = ("step", "effect", "undo_only")
@@ -32,7 +32,8 @@ def judge(scenario, evidences, rows):
         by_saga[row.saga_id].append(row)
     found = []
     for evidence in evidences:
-        oracle = Oracle(evidence, by_saga.pop(evidence.saga_id, []), Causes(evidence.saga, scenario))
+        causes = Causes(evidence.saga, scenario, is_paused=evidence.pause is not None)
+        oracle = Oracle(evidence, by_saga.pop(evidence.saga_id, []), causes)
         found += [Violation(rule, evidence.saga_id, message) for rule, message in oracle.check()]
     return found + [Violation("unknown-saga", saga_id, "nobody started it, but it made calls") for saga_id in by_saga]
 
@@ -61,6 +62,7 @@ class Oracle:
                 found += [*self._check_timing(step, name), *self._check_order(step, name)]
                 found += self._check_attempts(step, name)
             found += self._check_flow(step)
+        found += [*self._check_restore(), *self._check_retention()]
         return [*found, *self._check_step_replies(), *self._check_unproven(), *self._check_rerun()]
 
     @property
@@ -80,15 +82,30 @@ class Oracle:
 
     def _is_excused(self, step):
         """Whether the saga is unproven, and this step is one of those that can make it so."""
-        told = [each.unproven for each in self._evidence.outcomes if each.state == "COMPENSATED"]
+        told = [each.unproven for each in self._outcomes_kept]
         is_unproven = self._summary.unproven and (all(told) or step.form == "on_compensated")
-        return is_unproven and (step.guard not in EXACT_GUARDS or step.form == "effect")
+        return is_unproven and (not self._causes.is_exact(step) or step.form == "effect")
+
+    @property
+    def _outcomes_kept(self):
+        """The outcomes that clients were told, except those whose write a restore has lost."""
+        pause = self._evidence.pause
+        since_s = pause.released_s if pause and self._causes.loses_writes else 0
+        return [each for each in self._evidence.outcomes if each.time_s >= since_s]
+
+    def _may_have_failed(self, step, name):
+        """A purged saga no longer lists its failed steps."""
+        is_hidden = self._summary.purged and step.best_effort
+        return name in self._summary.failed_steps or (is_hidden and self._has_cause_to_fail(step))
+
+    def _has_cause_to_fail(self, step):
+        return self._causes.can_fail(step) or self._reads_waived_step(step)
 
     def _is_due(self, step, name):
         """Return whether the step must have succeeded, or None if both are right."""
         if (step.form == "on_compensated") == self._committed or not self._condition_holds(step):
             return False
-        if name in self._summary.failed_steps:
+        if self._may_have_failed(step, name):
             return None
         if self._was("waive", name) and not self._of(name, "do"):
             return False
@@ -118,16 +135,15 @@ class Oracle:
             return
         done, undone, live = self._of(name, "do"), self._of(name, "undo"), live_tickets(self._rows[name])
         state, counts = self._summary.state, f"step {name} was done {len(done)} and undone {len(undone)} times"
-        may_repeat = (
-            step.guard == "none" or step.form == "effect" or (step.window_s and "force" in self._evidence.accepted)
-        )
+        outlives_key = (step.window_s and "force" in self._evidence.accepted) or self._causes.can_misjudge_window(step)
+        may_repeat = step.guard in UNGUARDED or step.form == "effect" or outlives_key
         is_excused = self._is_excused(step)
         by_hand = sum(row.detail == BY_HAND for row in undone) if step.form == "effect" else 0
         if len(done) - by_hand > 1 and not (is_excused and may_repeat):
             yield "duplicated", counts
         tickets = [row.ticket for row in undone]
         is_unmatched = len(set(tickets)) < len(tickets) or not set(tickets) <= {row.ticket for row in done}
-        if is_unmatched and not (is_excused and step.guard == "none"):
+        if is_unmatched and not (is_excused and step.guard in UNGUARDED):
             yield "undo-without-effect", counts
         if self._committed and len(undone) > by_hand:
             yield "undone-but-committed", counts
@@ -166,7 +182,7 @@ class Oracle:
 
     def _is_unordered(self, step, name):
         """Whether a call of the step may have arrived after the saga moved on."""
-        return self._is_excused(step) or name in self._summary.failed_steps
+        return self._is_excused(step) or self._may_have_failed(step, name)
 
     def _check_attempts(self, step, name):
         """S2: an `at_most_once` action is not sent again after the attempt that took effect."""
@@ -194,7 +210,7 @@ class Oracle:
         """Steps without effects still decide the outcome, and only a cause lets a best-effort step fail."""
         summary, rows = self._summary, [row for name in step.names for row in self._rows[name]]
         failed = [name for name in summary.failed_steps if name in step.names]
-        if failed and not (step.best_effort and (self._causes.can_fail(step) or self._reads_waived_step(step))):
+        if failed and not (step.best_effort and self._has_cause_to_fail(step)):
             yield "failed-without-cause", f"step {failed[0]} is reported as failed"
         if step.when in ("standard", "not_gold") and rows:
             yield "skipped-step-called", f"the condition of step {step.name} is false"
@@ -235,7 +251,9 @@ class Oracle:
         for told in evidence.outcomes:
             if told.state != summary.state:
                 yield "false-reply", f"a client was told {told.state}, but the saga is {summary.state}"
-            elif source and not self._are_tickets_of(source, told.output, complete=True):
+            elif told.unproven and not summary.unproven:
+                yield "false-reply", "a client was told that the saga is unproven"
+            elif source and not told.purged and not self._are_tickets_of(source, told.output, complete=True):
                 yield "false-reply", f"the output is {told.output!r}"
         if self._committed and "abort" in evidence.accepted:
             yield "abort-ignored", "the saga is COMMITTED after an accepted abort"
@@ -261,6 +279,30 @@ class Oracle:
             live = {name for name, rows in self._rows.items() if live_tickets(rows)}
             if self._saga.runs and not any(live <= evidence.requested[number] for number in evidence.committers):
                 yield "effect-left", f"no run that committed had requested all of {sorted(live)}"
+
+    def _check_restore(self):
+        """A paused saga makes no call, cannot prove its outcome, and rolls back for no client that is gone."""
+        pause, summary, left_s = self._evidence.pause, self._summary, self._evidence.client_left_s
+        if pause is None:
+            return
+        calls = [row for row in self._all_rows if row.kind == "seen" and row.detail != "block"]
+        if any(pause.stopped_s + LONGEST_DELAY_S < row.time_s < pause.released_s for row in calls):
+            yield "ran-while-paused", "a participant got a call before the hold was released"
+        if pause.state == "RUNNING" and not summary.unproven:
+            yield "restored-but-proven", f"the saga was running at the backup, and is {summary.state}"
+        is_gone = left_s is not None and left_s + 1 < pause.stopped_s
+        if is_gone and not pause.failure_reason and summary.failure_reason in ("IDLE_TIMEOUT", "TIMED_OUT"):
+            yield "healthy-rolled-back", f"{summary.failure_reason} rolled a restored saga back without its client"
+
+    def _check_retention(self):
+        """S9: only retention purges a saga, and its id does not run again."""
+        evidence = self._evidence
+        if (self._summary.purged or any(each.purged for each in evidence.outcomes)) and not self._causes.can_purge:
+            yield "false-reply", "a client was told that the saga is purged"
+        since_s = None if evidence.purged_s is None else evidence.purged_s + LONGEST_DELAY_S
+        starts = [row for row in self._all_rows if row.kind == "seen" and since_s and row.time_s > since_s]
+        if starts:
+            yield "repeated", f"step {starts[0].step} was called after the saga was purged"
 
     def _check_errors(self):
         saga = self._saga
@@ -324,20 +366,23 @@ class Oracle:
                 has_cause = "terminate" in self._evidence.accepted
             elif letter.reason == "TIMED_OUT":
                 has_cause = causes.can_time_out() or any(each.step for each in letters)
+            elif letter.reason == "OUTCOME_UNKNOWN" and step is None:
+                has_cause = self._saga.runs and self._evidence.pause and causes.can_miss_client()
             elif letter.reason == "ABORT_TOO_LATE":
                 has_cause = step.behavior == "abort"
             else:
                 has_cause = step is not None and (causes.can_park(step) or self._reads_waived_step(step))
             if not has_cause:
                 yield "letter-without-cause", str(letter)
-            elif letter.reason == "OUTCOME_UNKNOWN" and not self._rows[letter.step] and not causes.can_hide(step):
+            elif step and letter.reason == "OUTCOME_UNKNOWN" and not (self._rows[letter.step] or causes.can_hide(step)):
                 yield "letter-for-nothing", f"step {letter.step} never began, but it needed an operator"
 
     def _check_unproven(self):
         """`unproven` needs an unknown outcome at a step without a barrier, so that it cannot excuse everything."""
         steps = [step for step in self._saga.steps if step.form not in READ_FORMS]
-        weak = [s for s in steps if s.guard not in EXACT_GUARDS or s.form == "effect" or s.window_s or s.settle_delay_s]
-        if self._summary.unproven and not any(map(self._causes.can_be_unknown, weak)):
+        causes = self._causes
+        weak = [s for s in steps if not causes.is_exact(s) or s.form == "effect" or s.window_s or s.settle_delay_s]
+        if self._summary.unproven and not (self._evidence.pause or any(map(causes.can_be_unknown, weak))):
             yield "unproven-without-cause", "every call had a definite outcome or a barrier"
 
 

@@ -17,7 +17,7 @@ from sqlalchemy.orm import sessionmaker
 
 from amends import Guarantee, Rejected, Service, TryLater, barrier, current_step
 from tests.support.generated.evidence import Row, live_tickets
-from tests.support.generated.scenario import EXACT_GUARDS, PARTICIPANTS
+from tests.support.generated.scenario import EXACT_GUARDS, UNGUARDED
 
 TENANT_HEADER = "x-tenant"
 
@@ -86,10 +86,12 @@ class Database:
 
     Attributes:
         upgraded: Whether the "upgraded" service uses the barrier yet.
+        second_instance: The (key, attempt) of each call that a rollout's second instance gets.
     """
 
     def __init__(self, participant, now, path=None):
         self.participant, self.now, self.upgraded = participant, now, False
+        self.second_instance = set()
         if path is None:
             self.engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
         else:
@@ -102,7 +104,7 @@ class Database:
             connection.exec_driver_sql("CREATE INDEX IF NOT EXISTS row_step ON row (saga_id, step)")
 
     def clear(self):
-        self.upgraded = False
+        self.upgraded, self.second_instance = False, set()
         with self.transaction() as connection:
             for table in ("row", *barrier.TABLES.tables):
                 connection.exec_driver_sql(f"DELETE FROM {table}")
@@ -157,8 +159,8 @@ class Account:
 class Handlers:
     """The work behind one service."""
 
-    def __init__(self, database, guard):
-        self._database, self._guard = database, guard
+    def __init__(self, database, guard, receipt=Receipt):
+        self._database, self._guard, self._receipt = database, guard, receipt
 
     def do(self, work):
         call = self._arrive(work.script, work.value if work.reads in ("id", "key", "key_uuid") else "", work.item)
@@ -184,21 +186,32 @@ class Handlers:
                 found = reverse() if connection is None else barrier.before_commit(lambda _: reverse())
             if behavior == "fail":
                 raise RuntimeError("the compensation failed after its work")
-            if not found and self._guard in ("key", "none"):
+            if not found and self._guard in ("key", *UNGUARDED):
                 code = grpc.StatusCode.OUT_OF_RANGE if script.codes == "undo" else grpc.StatusCode.NOT_FOUND
                 raise Rejected("nothing to undo", code=code)
+
+    def release(self, undo):
+        if not (undo.ticket or undo.action_key or self._guard in EXACT_GUARDS):  # a barrier has the stored response
+            self._complain("the request identifies no work")
+        self.undo(undo, has_response=bool(undo.ticket))
+
+    def refund(self, request):
+        self.release(Undo(request.script, request.ticket))
+
+    def look_up(self, work):
+        return self.find(Query(work.script))
 
     def find(self, query):
         self._arrive(query.script, query.action_key)
         if self._guard == "barrier":
-            return barrier.lookup(self._database.sessions, Receipt)
+            return barrier.lookup(self._database.sessions, self._receipt)
         with barrier.effect(self._database.sessions) if self._guard == "provider" else nullcontext():
             with self._account() as account:
                 done = account.rows("do")
             if done:
                 return self._reply(query.script, Receipt(done[0].ticket))
             if self._uses_barrier:  # only now, because the barrier knows nothing of work from before the upgrade
-                return barrier.lookup(self._database.sessions, Receipt)
+                return barrier.lookup(self._database.sessions, self._receipt)
             raise Rejected("no such action", code=grpc.StatusCode.NOT_FOUND)
 
     def read(self, work):
@@ -211,13 +224,15 @@ class Handlers:
             ticket, done = f"{call.saga_id}/{call.step}#1", call.attempt >= script.polls
             return Receipt(ticket, declined=behavior == "decline", done=done, lines=work.values)
 
-    def complain(self, problem):
+    def _complain(self, problem):
         with self._account() as account:
             account.add("wrong", detail=problem)
 
     @property
     def _uses_barrier(self):
-        return self._guard == "barrier" or (self._guard == "upgraded" and self._database.upgraded)
+        is_second = (current_step().key, current_step().attempt) in self._database.second_instance
+        uses = {"barrier": True, "upgraded": self._database.upgraded or is_second, "rolling": not is_second}
+        return uses.get(self._guard, False)
 
     @contextmanager
     def _guarded(self):
@@ -239,14 +254,14 @@ class Handlers:
         with self._account() as account:
             account.add("seen", detail=f"{call.direction} {call.attempt}")
         if reference not in ("", *own) or item not in ("", call.step):
-            self.complain(f"the request has {reference!r} and {item!r}")
+            self._complain(f"the request has {reference!r} and {item!r}")
         if (call.header(TENANT_HEADER) or "") != script.tenant:
-            self.complain(f"the tenant is {call.header(TENANT_HEADER)!r}")
+            self._complain(f"the tenant is {call.header(TENANT_HEADER)!r}")
         return call
 
     def _apply(self, account, work, behavior):
         script = work.script
-        done = [] if self._guard in ("barrier", "none") else account.rows("do")
+        done = [] if self._guard in ("barrier", *UNGUARDED) else account.rows("do")
         if script.memory_s and self._guard == "key":
             done = [row for row in done if self._database.now() < row.time_s + script.memory_s]
         if done and script.conflicts:
@@ -262,7 +277,7 @@ class Handlers:
 
     def _reverse(self, account, undo, *, trusted):
         """Return whether there was something to undo."""
-        if self._guard not in ("barrier", "none") and account.rows("undo"):
+        if self._guard not in ("barrier", *UNGUARDED) and account.rows("undo"):
             return True
         if self._guard == "provider":
             account.add("void")
@@ -287,6 +302,7 @@ def _refuse(behavior, *, sealed=False):
 
 SERVICE_OPTIONS = {
     "barrier": {"guarantee": Guarantee.BARRIER},
+    "rolling": {"guarantee": Guarantee.BARRIER},
     "key": {"guarantee": Guarantee.KEY, "timeout": timedelta(seconds=4)},
     "upgraded": {"idempotency_window": timedelta(days=1)},
 }
@@ -311,27 +327,18 @@ def service_of(database, guard):
     def compensate(work, receipt):
         handlers.undo(Undo(work.script, receipt.ticket if receipt else ""), has_response=receipt is not None)
 
-    def release(undo):
-        if not (undo.ticket or undo.action_key or guard in EXACT_GUARDS):  # a barrier has the stored response
-            handlers.complain("the request identifies no work")
-        handlers.undo(undo, has_response=bool(undo.ticket))
-
-    def refund(request):
-        release(Undo(request.script, request.ticket))
-
     steps = SimpleNamespace(
         service=service,
         do=service.step(function("do", handlers.do, Work, returns=Receipt)),
         do_findable=service.step(function("do_findable", handlers.do, Work, returns=Receipt)),
-        release=service.step(function("release", release, Undo, returns=None)),
-        refund=service.step(function("refund", refund, Refund, returns=None)),
+        release=service.step(function("release", handlers.release, Undo, returns=None)),
+        refund=service.step(function("refund", handlers.refund, Refund, returns=None)),
         find=service.step(function("find", handlers.find, Query, returns=Receipt)),
         read=service.step(function("read", handlers.read, Work, returns=Receipt)),
     )
     for step in (steps.do, steps.do_findable):
         step.compensate(function("compensate", compensate, Work, Receipt | None, returns=None))
-    look_up = function("look_up", lambda work: handlers.find(Query(work.script)), Work, returns=Receipt | None)
-    steps.do_findable.lookup(look_up)
+    steps.do_findable.lookup(function("look_up", handlers.look_up, Work, returns=Receipt | None))
     return steps
 
 
@@ -342,11 +349,3 @@ def _annotated(function, name, parameters, returns):
     function.__annotations__ = {**dict(zip(names, parameters, strict=True)), "return": returns}
     function.__signature__ = Signature([Parameter(each, Parameter.POSITIONAL_ONLY) for each in names])
     return function
-
-
-def services_of(database):
-    return [service_of(database, guard).service for guard in PARTICIPANTS[database.participant]]
-
-
-METHODS = {guard: service_of(None, guard) for guards in PARTICIPANTS.values() for guard in guards}
-"""The steps of each guard's service, for clients."""

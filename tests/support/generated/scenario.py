@@ -6,16 +6,26 @@ Every default is the simplest choice, so the shrinker simplifies a scenario by r
 from dataclasses import dataclass
 from itertools import takewhile
 
-PARTICIPANTS = {"left": ("barrier", "key", "none", "provider"), "right": ("barrier", "key", "none", "upgraded")}
+PARTICIPANTS = {
+    "left": ("barrier", "key", "none", "provider"),
+    "right": ("barrier", "key", "none", "upgraded", "rolling"),
+    "legacy": ("key", "naive"),
+}
 """The guards that each participant offers, as one service per guard.
 
 * barrier: `barrier.transaction`.
 * provider: `barrier.effect` around a provider that deduplicates by key and rejects a voided key.
 * key: deduplicates by key and nothing more.
 * upgraded: like key, until a redeployment adds `barrier.transaction`.
+* rolling: declares and uses `barrier.transaction`, but during a rollout an old instance is like key.
 * none: every call takes effect.
+* naive: like none, but its steps declare no guarantee.
 """
-EXACT_GUARDS = ("barrier", "provider")
+STATIC = "legacy"
+"""This participant is static, and has only protobuf services."""
+PROTOBUF_GUARDS = ("barrier", "key", "naive")
+EXACT_GUARDS = ("barrier", "provider", "rolling")
+UNGUARDED = ("none", "naive")
 
 LONGEST_DELAY_S = 12
 """The network delivers every request within this time, or never."""
@@ -39,6 +49,7 @@ class Step:
     Attributes:
         form: The name of the `Saga` method that adds the step, or "effect".
         guard: See `PARTICIPANTS`.
+        protobuf: The step calls a `method()` of a protobuf service, if its guard has one, instead of a function.
         routing: How the step selects its participant: by "name", from the "input", or by its "service" alone.
         after: The dependencies of a declared step. None means all earlier steps.
         when: "express", "standard", "gold", "not_gold", or "ran:STEP". The input is express and gold.
@@ -102,6 +113,7 @@ class Step:
     parallel: bool = False
     caller: str = ""
     optional: bool = False
+    protobuf: bool = False
     faults: tuple[CallFault, ...] = ()
 
     @property
@@ -160,6 +172,7 @@ class Saga:
         output: The step whose ticket the saga returns.
         operator: What the operator does first with a dead letter: "retry", "force" a retry, "resolve" it, or do the
             work "by_hand".
+        blocking: The client is a `SyncSagaClient`. Its thread needs real time.
     """
 
     name: str
@@ -176,6 +189,7 @@ class Saga:
     output: str = ""
     tenant: str = ""
     operator: str = "retry"
+    blocking: bool = False
 
     def step(self, name):
         """Return the step with this name, or the step that has this item."""
@@ -189,6 +203,8 @@ class Incident:
     Attributes:
         at_count: For the kinds that hit a ledger write, a barrier's commit or a call, its number. Others use `at_s`.
         participant: The target. A hold without one covers everything.
+        amount_s: How far a clock steps, or how long the hold after a restore lasts.
+        lost_s: How long before the node's stop the backup of a restore was made.
     """
 
     kind: str
@@ -196,16 +212,19 @@ class Incident:
     at_count: int = 1
     duration_s: float = 1
     participant: str = ""
+    amount_s: float = 1
+    lost_s: float = 0
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """Everything that one seed runs. `capacity` is the coordinator's `max_running_sagas`."""
+    """Everything that one seed runs. `capacity` is the coordinator's `max_running_sagas`, and `retention_s` its own."""
 
     seed: int
     sagas: tuple[Saga, ...] = ()
     incidents: tuple[Incident, ...] = ()
     capacity: int | None = None
+    retention_s: float | None = None
 
 
 def ancestors(steps, step):

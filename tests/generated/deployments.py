@@ -1,0 +1,94 @@
+"""Changes the system under a rehearsal: its participants' instances, its clock, and its ledger."""
+
+import asyncio
+from copy import copy
+from dataclasses import fields, replace
+from datetime import timedelta
+from unittest.mock import patch
+
+from amends.testing import Rehearsal
+from amends.v1 import annotations_pb2
+from amends.v1 import registry_service_pb2 as pb
+from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from amends_coordinator.engine.engine import Engine
+from tests.support.generated.actors import until_answered
+from tests.support.generated.services import registration_of
+
+POLL_S = 0.01
+
+
+class Deployment(Rehearsal):
+    """A rehearsal with the operations that only the owner of a system has."""
+
+    def __init__(self, services, **options):
+        super().__init__(services, **options)
+        self._services, self._registry = services, RegistryServiceStub(self.channel)
+        self._starts_held, self._clock_lead_us = False, 0
+        now = self._clock.now
+        self._clock.now = lambda: now() + self._clock_lead_us
+
+    def held_starts(self):
+        """Return a context manager in which the first node after `restore` starts as with `--start-held`."""
+        open_ledger = Engine.open
+
+        async def open_held(engine):
+            await open_ledger(engine)
+            if self._starts_held:
+                await engine.commands.hold_after_restore()
+                self._starts_held = False
+
+        return patch.object(Engine, "open", open_held)
+
+    async def back_up(self, saga_count):
+        """Copy the ledger once it has this many sagas."""
+        await _until(lambda: len(self._store.records) >= saga_count)
+        store = self._store
+        tables = {each.name: getattr(store, each.name) for each in fields(store)}
+        tables = {name: dict(table) for name, table in tables.items() if isinstance(table, dict)}
+        tables |= {name: {key: copy(row) for key, row in tables[name].items()} for name in ("records", "nodes")}
+        return replace(store, **tables, holder=None)
+
+    async def restore(self, backup, downtime_s):
+        """Stop the node, and start one held on the backup. Without a backup no write is lost. Return the stop time."""
+        await self._stop(downtime_s)
+        stopped_s, self._store, self._starts_held = self._loop.time(), backup or self._store, True
+        await _until(lambda: self._incarnation, interval_s=1)
+        return stopped_s
+
+    def step_clock(self, lead_s):
+        self._clock_lead_us += round(lead_s * 1e6)
+
+    async def correct_clock(self, lead_s):
+        """A running node's clock never steps back, so this takes a restart."""
+        await self._stop(1)
+        self.step_clock(-lead_s)
+
+    async def _stop(self, downtime_s):
+        await _until(lambda: self._incarnation, interval_s=1)
+        self.kill(restart_after=timedelta(seconds=downtime_s))
+
+    async def make_static(self, name):
+        await self.withdraw(name, 1)
+        request = registration_of(name, self._services[name])
+        request.connection.target = f"{name}:1"
+        await until_answered(lambda: self._registry.RegisterParticipant, request)
+
+    async def announce(self, name, number, barriers):
+        """Register an instance. `barriers` says which of its services have gained or lost the annotation."""
+        request = registration_of(name, self._services[name])
+        request.instance.instance_id, request.instance.address = f"{name}-{number}", f"{name}:{number}"
+        services = (each for file in request.descriptors.file for each in file.service if each.name in barriers)
+        for service in services:
+            for method in service.method:
+                guarantee = annotations_pb2.GUARANTEE_BARRIER if barriers[service.name] else 0
+                method.options.Extensions[annotations_pb2.step].guarantee = guarantee
+        await until_answered(lambda: self._registry.RegisterParticipant, request)
+
+    async def withdraw(self, name, number):
+        request = pb.DeregisterParticipantRequest(name=name, instance_id=f"{name}-{number}")
+        await until_answered(lambda: self._registry.DeregisterParticipant, request)
+
+
+async def _until(condition, interval_s=POLL_S):
+    while not condition():  # noqa: ASYNC110 - on virtual time
+        await asyncio.sleep(interval_s)

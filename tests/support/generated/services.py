@@ -1,0 +1,38 @@
+"""Selects between the function steps and the protobuf methods of the participants."""
+
+from amends.participant._dispatch.services import descriptors_of, read_servicer
+from amends.v1.registry_service_pb2 import RegisterParticipantRequest
+from tests.support.generated import protobuf
+from tests.support.generated.participants import service_of
+from tests.support.generated.scenario import PARTICIPANTS, PROTOBUF_GUARDS, STATIC
+
+FUNCTION_GUARDS = sorted({guard for name, guards in PARTICIPANTS.items() if name != STATIC for guard in guards})
+_FUNCTIONS = {guard: service_of(None, guard) for guard in FUNCTION_GUARDS}
+_METHODS = {guard: protobuf.steps_of(guard) for guard in PROTOBUF_GUARDS}
+
+
+def is_protobuf(step):
+    return step.participant == STATIC or (step.protobuf and step.guard in PROTOBUF_GUARDS)
+
+
+def methods_of(step):
+    """Return the steps of the service that a generated step calls, by name."""
+    return (_METHODS if is_protobuf(step) else _FUNCTIONS)[step.guard]
+
+
+def payload_of(step, value):
+    """Return a payload dataclass in the form that the step's service takes."""
+    return protobuf.to_protobuf(value) if is_protobuf(step) else value
+
+
+def services_of(database):
+    guards = PARTICIPANTS[database.participant]
+    functions = [] if database.participant == STATIC else [service_of(database, guard).service for guard in guards]
+    return functions + [protobuf.servicer_of(database, guard) for guard in guards if guard in PROTOBUF_GUARDS]
+
+
+def registration_of(name, servicers):
+    """Return a request that lacks only the instance or the connection."""
+    services = [service for servicer in servicers for service in read_servicer(servicer)]
+    names = [service.name for service in services]
+    return RegisterParticipantRequest(name=name, services=names, descriptors=descriptors_of(services))
