@@ -38,7 +38,7 @@ class Network(NoFault):
         crash, crash_leaving_calls, hold, redeploy, rollout, restore, clock_step, clock_correction: See `simulation.py`.
 
     Attributes:
-        has_second_instance: During a rollout, a second instance gets half of the calls.
+        has_second_instance: During a rollout, a second instance gets some of the calls.
     """
 
     def __init__(self, scenario, databases):
@@ -55,7 +55,7 @@ class Network(NoFault):
             kind = "lose_request"
         if ".Upgraded/" in site.method and "upgrade_before_call" in self._count("upgraded call"):
             self._databases[site.participant].upgraded = True
-        if self.has_second_instance and self._fraction(f"{name} instance") < 0.5:
+        if self.has_second_instance and self._goes_to_second_instance(site):
             self._databases[site.participant].second_instance.add((site.key, site.attempt))
         await asyncio.sleep(self._latency_s(name))
         if kind in UNDELIVERED:
@@ -120,6 +120,12 @@ class Network(NoFault):
         if error is not None:
             raise error
         return response
+
+    def _goes_to_second_instance(self, site):
+        """Usually an action's first attempt misses the barrier and later calls meet it, because that misleads it."""
+        is_first = site.direction == "action" and site.attempt == 1
+        is_old = self._fraction(f"{site.key} {site.attempt} instance") < (0.8 if is_first else 0.2)
+        return is_old == (".Rolling/" in site.method)
 
     def _count(self, event):
         """Count an event, and return the kinds of the incidents that have its number."""

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.generated.evidence import Evidence, Letter, Outcome, Row, Summary
+from tests.support.generated.evidence import Evidence, Letter, Outcome, Pause, Row, Summary
 from tests.support.generated.oracle import judge
 from tests.support.generated.scenario import CallFault, Incident, Run, Saga, Scenario, Step
 
@@ -82,6 +82,8 @@ def test_participants_data(steps, summary, history, expected):
         ({"rejections": {"a"}}, ["failed-without-cause", "false-reply"]),
         ({"accepted": {"abort"}}, ["abort-ignored"]),
         ({"errors": [("CoordinatorUnavailableError", "")]}, ["client-error:CoordinatorUnavailableError"]),
+        ({"outcomes": [Outcome("COMMITTED", 5, unproven=True)]}, ["false-reply"]),
+        ({"outcomes": [Outcome("COMMITTED", 5, purged=True)]}, ["false-reply"]),
         ({"finished": False}, ["unfinished"]),
     ],
 )
@@ -113,3 +115,28 @@ def test_rerun_commits_only_its_own_steps(resume, expected):
     saga = {"runs": (Run(interrupt="kill"), Run(resume, skips=("a",)))}
     told = {"attempted": {"a", "b"}, "requested": {0: {"a"}, 1: {"b"}}, "committers": {1}}
     assert rules((A, B), COMMITTED, "+a +b", saga=saga, **told) == expected
+
+
+@pytest.mark.parametrize(("told", "expected"), [(True, []), (False, ["duplicated"])])
+def test_commit_excuses_a_duplicate_only_if_its_client_was_told(told, expected):
+    step, outcomes = Step("b", guard="none", faults=LOSSY), [Outcome("COMMITTED", 5, unproven=told)]
+    assert rules((step,), COMMITTED._replace(unproven=True), "+b +b", outcomes=outcomes) == expected
+
+
+@pytest.mark.parametrize(
+    ("unproven", "released_s", "expected"),
+    [(True, -1, []), (False, -1, ["restored-but-proven"]), (True, 1, ["ran-while-paused"])],
+)
+def test_restored_saga(unproven, released_s, expected):
+    pause = Pause("RUNNING", "", stopped_s=-100, released_s=released_s)
+    assert rules((A,), COMMITTED._replace(unproven=unproven), "?a +a", pause=pause) == expected
+
+
+@pytest.mark.parametrize(("incidents", "expected"), [((Incident("rollout"),), []), ((), ["effect-left"])])
+def test_unproven_excuses_a_declared_barrier_only_during_a_rollout(incidents, expected):
+    steps = (Step("a", guard="rolling", faults=LOSSY), Step("b", guard="key", faults=LOSSY))
+    assert rules(steps, UNPROVEN, "+a", incidents=incidents) == expected
+
+
+def test_purged_saga_must_not_run_again():
+    assert rules((A,), COMMITTED, "?a +a", purged_s=-100) == ["repeated"]

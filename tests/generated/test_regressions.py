@@ -2,6 +2,8 @@
 
 import pytest
 
+from amends_coordinator.core import decide, restore
+from amends_coordinator.engine.execution import requests
 from tests.generated.simulation import simulate
 from tests.support.generated.scenario import CallFault, Command, Incident, Run, Saga, Scenario, Step
 
@@ -39,3 +41,38 @@ SCENARIOS = {
 def test_scenario_passes(name):
     saga, *incidents = SCENARIOS[name]
     assert simulate(Scenario(0, (saga,), tuple(incidents))).violations == []
+
+
+RESET = (CallFault("reset"),)
+RULES = {
+    "_is_static": (requests, "duplicated", Saga("s", (Step("a", guard="naive", participant="legacy", faults=RESET),))),
+    "_barrier_changed": (
+        requests,
+        "effect-left",
+        Saga("s", (Step("a", guard="rolling", participant="right", retry="one_attempt", faults=RESET),), copies=8),
+        Incident("rollout", duration_s=60),
+    ),
+    "awaits_client": (
+        restore,
+        "healthy-rolled-back",
+        Saga("s", (Step("a", protobuf=True),), runs=(Run(ending="detach"),)),
+        Incident("restore", at_s=3),
+    ),
+    "clamp_future_times": (
+        decide,
+        "unfinished",
+        Saga("s", (Step("a", "retriable", faults=RESET),)),
+        Incident("clock_correction", duration_s=0.3, amount_s=86_400),
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RULES)
+def test_scenario_fails_only_without_its_rule(name, monkeypatch):
+    """S3, S4, L1: static participants, rollouts, restores and clock steps reach the rules that exist for them."""
+    module, rule, saga, *incidents = RULES[name]
+    scenario = Scenario(0, (saga,), tuple(incidents))
+    assert simulate(scenario).violations == []
+    monkeypatch.setattr(module, name, lambda *_: False)
+    assert rule in {each.rule for each in simulate(scenario).violations}

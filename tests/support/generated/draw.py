@@ -58,8 +58,8 @@ def draw_scenario(seed):
     if dice.favorite == "upgraded" and dice.chance(0.5):
         incidents += (Incident("upgrade_before_call", at_count=dice.randint(2, 4)),)
     elif dice.favorite in ("upgraded", "rolling"):
-        duration_s = dice.choice((0.1, 0.3, 1, 6, 60))
-        incidents += (Incident("rollout", dice.maybe(0.4, (dice.moment(),), 0), duration_s=duration_s),)
+        duration_s = dice.choice((0.1, 0.3, 1, 6, 60, 60))
+        incidents += (Incident("rollout", dice.maybe(0.25, (dice.moment(),), 0), duration_s=duration_s),)
     capacity, retention_s = dice.maybe(0.08, (2, 4), None), dice.maybe(0.15, (1, 20, 20), None)
     return Scenario(seed, sagas, incidents, capacity, retention_s)
 
@@ -329,7 +329,8 @@ class Dice(random.Random):
 
     def _with_doubt(self, step):
         """Sometimes make sure that an outcome stays unknown. Retries settle most faults, which then test little."""
-        probability = (0.6 if step.behavior in ("decline", "reject", "abort") else 0.2) * self.trouble
+        matters = step.behavior in ("decline", "reject", "abort") or step.guard == self.favorite == "rolling"
+        probability = (0.6 if matters else 0.2) * self.trouble
         if step.form not in ("step", "pivot", "retriable", "on_compensated") or not self.chance(probability):
             return step
         fault = CallFault(self.choice(("reset", "reset", "late", "lose_reply")), count=self.choice((1, 1, 2)))
