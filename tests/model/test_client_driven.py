@@ -19,6 +19,8 @@ CLIENT_RULES = (
     (guards, "may_repeat_effect", True, "S2"),
     (guards, "failure_is_current", True, "S4"),
     (guards, "is_only_attempt", True, "S4"),
+    (guards, "idle_since_handover", 0, "S12"),
+    (guards, "idle_since_handover", 10**15, "L1"),
     (client_driven, "_open_late_report", None, "S3"),
     (client_driven, "adopt_session", None, "S12"),
     (client_driven, "effect_deadline", 1, "S5"),

@@ -116,13 +116,19 @@ def restart_idle_timeout(draft: Draft) -> None:
         draft.change(client=replace(session, active_time=draft.at.now, node=draft.at.node))
 
 
-def adopt_session(draft: Draft) -> None:
-    """Restart the idle timeout on a new node, or if the clock was set back. A reload by the same node keeps it."""
-    session = draft.saga.client
-    if session is None or (session.node == draft.at.node and session.active_time <= draft.at.now):
+def adopt_session(draft: Draft, handover_time: Instant | None) -> None:
+    """Restart the idle timeout on a new node, or if the clock was set back. A reload by the same node keeps it.
+
+    A sleeping saga is loaded long after its node has left, so the timeout counts from the handover.
+    """
+    session, now = draft.saga.client, draft.at.now
+    if session is None or (session.node == draft.at.node and session.active_time <= now):
         return
-    restart_idle_timeout(draft)
-    if draft.at.ledger_uptime is not None and guards.abort_applies(draft.saga):
+    if not guards.abort_applies(draft.saga):
+        return
+    since = now if handover_time is None else guards.idle_since_handover(session, handover_time, now)
+    draft.change(client=replace(session, active_time=since, node=draft.at.node))
+    if draft.at.ledger_uptime is not None and since + draft.at.abort_grace_us >= now:
         for intent in draft.pending:
             if intent.by_client:
                 draft.put(intent)  # its update time tells `_report_deadline` of the takeover

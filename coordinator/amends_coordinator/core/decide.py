@@ -91,7 +91,7 @@ def decide(saga: Saga, event: Event) -> Decision:
             _fail_binding(draft, event)
         case Adopted():
             clamp_future_times(draft)
-            client_driven.adopt_session(draft)
+            client_driven.adopt_session(draft, event.handover_time)
             _apply_abort(draft)
             _apply_timeout(draft)
             _report_timeout(draft)

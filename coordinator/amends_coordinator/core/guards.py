@@ -245,6 +245,11 @@ def client_awaits_call(pending: Iterable[Intent]) -> bool:
     return any(not intent.by_client for intent in pending)
 
 
+def idle_since_handover(session: ClientSession, handover_time: Instant, now: Instant) -> Instant:
+    """When an adopted saga's idle timeout begins. Its client may have had no node to talk to before the handover."""
+    return min(now, max(session.active_time, handover_time))
+
+
 def report_is_usable(action: Intent, compensation: Intent | None) -> bool:
     """Whether a report can still settle its effect. The request of a written compensation never changes."""
     return compensation is None and action.state in (IntentState.PENDING, IntentState.UNKNOWN, IntentState.PARKED)

@@ -71,7 +71,7 @@ async def test_restored_sagas_are_left_alone_until_the_release(rig):
 
     await third.release_hold(RESTORE.key, audit(3))
     for _ in range(2):  # The timers move only once.
-        assert set(await claim(third, 10_000)) == {*restored, "new"} - {"ended"}
+        assert set(await claim(third, 10_000)) == {"running", "late", "new"}
         for saga_id, lost_us in (("running", 9_900), ("late", 9_700), ("parked", 9_900)):
             found = await third.load(saga_id)
             assert (found.paused_time, found.saga.deadline_time - lost_us) == (

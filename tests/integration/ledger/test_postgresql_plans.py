@@ -13,7 +13,7 @@ from sqlalchemy import Connection, event
 
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import upgrade
-from amends_coordinator.ledger.sql import membership
+from amends_coordinator.ledger.sql import handover
 from amends_coordinator.ledger.sql.postgresql import dialect as postgresql
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
@@ -112,8 +112,10 @@ def test_claims_use_the_index_of_due_sagas(postgres_ledger: str) -> None:
         postgres_ledger, lambda connection: tasks.claim(connection, NODE, now=after(1), limit=5, held=frozenset())
     )
     assert "Index Scan using ix_saga_due" in found
-    found = explain(postgres_ledger, lambda connection: membership.retire(connection, NODE))
-    assert "using ix_saga_due" in found
+    release = handover.Release([NODE], crashed=False)
+    found = explain(postgres_ledger, lambda connection: handover.release_page(connection, release))
+    assert "using ix_saga_state" in found
+    assert "Sort" not in found
 
 
 def test_retention_uses_its_index(postgres_ledger: str) -> None:

@@ -197,6 +197,9 @@ def _other_moves(state):
     yield 0, "abort"
     yield 1, Terminate(at=at, reason="")
     yield 1, Adopted(EventContext(at.now + IDLE_US + SECOND, f"{at.node}+"))
+    if saga.due_time is not None and not any(each.in_flight and each.method for each in saga.pending):
+        now = max(at.now, saga.due_time)  # The saga slept through a handover, and is loaded when it is due.
+        yield 1, Adopted(EventContext(now, f"{at.node}+"), handover_time=max(at.now, now - IDLE_US // 2))
     if saga.due_time is not None:
         yield 0, Woken(replace(at, now=max(at.now, saga.due_time)))
     for intent in saga.pending:
@@ -259,6 +262,9 @@ def _client_violations(before, after, event):
         blames_step = saga.failure.step not in (None, "pivot") and saga.failure.reason != "LATE_REPORT"
         if blames_step and saga.intent(saga.failure.step, ACTION).state == "REJECTED":
             yield "S12: a rejection rolled the saga back"
+    is_open = saga.state == "RUNNING" and not saga.client.committing
+    if is_open and getattr(event, "handover_time", None) is not None and saga.client.active_time > event.handover_time:
+        yield "L1: the idle timeout counts from the load instead of the handover"
     if isinstance(request, Report) and request.compensation_request:
         kept = [letter.report for letter in saga.dead_letters if letter.step == request.step]
         undo = before.intent(request.step, UNDO)

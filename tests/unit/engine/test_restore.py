@@ -168,7 +168,12 @@ async def test_commands_under_the_hold_take_effect_at_the_release(cluster):
 
 async def restore_open_saga(cluster, role, idle_s=120):
     """Restore a client-driven saga with one step. Return the node that holds it."""
-    node, definition = await cluster.add(), order().definition()
+    await open_saga(node := await cluster.add(), role, idle_s=idle_s, timeout=4 * MINUTE)
+    return await restore(cluster, node)
+
+
+async def open_saga(node, role=StepRole.CALL, *, idle_s, timeout):
+    definition = order().definition()
 
     async def store(resolved):
         content = resolved.SerializeToString(deterministic=True)
@@ -176,14 +181,13 @@ async def restore_open_saga(cluster, role, idle_s=120):
         return await node.ledger.put_definition(row)
 
     empty = empty_definition("cart")
-    empty.timeout.FromTimedelta(4 * MINUTE)
+    empty.timeout.FromTimedelta(timeout)
     header = await store(resolve_header(empty))
     requested = RequestedSteps(StepRole.CALL, definition.steps, definition.descriptors)
     (step,) = requested.instantiate(Catalog().compiled(await store(requested.template(()))))
     request = StartRequest(saga_id="s", definition=header, input=b"")
     await node.engine.clients.open(request, token="t", idle_timeout_us=idle_s * 1_000_000)
     await node.engine.clients.submit("s", AddStep(1, replace(step, role=role, effect_timeout_us=120_000_000)))
-    return await restore(cluster, node)
 
 
 @roles

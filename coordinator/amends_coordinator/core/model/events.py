@@ -56,9 +56,13 @@ class Started(Struct, frozen=True):
 
 
 class Adopted(Struct, frozen=True):
-    """A driver took the saga over. The answers to its calls in flight will never arrive."""
+    """A driver took the saga over. The answers to its calls in flight will never arrive.
+
+    `handover_time` is when the node that last served the saga's client left. None means that the saga moves only now.
+    """
 
     at: EventContext
+    handover_time: Instant | None = None
 
 
 class Woken(Struct, frozen=True):

@@ -7,7 +7,8 @@ A node is one start of a coordinator and one row in the ledger. All nodes are eq
 2. A node that has watched another's heartbeat stay unchanged for that node's whole lease fences it. It measures with
    its own monotonic clock and never compares timestamps. By then the suspect has stopped calling.
 3. Every write locks the writer's node row and requires it to be unfenced, so no write commits after the fence (S7).
-4. Any node then releases the fenced node's sagas, and the sweepers claim them like other due sagas.
+4. Any node then releases the fenced node's sagas. The sweepers claim the interrupted ones at once, and the sleeping
+   ones when they are due.
 5. A node that finds itself fenced drops its sagas and starts again under a new id.
 
 A database outage silences all nodes alike and must not get any of them fenced (B6). An observer therefore starts over
@@ -39,7 +40,6 @@ class Membership:
         self._on_orphans = on_orphans
         self._next_heartbeat_s = float("-inf")
         self._observed_s = 0.0
-        self._members: set[NodeId] = set()
         self._silence_s: dict[tuple[NodeId, Instant | None], float] = {}
         self.is_oldest = True
         """Whether no older node is alive. The oldest reports the metrics that describe the whole ledger."""
@@ -51,6 +51,7 @@ class Membership:
         """Set the clock. This must precede the node's first decision."""
         if self._context.ledger.shared:
             await self._read()
+        self._context.uptime.join(self._context.clock.now())
 
     async def run(self) -> None:
         """Run until cancelled. Raises `NodeFencedError` if this node must restart under a new id."""
@@ -86,8 +87,8 @@ class Membership:
         if view.time is not None and isinstance(clock, LedgerClock):
             clock.synchronize(view.time, began_s)
         self.is_oldest = view.members[0].node_id == node
-        before, self._members = self._members, {member.node_id for member in view.members}
-        if view.has_orphans or before - self._members:  # a node that stopped has released its sagas too
+        any_left = self._context.uptime.record_members({member.node_id for member in view.members}, clock.now())
+        if view.has_orphans or any_left:  # a node that stopped has released its sagas too
             self._on_orphans()
         return view
 

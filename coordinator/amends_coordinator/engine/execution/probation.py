@@ -1,8 +1,9 @@
 """Tells a saga that crashes its node from the sagas that were merely running beside it (L2).
 
-The ledger counts a crash for every saga of a fenced node. A saga clears its count when it makes progress, has no call
-in flight or leaves memory. Otherwise `CRASH_QUEUES` moves it to queues from which a node loads ever fewer sagas at a
-time, so that only the cause keeps collecting crashes. In the last queue the ledger dead-letters it without loading it.
+The ledger counts a crash for every interrupted saga of a fenced node. A saga clears its count when it makes progress,
+has no call in flight or leaves memory. Otherwise `CRASH_QUEUES` moves it to queues from which a node loads ever fewer
+sagas at a time, so that only the cause keeps collecting crashes. In the last queue the ledger dead-letters it without
+loading it.
 """
 
 from __future__ import annotations

@@ -307,9 +307,13 @@ def queued_us(stored: StoredSaga, now: Instant, uptime: UptimeTracker) -> dict[t
     due_time, queue = stored.saga.due_time, stored.waits_for
     if due_time is None or due_time >= now or stored.crash_count or (queue and queue.kind is not WaitKind.QUOTA):
         return {}
-    since = max(due_time, uptime.since(now))
-    retries = ((call, call.next_attempt_time) for call in stored.saga.pending if unanswered(call))
-    return {call.key: now - max(since, time) for call, time in retries if time is not None and time < now}
+    waits: dict[tuple[StepName, Direction], int] = {}
+    for call in filter(unanswered, stored.saga.pending):
+        if call.next_attempt_time is not None and call.next_attempt_time < now:
+            node = call.attempts[-1].node
+            takeover_time = due_time if node == stored.owner else uptime.handover_time(node) or now
+            waits[call.key] = now - max(due_time, uptime.since(now), takeover_time, call.next_attempt_time)
+    return waits
 
 
 def quota_name(participant: str, method: str) -> str:

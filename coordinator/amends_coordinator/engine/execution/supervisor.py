@@ -209,9 +209,10 @@ class Supervisor:
         if stored.saga.id not in self._tasks and not self._stopping:
             reservation = QuotaReservation(self._quotas)
             reservation.move(names)
-            work = self._register(
-                stored, definition, Adopted(self._context.event_context()), (), reservation=reservation
-            )
+            session = stored.saga.client
+            handover_time = None if session is None else self._context.uptime.handover_time(session.node)
+            adopted = Adopted(self._context.event_context(), handover_time)
+            work = self._register(stored, definition, adopted, (), reservation=reservation)
             self._tasks[stored.saga.id] = asyncio.create_task(work, name=f"saga {stored.saga.id}")
         return names
 

@@ -1,7 +1,7 @@
-"""Tracks how long this node has reached the ledger without a gap.
+"""Tracks how long this node has reached the ledger without a gap, and when other nodes left.
 
 A client cannot send heartbeats while the ledger is down or the node is frozen. Only silence within this interval counts
-towards an idle timeout (S12).
+towards an idle timeout (S12). For the same reason, a sleeping saga's timers count from when its last node left.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.events import Uptime
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.ids import Instant
+    from collections.abc import Set
+
+    from amends_coordinator.core.model.ids import Instant, NodeId
 
 SLACK_S = 1.0
 """A sweep that ends more than this late counts as an outage."""
@@ -23,7 +25,24 @@ class UptimeTracker:
     def __init__(self, now: Instant, *, sweep_interval_s: float) -> None:
         self._longest_gap_us = (sweep_interval_s + SLACK_S) * 1e6
         self._failed = False
+        self._joined_time = now
+        self._members: Set[NodeId] = frozenset()
+        self._left_times: dict[NodeId, Instant] = {}
         self.current = Uptime(now, now)
+
+    def join(self, now: Instant) -> None:
+        """Record that this node has joined, and that its clock is set."""
+        self._joined_time = now
+
+    def record_members(self, members: Set[NodeId], now: Instant) -> bool:
+        """Record the unfenced nodes, and return whether any has left."""
+        left, self._members = self._members - members, members
+        self._left_times.update(dict.fromkeys(left, now))
+        return bool(left)
+
+    def handover_time(self, node: NodeId) -> Instant | None:
+        """Return since when a node is known to be gone, or None if it was still a member at the last check."""
+        return None if node in self._members else self._left_times.get(node, self._joined_time)
 
     def record(self, now: Instant) -> None:
         """Record a successful sweep."""

@@ -100,15 +100,19 @@ class MemoryClusterStore(MemoryAccess):
     def _release(self, owners: Sequence[NodeId], *, crashed: bool) -> None:
         for record in self.store.records.values():
             stored = record.stored
-            if stored.owner in owners and record.is_running:
-                saga = replace(stored.saga, due_time=stored.saga.updated_time)
-                record.stored = replace(stored, saga=saga, version=stored.version + 1, owner=None)
-                record.goes_first = True
-                if crashed:
-                    crashes = stored.crash_count + 1 if record.crash_progress_time == saga.progress_time else 1
-                    record.crash_progress_time = saga.progress_time
-                    record.stored = replace(record.stored, crash_count=crashes)
-                    queues = (queue for count, queue in CRASH_QUEUES.items() if crashes >= count)
-                    record.waits_for = next(queues, record.waits_for)
+            if stored.owner not in owners or not record.is_running:
+                continue
+            if not record.is_interrupted:
+                record.stored = replace(stored, owner=None)
+                continue
+            saga = replace(stored.saga, due_time=stored.saga.updated_time)
+            record.stored = replace(stored, saga=saga, version=stored.version + 1, owner=None)
+            record.goes_first = True
+            if crashed:
+                crashes = stored.crash_count + 1 if record.crash_progress_time == saga.progress_time else 1
+                record.crash_progress_time = saga.progress_time
+                record.stored = replace(record.stored, crash_count=crashes)
+                queues = (queue for count, queue in CRASH_QUEUES.items() if crashes >= count)
+                record.waits_for = next(queues, record.waits_for)
         for owner in owners:
             self.store.nodes[owner].fenced = self.store.nodes[owner].released = True

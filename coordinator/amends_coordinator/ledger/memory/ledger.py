@@ -76,7 +76,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         self._node = None
 
     async def start(self, new: NewSaga) -> Started:
-        await self._writing()
+        node = await self._writing()
         record = self.store.records.get(new.saga.id)
         if record is not None:
             return Started(started=record.start_token == new.start_token, stored=self._readable(record.stored))
@@ -94,6 +94,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             participants=frozenset(new.participants),
             goes_first=goes_first(new.saga),
             waits_for=new.waits_for,
+            written_by=node,
         )
         return Started(started=True, stored=stored)
 
@@ -109,7 +110,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             raise SupersededError(self._readable(stored))
         record.stored = replace(stored, saga=merged(stored.saga, write), version=stored.version + 1)
         record.goes_first, record.waits_for = goes_first(write.saga), write.waits_for
-        record.last_write = write
+        record.last_write, record.written_by = write, node
         record.participants = record.participants.union(write.client_participants)
         return record.stored.version
 

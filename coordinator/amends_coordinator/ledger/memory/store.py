@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.guards import may_have_been_sent
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Intent, Saga
-from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.ledger import (
     AuditEntry,
     InputHash,
@@ -47,6 +48,7 @@ class Record:
     participants: frozenset[str] = frozenset()
     goes_first: bool = False
     waits_for: WaitReason | None = None
+    written_by: NodeId | None = None
     last_write: Write | None = None
     crash_progress_time: Instant | None = None
 
@@ -59,6 +61,15 @@ class Record:
         """Whether the saga has work left and is not paused."""
         saga = self.stored.saga
         return (saga.due_time is not None or not saga.state.ended) and self.stored.paused_time is None
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the next owner must load the saga at once. See `ClusterStore.release_orphans`."""
+        saga = self.stored.saga
+        timers = (each for each in saga.intents if each.state in (IntentState.PENDING, IntentState.WAITING))
+        return self.written_by != self.stored.owner or any(
+            may_have_been_sent(each) or each.updated_time > saga.updated_time for each in timers
+        )
 
     def waits(self, kind: WaitKind) -> bool:
         return self.waits_for is not None and self.waits_for.kind is kind

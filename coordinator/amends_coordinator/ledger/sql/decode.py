@@ -102,7 +102,7 @@ def stored_saga(
         metadata=_metadata(row["call_metadata"]),
         client=None if session is None else msgspec.json.decode(session, type=ClientSession),
     )
-    owner = row["owner"]
+    owner = None if row["is_released"] else row["owner"]
     return StoredSaga(
         saga=saga,
         version=row["version"],

@@ -15,7 +15,7 @@ from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.ledger.claims import resuming_write
 from amends_coordinator.ledger.letter_groups import merge_groups
-from amends_coordinator.ledger.sql import holds, membership, migrate
+from amends_coordinator.ledger.sql import handover, holds, membership, migrate
 from amends_coordinator.ledger.sql.key_rotation import register_key
 from amends_coordinator.ledger.sql.read import dead_letters, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
@@ -95,10 +95,13 @@ class _Access:
         self.pool = pool
         self.plans = plans
 
-    async def run_in_slices(self, task: Callable[[Connection], bool]) -> None:
-        """Repeat a writer task while it reports more work."""
-        while await self.writer.run(task):
-            pass
+    async def release(self, begin: Callable[[Connection], handover.Release | None], *, whole: bool = True) -> None:
+        """Run a release, or only its first page. Decisions that are already queued commit before that page."""
+        left = await self.writer.run(begin)
+        while left is not None:
+            left = await self.writer.run(partial(handover.release_page, release=left))
+            if not whole:
+                return
 
     async def stop(self) -> None:
         await self.writer.stop()
@@ -170,8 +173,8 @@ class SqlLedger:
 
         try:
             await access.writer.run_unfenced(register, wait_briefly=False)
-            # Heartbeats have not begun, so a node with peers leaves further slices to the sweepers.
-            await (access.writer.run if self.shared else access.run_in_slices)(membership.release_orphans)
+            # Heartbeats have not begun, so a node with peers leaves further pages to the sweepers.
+            await access.release(handover.of_fenced_nodes, whole=not self.shared)
         except BaseException:
             await access.stop()
             raise
@@ -190,7 +193,7 @@ class SqlLedger:
     async def close(self) -> None:
         access = self._opened()
         try:
-            await access.run_in_slices(lambda connection: membership.retire(connection, access.node))
+            await access.release(lambda _: handover.Release([access.node], crashed=False))
         except NodeFencedError:
             _log.warning("node was fenced before it closed the ledger", node=access.node)
         finally:
@@ -219,7 +222,7 @@ class SqlLedger:
         return await access.writer.run_unfenced(lambda connection: membership.fence(connection, access.node, suspect))
 
     async def release_orphans(self) -> None:
-        await self._opened().run_in_slices(membership.release_orphans)
+        await self._opened().release(handover.of_fenced_nodes)
 
     async def clear_crashes(self, ids: Sequence[SagaId]) -> None:
         await self._opened().writer.run(lambda connection: membership.clear_crashes(connection, ids))

@@ -1,4 +1,4 @@
-"""Statements for `ClusterStore`. Each write has its own transaction and is idempotent."""
+"""Statements for `ClusterStore`, except those in `handover`. Each write has its own transaction and is idempotent."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import time
 from typing import TYPE_CHECKING
 
-from sqlalchemy import bindparam, case, exists, false, func, or_, select, text, true, update
+from sqlalchemy import and_, bindparam, case, exists, false, func, or_, select, text, true, update
 
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import IntentState
@@ -33,10 +33,16 @@ if TYPE_CHECKING:
     from amends_coordinator.ledger.sql.dialect import SqlDialect
 
 SLICE = 500
-"""The maximum number of sagas released per transaction."""
+"""The maximum number of sagas per statement."""
 
 IS_UNOWNED = or_(saga.c.owner.is_(None), exists().where(node.c.node_id == saga.c.owner, node.c.released))
-"""An ended saga keeps the id of its last owner, and a command can make it due after that node is gone."""
+"""A sleeping or ended saga keeps the id of its last owner, and can become due after that node is gone."""
+
+IS_IN_FLIGHT = and_(
+    intent.c.state == IntentState.PENDING.value,
+    intent.c.next_attempt_time.is_(None),
+    intent.c.method != "",  # no node is involved in an effect that a client performs
+)
 
 IS_SUSPECT = or_(*(saga.c.waits_for == queue.name for queue in CRASH_QUEUES.values()))
 _DATABASE_TIME = func.clock_timestamp(type_=InstantType())
@@ -112,56 +118,18 @@ def fence_incompatible(connection: Connection, dialect: SqlDialect) -> None:
     connection.execute(update(node).where(*too_old).values(fenced=True))
 
 
-def release_orphans(connection: Connection) -> bool:
-    """Release a slice of the sagas of fenced nodes, and return whether there may be more."""
-    owners = connection.execute(select(node.c.node_id).where(node.c.fenced, ~node.c.released)).scalars().all()
-    crashes = case((saga.c.progress_time == saga.c.crash_progress_time, saga.c.crash_count + 1), else_=1)
-    queue = case(*((crashes >= count, to.name) for count, to in CRASH_QUEUES.items()), else_=saga.c.waits_for)
-    return bool(owners) and _release(
-        connection, owners, crash_count=crashes, crash_progress_time=saga.c.progress_time, waits_for=queue
-    )
-
-
-def retire(connection: Connection, node_id: NodeId) -> bool:
-    """Release a slice of this node's sagas, and return whether there may be more. The last slice fences the node."""
-    return _release(connection, [node_id])
-
-
-def _release(connection: Connection, owners: Sequence[str], **changes: object) -> bool:
-    """Released sagas become due as of their last write, so the oldest are claimed first.
-
-    Paused sagas are left as they are. They count as unowned once their node is marked as released.
-    """
-    owned = select(saga.c.id).where(text(ACTIVE), saga.c.owner.in_(owners), PAUSED_TIME.is_(None))
-    ids = connection.execute(owned.limit(SLICE).with_for_update(key_share=True, skip_locked=True)).scalars().all()
-    if ids:
-        changes |= {"owner": None, "goes_first": True, "due_time": saga.c.updated_time, "version": saga.c.version + 1}
-        connection.execute(update(saga).where(saga.c.id.in_(ids)).values(changes))
-    if len(ids) == SLICE:
-        return True
-    is_done = connection.execute(owned.limit(1)).first() is None  # This query also finds locked rows.
-    rows = select(node.c.node_id).where(node.c.node_id.in_(owners), ~node.c.released).with_for_update(skip_locked=True)
-    connection.execute(update(node).where(node.c.node_id.in_(rows)).values(fenced=True, released=is_done, slots="{}"))
-    return False
-
-
 def clear_crashes(connection: Connection, ids: Sequence[SagaId]) -> None:
     queue = case((IS_SUSPECT, ""), else_=saga.c.waits_for)
     for start in range(0, len(ids), SLICE):
-        unlocked = _lock(connection, saga.c.id.in_(ids[start : start + SLICE]))
+        unlocked = lock_sagas(connection, saga.c.id.in_(ids[start : start + SLICE]))
         connection.execute(update(saga).where(saga.c.id.in_(unlocked)).values(crash_count=0, waits_for=queue))
 
 
 def take_over(connection: Connection, node_id: NodeId, saga_id: SagaId) -> None:
     """The row is locked in its own statement, so that the update sees the intents of the owner's last commit."""
     movable = (saga.c.id == saga_id, saga.c.owner.is_distinct_from(node_id), saga.c.format <= FORMAT, ~IS_SUSPECT)
-    if _lock(connection, *movable, PAUSED_TIME.is_(None)):
-        in_flight = exists().where(
-            intent.c.saga_id == saga_id,
-            intent.c.state == IntentState.PENDING.value,
-            intent.c.next_attempt_time.is_(None),
-            intent.c.method != "",  # no node is involved in an effect that a client performs
-        )
+    if lock_sagas(connection, *movable, PAUSED_TIME.is_(None)):
+        in_flight = exists().where(intent.c.saga_id == saga_id, IS_IN_FLIGHT)
         idle = update(saga).where(saga.c.id == saga_id, or_(IS_UNOWNED, ~in_flight))
         connection.execute(idle.values(owner=node_id, version=saga.c.version + 1))
 
@@ -172,6 +140,7 @@ def due_versions(connection: Connection, node_id: NodeId, now: Instant) -> dict[
     return {SagaId(saga_id): version for saga_id, version in rows}
 
 
-def _lock(connection: Connection, *where: ColumnElement[bool]) -> Sequence[str]:
+def lock_sagas(connection: Connection, *where: ColumnElement[bool]) -> Sequence[str]:
+    """Lock the matching sagas and return their ids. Rows that another session has locked are skipped."""
     chosen = select(saga.c.id).where(*where).with_for_update(key_share=True, skip_locked=True)
     return connection.execute(chosen).scalars().all()

@@ -84,7 +84,12 @@ class ClusterStore(Protocol):
         ...
 
     async def release_orphans(self) -> None:
-        """Make the sagas of fenced nodes unowned and due, and count a crash for each. Locked rows are skipped."""
+        """Make the sagas of fenced nodes unowned. Locked rows are left to a later call.
+
+        An interrupted saga also becomes due and counts a crash. A saga is interrupted if it has a call in flight, was
+        claimed but not yet written, or has a timer from before the clock went back. Any other saga is asleep, and
+        keeps its version and due time.
+        """
         ...
 
     async def clear_crashes(self, ids: Sequence[SagaId]) -> None:

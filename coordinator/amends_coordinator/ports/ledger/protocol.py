@@ -137,7 +137,7 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
         ...
 
     async def close(self) -> None:
-        """Release this node's sagas (no owner, due now), fence the node and unlock the ledger."""
+        """Release this node's sagas as `release_orphans` does but count no crash. Then fence the node and unlock."""
         ...
 
     async def start(self, new: NewSaga) -> Started:
@@ -164,8 +164,8 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
     ) -> Sequence[StoredSaga]:
         """Take up to `limit` due sagas that have no owner or belong to this node, except those in `held`.
 
-        Sagas that are rolling back or were released by a node come first. Each group is ordered by due time. A change
-        of owner increments `version`. An ended saga is due only if it has `on_compensated` steps left.
+        Sagas that are rolling back or were interrupted come first. Each group is ordered by due time. A change of
+        owner increments `version`. An ended saga is due only if it has `on_compensated` steps left.
 
         Sagas beyond `room` are skipped, unless their timeout rolls them back. An unreadable saga is logged,
         dead-lettered and postponed by a minute. Neither kind delays other sagas. A saga in the `CRASH_LOOP` queue is

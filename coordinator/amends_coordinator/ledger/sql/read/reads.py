@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import structlog
 from cachetools import LRUCache
-from sqlalchemy import Select, bindparam, false, func, literal, select, text, true, tuple_
+from sqlalchemy import Select, and_, bindparam, case, false, func, literal, select, text, true, tuple_
 
 from amends_coordinator.core.model.client import TEMPLATE_NAME, ClientPlan, StepRole
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
@@ -18,6 +18,7 @@ from amends_coordinator.ledger.sql import decode, schema
 from amends_coordinator.ledger.sql.decode import check_types, describe_corruption, is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
+from amends_coordinator.ledger.sql.membership import IS_UNOWNED
 from amends_coordinator.ledger.sql.read import listing
 from amends_coordinator.ports.ledger import (
     DefinitionPage,
@@ -321,7 +322,8 @@ def _of_sagas(table: Table, *order: str) -> Select[*tuple[Any, ...]]:
     return select(table).where(chosen).order_by(table.c.saga_id, *(table.c[name] for name in order))
 
 
-_SAGAS = select(schema.saga, schema.PAUSED_TIME.label("paused_time")).where(
+_IS_RELEASED = case((and_(text(schema.ACTIVE), schema.PAUSED_TIME.is_(None), IS_UNOWNED), true()), else_=false())
+_SAGAS = select(schema.saga, schema.PAUSED_TIME.label("paused_time"), _IS_RELEASED.label("is_released")).where(
     schema.saga.c.id.in_(bindparam("ids", expanding=True))
 )
 _WRITE_COUNTS = select(schema.saga.c.id, schema.saga.c.version).where(
@@ -405,7 +407,7 @@ def _oldest_due_time(connection: Connection, now: Instant) -> Instant | None:
     oldest = (
         connection.execute(
             select(saga.c.due_time)
-            .where(text(schema.ACTIVE), saga.c.goes_first == first, saga.c.due_time <= now, saga.c.owner.is_(None))
+            .where(text(schema.ACTIVE), saga.c.goes_first == first, saga.c.due_time <= now, IS_UNOWNED)
             .where(~saga.c.waits_for.startswith(ON_HOLD), schema.PAUSED_TIME.is_(None))
             .order_by(saga.c.due_time)
             .limit(1)

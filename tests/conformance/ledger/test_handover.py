@@ -1,0 +1,88 @@
+"""A node that stops or crashes leaves its sleeping sagas as they are."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from amends_coordinator.core.model.states import IntentState, SagaState
+from amends_coordinator.ledger.sql import handover
+from amends_coordinator.ports.ledger import ClaimQuota, SupersededError
+from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
+from amends_coordinator.ports.ledger.waiting import quota_queue
+from tests.support.ledger.rigs import opened
+from tests.support.ledger.sagas import START, after, intent, new, saga, write
+
+LATER = after(10**9)
+HOLD, QUOTA = HoldKey(HoldScope.EVERYTHING).queue, quota_queue("shop")
+
+
+def sleeper(saga_id, due_time=LATER, **changes):
+    waiting = replace(intent("reserve"), **{"next_attempt_time": due_time} | changes)
+    return replace(saga(saga_id), intents=(waiting,), due_time=due_time)
+
+
+async def claim(ledger, now, **options):
+    return await ledger.claim(now=now, limit=50, held=frozenset(), **options)
+
+
+@pytest.fixture(params=["stop", "crash"])
+def hand_over(request, rig):
+    async def hand_over(ledger, node="node-2"):
+        await (ledger.close() if request.param == "stop" else rig.crash(ledger))
+        successor = await opened(rig, node)
+        await successor.release_orphans()
+        return successor
+
+    return hand_over
+
+
+async def test_sleeping_sagas_are_not_written_and_wake_when_due(rig, hand_over):
+    """L1, S7."""
+    first = await opened(rig)
+    sleepers = {
+        "retry": new(sleeper("retry")),
+        "signal": new(sleeper("signal", state=IntentState.WAITING)),
+        "effect": new(sleeper("effect", method="", next_attempt_time=None)),
+        "parked": new(sleeper("parked", None, state=IntentState.PARKED)),
+        "held": replace(new(sleeper("held", START)), waits_for=HOLD),
+        "queued": replace(new(sleeper("queued", START)), waits_for=QUOTA),
+    }
+    await asyncio.gather(*map(first.start, sleepers.values()))
+    before = [await first.load(saga_id) for saga_id in sleepers]
+    second = await hand_over(first)
+    await second.reschedule_future(after(1))
+    assert await claim(second, after(1), room=ClaimQuota(each=9, left={HOLD: 0, QUOTA: 0})) == []
+    assert [await second.load(saga_id) for saga_id in sleepers] == [replace(each, owner=None) for each in before]
+    assert (await second.measure(after(1))).oldest_due_time == START
+    woken = {each.saga.id: (each.owner, each.version, each.crash_count) for each in await claim(second, LATER)}
+    assert woken == dict.fromkeys(sleepers.keys() - {"parked"}, ("node-2", 2, 0))
+    with pytest.raises(SupersededError):
+        await second.append(write(sleeper("retry"), 1))
+    await second.close()
+
+
+async def test_interrupted_sagas_are_found_on_every_page(rig, hand_over, monkeypatch):
+    """L1: a timer that is newer than its saga was set before the clock went back."""
+    monkeypatch.setattr(handover, "SLICE", 2)
+    first = await opened(rig)
+    interrupted = [sleeper("timer", updated_time=after(5))]
+    for state in (SagaState.RUNNING, SagaState.COMPENSATING, SagaState.COMPENSATED):
+        for number in range(3):
+            await first.start(new(replace(sleeper(f"{state}-{number}-sleeps"), state=state)))
+            interrupted.append(replace(saga(f"{state}-{number}", due_time=LATER), state=state))
+    await asyncio.gather(*(first.start(new(each)) for each in interrupted))
+    second = await hand_over(first)
+    assert {each.saga.id for each in await claim(second, after(1))} == {each.id for each in interrupted}
+    await second.close()
+
+
+async def test_saga_that_crashes_its_node_while_loading_counts_crashes(rig):
+    """L2: it never has a call in flight."""
+    ledger = await opened(rig)
+    await ledger.start(new(sleeper("poison")))
+    for crashes in range(3):
+        await rig.crash(ledger)
+        ledger = await opened(rig, f"next-{crashes}")
+        assert [each.crash_count for each in await claim(ledger, LATER)] == [crashes]
+    await ledger.close()
