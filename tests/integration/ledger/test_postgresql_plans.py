@@ -15,7 +15,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql import handover
 from amends_coordinator.ledger.sql.postgresql import dialect as postgresql
-from amends_coordinator.ledger.sql.read import reads
+from amends_coordinator.ledger.sql.read import list_statements, reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import tasks
 from amends_coordinator.ports.ledger import Write
@@ -135,6 +135,18 @@ def test_lists_use_an_index_and_sort_nothing(postgres_ledger: str, states: froze
     found = explain(postgres_ledger, first_page)
     assert "Scan Backward using ix_saga_state" in found
     assert "Sort" not in found
+
+
+def test_a_slice_of_labels_looks_each_saga_up(postgres_ledger: str) -> None:
+    """With a join, the planner may hash the slice and scan every saga."""
+    shapes = (("unproven", 0, 0),)
+    statement = list_statements.filtered_rows(
+        "ix_saga_label_key", shapes, is_below=False, is_since=False, time_check=""
+    )
+    values = {"label_key": "tenant", "label_value": "t7", "size": 4_000}
+    found = explain(postgres_ledger, lambda connection: connection.execute(statement, values))
+    assert "SubPlan" in found
+    assert "using pk_saga on saga" in found
 
 
 async def test_writer_prepares_statements_on_a_direct_connection(postgres_ledger: str) -> None:

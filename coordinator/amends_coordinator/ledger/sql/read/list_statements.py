@@ -18,7 +18,7 @@ from amends_coordinator.ledger.sql.instants import InstantType
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import ColumnCollection, FromClause, Select, Table
+    from sqlalchemy import ColumnCollection, Select, Table
 
     Columns = ColumnCollection[str, Any]
 
@@ -97,25 +97,13 @@ def filtered_rows(
 ) -> Select[*tuple[Any, ...]]:
     """Select the rows of a slice that match (`is_wanted`), plus its last row (where `number` equals `size`)."""
     of, size = INDEXES[index], bindparam("size", type_=Integer())
-    if of.table is _saga:
-        found: FromClause = _rows(
-            index, _READ_BY_CONDITIONS, is_below=is_below, is_since=is_since, time_check=time_check
-        ).subquery()
-        columns, asked = found.c, found
-    else:
-        found = _rows(index, (), is_below=is_below, is_since=is_since, time_check=time_check).subquery()
-        columns, asked = _saga.c, found.join(_saga, _saga.c.id == found.c.id)
-    each = (
-        select(
-            columns.created_time,
-            columns.id,
-            and_(*(_condition(shape, columns) for shape in shapes)).label("is_wanted"),
-            func.row_number().over(order_by=(columns.created_time.desc(), columns.id.desc())).label("number"),
-        )
-        .select_from(asked)
-        .subquery()
-        .c
-    )
+    further = _READ_BY_CONDITIONS if of.table is _saga else ()
+    found = _rows(index, further, is_below=is_below, is_since=is_since, time_check=time_check).subquery().c
+    is_wanted: ColumnElement[bool] = and_(*(_condition(shape, found if further else _saga.c) for shape in shapes))
+    if not further:  # One lookup per row. For a join, PostgreSQL would hash the slice and scan every saga.
+        is_wanted = select(is_wanted).select_from(_saga).where(_saga.c.id == found.id).scalar_subquery()
+    number = func.row_number().over(order_by=(found.created_time.desc(), found.id.desc()))
+    each = select(found.created_time, found.id, is_wanted.label("is_wanted"), number.label("number")).subquery().c
     return select(*each).where(or_(each.is_wanted, each.number == size)).order_by(each.number)
 
 

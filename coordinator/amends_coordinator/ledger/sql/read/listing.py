@@ -195,7 +195,7 @@ class _PageSearch:
         self, scan: IndexScan, bounds: _Bounds, remaining: Sequence[Condition], others: Sequence[QueryPlan]
     ) -> Iterator[_Hit]:
         """Yield the matching rows of a scan, slice by slice, until the page's budget is used up."""
-        size = max(FIRST_SLICE, self._limit + 1)
+        size, missing = max(FIRST_SLICE, self._limit + 1), self._limit + 1
         shapes = tuple(condition.shape for condition in remaining)
         asked = {name: value for condition in remaining for name, value in condition.values.items()}
         while True:
@@ -223,4 +223,6 @@ class _PageSearch:
             if self._visits_left <= 0:
                 yield _Hit(last, wanted=False)
                 return
-            size = max(FIRST_SLICE, min(4 * size, self._visits_left))
+            missing -= len(fits)
+            expected = 2 * missing * size // len(fits) if fits else MAX_VISITS  # twice the rows that fill the page
+            size = max(FIRST_SLICE, min(4 * size, expected, self._visits_left))
