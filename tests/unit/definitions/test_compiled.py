@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
+from uuid import uuid5
 
 import pytest
 from hypothesis import given
@@ -14,7 +15,7 @@ from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import Direction
-from amends_coordinator.definitions.bindings.keys import key_uuid
+from amends_coordinator.definitions.bindings.keys import KEY_NAMESPACE, key_uuid
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.compiled import BindingError, PayloadError, compile_definition
 from amends_coordinator.definitions.errors import DamagedPayloadError, DescriptorError
@@ -144,6 +145,7 @@ def test_bound_keys_match_the_metadata() -> None:
 def test_key_uuids_differ_between_ledgers() -> None:
     """Covers S2."""
     assert key_uuid("default", "order-1042/reserve/action") == "cfd066db-eccf-5434-9af2-5a87dc4794d9"
+    assert all(key_uuid("é", f"{n}") == str(uuid5(KEY_NAMESPACE, f"é/{n}")) for n in range(200))
     definitions = [
         Catalog(ledger_name=name).compiled(stored(registered(definition()))) for name in ("default", "staging")
     ]
