@@ -77,6 +77,7 @@ class Engine:
         self._context.holds.on_placed = self._supervisor.withdraw_held_calls
         self._watch_hub = WatchHub(self._context, self._supervisor)
         self._sweeper = Sweeper(self._context, self._supervisor, self._quotas)
+        self._context.memory.on_large_room = self._sweeper.sweep_soon
         self.membership = Membership(self._context, on_orphans=self._sweeper.on_orphans)
         self._heartbeats: asyncio.Task[None] | None = None
         self._starts = Starter(
@@ -169,6 +170,7 @@ class Engine:
         self._sweeper.sweep_soon()
 
     def _saga_written(self, stored: ledgers.StoredSaga) -> None:
+        self._context.memory.update(stored.saga)
         self._supervisor.probation.written(stored)
         self._watch_hub.publish(stored)
 

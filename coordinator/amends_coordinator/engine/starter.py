@@ -17,6 +17,7 @@ from amends_coordinator.engine.execution.requests import decide_and_bind
 from amends_coordinator.engine.hashing import RECIPE, input_hash
 from amends_coordinator.ports.engine import StoppingError
 from amends_coordinator.ports.ledger import NewSaga
+from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -40,6 +41,9 @@ if TYPE_CHECKING:
     DriverWork: TypeAlias = Coroutine[object, object, None]
     Inserted: TypeAlias = tuple[ledgers.Started, Decision | None, DriverWork | None]
 
+CONCURRENT_LARGE_INSERTS = 8
+"""The writer copies a batch several times, and small sagas wait while it is written."""
+
 
 class Starter:
     """Starts this node's new sagas."""
@@ -62,6 +66,7 @@ class Starter:
         self._sweeper = sweeper
         self._tasks: dict[StartFuture, asyncio.Task[None]] = {}
         self._inserting = 0  # these count against `max_running_sagas`
+        self._large_inserts = asyncio.Semaphore(CONCURRENT_LARGE_INSERTS)
         self._stopping = False
 
     async def stop(self, grace_s: float) -> None:
@@ -83,7 +88,11 @@ class Starter:
     async def _run(self, saga: Saga, definition: CompiledDefinition, result: StartFuture) -> None:
         work: DriverWork | None = None
         try:
-            started, decision, work = await self._begin(saga, definition)
+            if len(saga.input) > LARGE_BYTES:
+                async with self._large_inserts:
+                    started, decision, work = await self._begin(saga, definition)
+            else:
+                started, decision, work = await self._begin(saga, definition)
             if started.started:
                 self._context.telemetry.saga_started(started.stored.saga)
             if started.started and decision is not None:
@@ -102,10 +111,10 @@ class Starter:
     async def _begin(self, saga: Saga, definition: CompiledDefinition) -> Inserted:
         names = quota_names(saga, definition, self._context.directory)
         reservation = QuotaReservation(self._quotas)
-        if (
-            self._sweeper.backlogged
-            or len(self._supervisor) + self._inserting >= self._context.settings.max_running_sagas
-        ):
+        if self._context.memory.must_queue_as_large(saga):
+            waits_for = reservation.waits_for(saga, names)
+            return await self._enqueue(saga, definition, waits_for, notify=self._sweeper.mark_large_backlog)
+        if self._sweeper.backlogged or self._sweeper.free_slots() <= self._inserting:
             waits_for = reservation.waits_for(saga, names)
             return await self._enqueue(saga, definition, waits_for, notify=self._sweeper.mark_backlog)
         reservation.move(names)
@@ -116,10 +125,13 @@ class Starter:
         self._inserting += 1
         self._supervisor.begin_insert(saga.id)
         try:
-            return await self._begin_here(saga, definition, reservation)
+            inserted = await self._begin_here(saga, definition, reservation)
         finally:
             self._supervisor.end_insert(saga.id)
             self._inserting -= 1
+        if inserted is None:
+            return await self._enqueue(saga, definition, None, notify=self._sweeper.mark_large_backlog)
+        return inserted
 
     async def _enqueue(
         self, saga: Saga, definition: CompiledDefinition, waits_for: WaitReason | None, *, notify: Callable[[], None]
@@ -130,10 +142,12 @@ class Starter:
             notify()
         return started, None, None
 
-    async def _begin_here(self, saga: Saga, definition: CompiledDefinition, reservation: QuotaReservation) -> Inserted:
-        """Insert a saga with its first decision and create its driver."""
+    async def _begin_here(
+        self, saga: Saga, definition: CompiledDefinition, reservation: QuotaReservation
+    ) -> Inserted | None:
+        """Insert a saga with its first decision and create its driver, unless its first requests do not fit."""
         limit = self._context.settings.payload_limit_bytes
-        is_driven = False
+        memory, is_driven = self._context.memory, False
         try:
             decision = decide_and_bind(
                 saga,
@@ -142,6 +156,9 @@ class Starter:
                 self._context.directory,
                 payload_limit_bytes=limit,
             )
+            if memory.must_queue_as_large(decision.saga):
+                return None
+            memory.add(reservation, decision.saga)
             started = await self._insert(
                 decision.saga,
                 definition,
@@ -150,6 +167,7 @@ class Starter:
             )
             is_driven = started.started and not self._supervisor.stopping  # otherwise the next node adopts it
         finally:
+            memory.remove(reservation)
             if not is_driven:
                 reservation.release()
         if not is_driven:

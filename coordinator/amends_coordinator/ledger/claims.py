@@ -6,14 +6,20 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.events import EventContext
 from amends_coordinator.core.restore import resume_paused
-from amends_coordinator.ports.ledger import Write
+from amends_coordinator.ports.ledger import Claimed, Write
+from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
     from amends_coordinator.ports.ledger import ClaimQuota, StoredSaga
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 CRASH_LOOP_ERROR = "several nodes in a row crashed while running this saga; fix the cause, then retry the dead letter"
+
+SMALL_BATCH_BYTES, LARGE_BATCH_BYTES = 1 << 20, 4 << 20
+"""A batch takes small and large sagas until it has this much of each. A first decision can multiply a size."""
 
 
 class ClaimSelector:
@@ -24,22 +30,48 @@ class ClaimSelector:
         self._held = held
         self._room = room
         self._waiting: dict[WaitReason, int] = {}
+        self._small_bytes = self._large_bytes = 0
+        self._is_cut_short = False
+        self.skipped_large = False
         self.picked: dict[SagaId, None] = {}
         self.saturated: set[WaitReason] = {queue for queue, left in room.left.items() if left <= 0}
         """The queues from which no more sagas fit."""
 
     @property
     def wanted(self) -> int:
-        return self._limit - len(self.picked)
+        is_full = self._is_cut_short or self._small_bytes >= min(SMALL_BATCH_BYTES, self._room.small_bytes)
+        return 0 if is_full else self._limit - len(self.picked)
+
+    @property
+    def takes_large(self) -> bool:
+        return self._large_bytes < min(LARGE_BATCH_BYTES, self._room.large_bytes)
 
     @property
     def passed_over(self) -> int:
         """The number of sagas that would be skipped as held or already picked."""
         return len(self._held) + len(self.picked)
 
-    def offer(self, saga_id: SagaId, waits_for: WaitReason | None) -> bool:
-        """Take a saga if it fits, and return whether it did. A saga in no queue bypasses `room`."""
-        if self.wanted <= 0 or saga_id in self._held or saga_id in self.picked or waits_for in self.saturated:
+    def cut_short(self) -> None:
+        """Take no more sagas, and leave the rest to another claim."""
+        self._is_cut_short = True
+
+    def result(self, sagas: Iterable[StoredSaga]) -> Claimed:
+        """Return the claim of the picked sagas that could be loaded."""
+        has_more = self.wanted <= 0 or (self.skipped_large and self._large_bytes < self._room.large_bytes)
+        return Claimed(sagas, has_more=has_more, skipped_large=self.skipped_large)
+
+    def considers(self, saga_id: SagaId, waits_for: WaitReason | None) -> bool:
+        """Whether only its size can keep a saga out. A saga in no queue bypasses the queue limits of `room`."""
+        return not (self.wanted <= 0 or saga_id in self._held or saga_id in self.picked or waits_for in self.saturated)
+
+    def offer(self, saga_id: SagaId, waits_for: WaitReason | None, size_bytes: int) -> bool:
+        """Take a saga that `considers` accepts, unless it is large and does not fit. Return whether it was taken."""
+        if size_bytes <= LARGE_BYTES:
+            self._small_bytes += size_bytes
+        elif self.takes_large:
+            self._large_bytes += size_bytes
+        else:
+            self.skipped_large = True
             return False
         self.picked[saga_id] = None
         if waits_for is not None:

@@ -17,6 +17,7 @@ from tests.model.simulation.scheduler import Process
 from tests.model.simulation.workload import Workload
 from tests.support.engine.rig import Directory, Telemetry
 
+MEMORY_LIMITS = ({"max_running_sagas": 6}, {"max_running_bytes": 16_000}, {})
 LEASE_S = 6.0
 
 
@@ -80,7 +81,7 @@ class Node(Process):
             ids=RehearsedIds(node_id),
             telemetry=self.telemetry,
             catalog=Workload().catalog,
-            settings=EngineSettings(lease_ttl_s=LEASE_S, max_running_sagas=world.random.choice((6, 1_000, 1_000))),
+            settings=EngineSettings(lease_ttl_s=LEASE_S, **world.random.choice(MEMORY_LIMITS)),
             node=node_id,
         )
         self._running = self.spawn(self._run())

@@ -68,7 +68,7 @@ class Retention:
         if count or self._context.ledger.shared:  # another node may have purged them
             self._on_purge(ended_before)
         self._unreported += count
-        has_more = count == PURGE_BATCH_SIZE
+        has_more = count > 0  # the ledger shortens a batch of large sagas
         if self._unreported and (not has_more or self._unreported >= REPORT_EVERY):
             self._context.telemetry.sagas_purged(self._unreported)
             self._unreported = 0

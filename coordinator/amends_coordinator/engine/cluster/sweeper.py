@@ -1,13 +1,15 @@
 """Releases the sagas of fenced nodes and claims due sagas that have no driver.
 
 The sweeper needs no traffic and survives ledger outages. When memory is full, sagas in the ledger go first: new sagas
-queue behind them until a sweep finds the backlog empty. A full participant quota delays only that participant's sagas.
+queue behind them until a sweep finds the backlog empty. A full participant quota delays only that participant's sagas,
+and a lack of memory for large sagas delays only large ones.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from amends_coordinator.engine.execution.quotas import EARLY_SWEEP_FRACTION, Quotas
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.engine.execution.driver import DriverContext
     from amends_coordinator.engine.execution.supervisor import Supervisor
-    from amends_coordinator.ports.ledger import StoredSaga
+    from amends_coordinator.ports.ledger import Claimed, StoredSaga
 
 CLAIM_BATCH_SIZE = 200
 """Claims are batched so that other work can run in between."""
@@ -40,6 +42,7 @@ class Sweeper:
         self._failure: BaseException | None = None
         self._orphan_reports = 1
         self._queued_count = 0
+        self._queued_large_count = 0
         self._debounce: asyncio.TimerHandle | None = None
         self.backlogged = False
         """Whether sagas may be waiting in the ledger for memory."""
@@ -66,9 +69,19 @@ class Sweeper:
         self._queued_count += 1
         self.backlogged = True
 
+    def mark_large_backlog(self) -> None:
+        """Record that a new large saga waits in the ledger for memory."""
+        self._queued_large_count += 1
+        self._context.memory.large_backlogged = True
+        if self._context.memory.large.room_bytes > 0:
+            self.sweep_soon()
+
     def on_slots_freed(self) -> None:
         """Sweep early if there is a backlog and enough memory is free."""
-        if self.backlogged and self._free_slots() >= self._context.settings.max_running_sagas * EARLY_SWEEP_FRACTION:
+        if not self.backlogged:
+            return
+        pool, most = self._context.memory.small, self._context.settings.max_running_sagas
+        if min(self.free_slots() / most, pool.room_bytes / pool.limit_bytes) >= EARLY_SWEEP_FRACTION:
             self._wake.set()
 
     def sweep_now(self) -> None:
@@ -82,7 +95,10 @@ class Sweeper:
         self._debounce = None
         self._wake.set()
 
-    def _free_slots(self) -> int:
+    def free_slots(self) -> int:
+        """Return how many more sagas may be loaded."""
+        if self._context.memory.small.room_bytes <= 0:
+            return 0
         return self._context.settings.max_running_sagas - len(self._supervisor)
 
     async def run(self) -> None:
@@ -122,39 +138,49 @@ class Sweeper:
                 self._supervisor.nudge_if_behind(saga_id, version)
 
     async def _sweep(self) -> None:
+        """Claim batches. After one interval the rest is left to the next pass, because passes report health."""
+        end_s = self._context.clock.elapsed_s() + self._context.settings.sweep_interval_s
         while not self.stopped:
             await self._context.holds.refresh()
-            limit = min(self._free_slots(), CLAIM_BATCH_SIZE)
+            limit = min(self.free_slots(), CLAIM_BATCH_SIZE)
             if limit <= 0:
                 self.backlogged = True
                 return
             queued_count = self._queued_count
-            if await self._claim(limit) < limit:
+            if not (await self._claim(limit)).has_more:
                 # A saga queued during the claim may have been missed.
                 self.backlogged = queued_count != self._queued_count
                 return
+            if self._context.clock.elapsed_s() >= end_s:
+                self._wake.set()
+                return
 
-    async def _claim(self, limit: int) -> int:
-        """Adopt up to `limit` due sagas within the quotas and return their number."""
-        directory = self._context.directory
+    async def _claim(self, limit: int) -> Claimed:
+        """Adopt up to `limit` due sagas within the quotas and the memory budget."""
+        directory, memory, queued_count = self._context.directory, self._context.memory, self._queued_large_count
         room = self._quotas.room(is_served=lambda name: len(directory.serving(name)) == 1)
+        quota = self._context.holds.restrict(self._supervisor.probation.restrict(room.room))
         claimed = await self._context.ledger.claim(
             now=self._context.clock.now(),
             limit=limit,
             held=self._supervisor.held,
-            room=self._context.holds.restrict(self._supervisor.probation.restrict(room.room)),
+            room=replace(quota, small_bytes=memory.small.room_bytes, large_bytes=memory.large.room_bytes),
         )
+        may_be_missed = queued_count != self._queued_large_count or (claimed.has_more and memory.large_backlogged)
+        memory.large_backlogged = claimed.skipped_large or may_be_missed
         taken: Counter[WaitReason] = Counter()
         for stored in claimed:
             names = await self._adopt(stored)
             if queue := stored.waits_for or (quota_queue(names[0]) if len(names) == 1 else None):
                 taken[queue] += 1
-        self._quotas.claimed(room, taken, complete=len(claimed) < limit)
-        return len(claimed)
+        self._quotas.claimed(room, taken, complete=not claimed.has_more)
+        if memory.large_backlogged and memory.large.room_bytes > 0:  # memory was freed during the claim
+            self.sweep_soon()
+        return claimed
 
     async def _adopt(self, stored: StoredSaga) -> tuple[str, ...]:
         try:
-            return await self._supervisor.adopt(stored)
+            return await self._supervisor.adopt(stored, counted=True)
         except UnreadableSagaError as error:
             await self._supervisor.quarantine(stored.saga.id, error)
             return ()

@@ -1,4 +1,4 @@
-"""Decides whether holds, draining and quotas admit a saga's call, and whether its saga must make room for others."""
+"""Decides whether holds, draining, quotas and memory admit a call, and whether its saga must make room for others."""
 
 from __future__ import annotations
 
@@ -28,16 +28,18 @@ if TYPE_CHECKING:
     CallKey = tuple[StepName, Direction]
 
 _QUOTA_FULL = "participant {name} has reached its quota of sagas in memory; this saga is queued in the ledger"
+_MEMORY_FULL = "this node's memory for sagas is full; this saga is queued in the ledger"
 _STOPPING = "this node is stopping; the saga's next owner makes the call"
 
 
 class Admission:
     """The gate in front of one loaded saga's calls. A call that is not admitted ends as not sent."""
 
-    __slots__ = ("_context", "_queued_us", "draining", "reservation")
+    __slots__ = ("_context", "_queued_us", "_saga_id", "draining", "reservation")
 
     def __init__(self, stored: StoredSaga, context: DriverContext, reservation: QuotaReservation) -> None:
         self._context = context
+        self._saga_id = stored.saga.id
         self._queued_us = queued_us(stored, context.clock.now(), context.uptime)
         self.reservation = reservation
         self.draining = False
@@ -57,8 +59,8 @@ class Admission:
 
     @property
     def must_yield(self) -> bool:
-        """Whether the node is stopping, or other sagas wait for a slot that this one holds."""
-        return self.draining or self.reservation.blocks_others
+        """Whether the node is stopping, or other sagas wait for a slot or memory that this one holds."""
+        return self.draining or self.reservation.blocks_others or self._context.memory.is_wanted(self._saga_id)
 
     def hold_queue(self, saga: Saga) -> WaitReason | None:
         """Return the queue of the hold that alone blocks the saga, if any."""
@@ -73,8 +75,11 @@ class Admission:
         return names[0] if len(names) == 1 else quota_name(request.participant, request.method)
 
     def held(self, saga: Saga, request: CallRequest) -> Answer | None:
-        """Return the result of an attempt that a hold covers, or None."""
-        return self._context.holds.answer(saga, request) if self._context.holds.active else None
+        """Return the result of an attempt that a hold or a lack of memory keeps back at no cost, or None."""
+        answer = self._context.holds.answer(saga, request) if self._context.holds.active else None
+        if answer is None and self._context.memory.is_leaving(saga.id):
+            return Answer(outcome=Outcome.NOT_SENT, message=_MEMORY_FULL)
+        return answer
 
     def refusal(self, name: str) -> Answer | None:
         """Return the result of an attempt that draining or a full quota keeps back, or None if it may be sent."""

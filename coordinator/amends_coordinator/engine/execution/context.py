@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.events import EventContext
 from amends_coordinator.engine.execution.holds import ActiveHolds
+from amends_coordinator.engine.execution.memory import MemoryBudget
 from amends_coordinator.engine.execution.pauses import PauseDetector
 from amends_coordinator.engine.execution.uptime import UptimeTracker
 
@@ -35,6 +36,10 @@ class DriverContext:
     settings: EngineSettings
     node: NodeId
     lease: Lease
+
+    @cached_property
+    def memory(self) -> MemoryBudget:
+        return MemoryBudget(self.settings.max_running_bytes)
 
     @cached_property
     def pauses(self) -> PauseDetector:

@@ -27,6 +27,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
     Write,
 )
+from amends_coordinator.ports.ledger.sizes import state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -47,7 +48,7 @@ MAX_EXPONENT = 20
 UNREADABLE_PAUSE_S = 60.0
 FAILURES_BEFORE_DEAD_LETTER = 5
 ENDED_CACHE_SIZE = 1_000
-MAX_CACHED_BYTES = 16_384
+MAX_CACHED_BYTES = 32_768
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +140,7 @@ class Supervisor:
         task = asyncio.current_task()
         if task is not None:
             self._tasks[stored.saga.id] = task
+        self._context.memory.add(stored.saga.id, stored.saga)
         return self._register(stored, definition, None, effects, reservation=reservation)
 
     def _register(
@@ -202,13 +204,20 @@ class Supervisor:
         else:
             self._nudged.discard(saga_id)
 
-    async def adopt(self, stored: StoredSaga) -> tuple[str, ...]:
-        """Start a driver for a claimed saga, unless the node is stopping, and return the saga's quota names."""
+    async def adopt(self, stored: StoredSaga, *, counted: bool = False) -> tuple[str, ...]:
+        """Start a driver for a saga, unless the node is stopping, and return the saga's quota names.
+
+        Args:
+            stored: A saga that this node owns.
+            counted: Whether it counts against the memory budget. One that a client's request loads does not.
+        """
         definition = await self._definition_of(stored.saga)
         names = quota_names(stored.saga, definition, self._context.directory)
         if stored.saga.id not in self._tasks and not self._stopping:
             reservation = QuotaReservation(self._quotas)
             reservation.move(names)
+            if counted:
+                self._context.memory.add(stored.saga.id, stored.saga)
             session = stored.saga.client
             handover_time = None if session is None else self._context.uptime.handover_time(session.node)
             adopted = Adopted(self._context.event_context(), handover_time)
@@ -251,6 +260,7 @@ class Supervisor:
             self._in_memory.pop(saga_id, None)
             self._tasks.pop(saga_id, None)
             self._current.discard(saga_id)
+            self._context.memory.remove(saga_id)
             self.probation.clear(saga_id)
             self._on_unload()
 
@@ -258,7 +268,7 @@ class Supervisor:
         """Cache a saga for a wait that follows its start, but only if no command or report can change it."""
         saga = stored.saga
         is_final = saga.state.ended and saga.due_time is None and not saga.attention_required
-        if is_final and saga.client is None and _payload_bytes(saga) <= MAX_CACHED_BYTES:
+        if is_final and saga.client is None and state_bytes(saga) + len(saga.output or b"") <= MAX_CACHED_BYTES:
             self._ended[stored.saga.id] = stored
             if len(self._ended) > ENDED_CACHE_SIZE:
                 self._ended.popitem(last=False)
@@ -308,7 +318,7 @@ class Supervisor:
             if failures is not None and failures.count >= FAILURES_BEFORE_DEAD_LETTER:
                 stored = await self._open_dead_letter(stored, failures)
             self._tasks.pop(saga_id, None)
-            await self.adopt(stored)
+            await self.adopt(stored, counted=True)
         except UnreadableSagaError as error:
             self._tasks.pop(saga_id, None)
             await self.quarantine(saga_id, error)
@@ -342,8 +352,3 @@ class Supervisor:
 
 def _has_ended(saga: Saga, before: Instant) -> bool:
     return saga.ended_time is not None and saga.ended_time < before
-
-
-def _payload_bytes(saga: Saga) -> int:
-    calls = sum(len(intent.request) + len(intent.response or b"") for intent in saga.intents)
-    return len(saga.input) + len(saga.output or b"") + calls

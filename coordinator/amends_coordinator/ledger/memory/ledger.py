@@ -32,6 +32,7 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
     WriteRefusedError,
 )
+from amends_coordinator.ports.ledger.sizes import saga_bytes
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Saga
-    from amends_coordinator.ports.ledger import ClaimQuota, InstanceRow, NewSaga, ParticipantRow, Write
+    from amends_coordinator.ports.ledger import Claimed, ClaimQuota, InstanceRow, NewSaga, ParticipantRow, Write
     from amends_coordinator.ports.ledger.filters import SagaFilter
 
 __all__ = ["MemoryLedger", "MemoryStore"]
@@ -121,7 +122,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
 
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
-    ) -> Sequence[StoredSaga]:
+    ) -> Claimed:
         node = await self._writing()
         if not self.store.is_restoring:
             for record in [each for each in self.store.records.values() if self._may_resume(each.stored)][:limit]:
@@ -142,7 +143,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 record.stored = replace(record.stored, saga=replace(record.stored.saga, due_time=None))
                 continue
             is_exempt = _has_timed_out(record.stored.saga, now) and not record.is_suspect
-            selector.offer(saga_id, None if is_exempt else record.waits_for)
+            if selector.considers(saga_id, queue := None if is_exempt else record.waits_for):
+                selector.offer(saga_id, queue, saga_bytes(record.stored.saga))
         claimed: list[StoredSaga] = []
         for saga_id in selector.picked:
             record = self.store.records[saga_id]
@@ -158,7 +160,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 stored = replace(stored, owner=node, version=stored.version + 1)
             record.stored = stored
             claimed.append(replace(stored, waits_for=record.waits_for))
-        return claimed
+        return selector.result(claimed)
 
     def _may_resume(self, stored: StoredSaga) -> bool:
         if stored.paused_time is None:

@@ -13,9 +13,9 @@ import structlog
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
-from amends_coordinator.ledger.claims import resuming_write
+from amends_coordinator.ledger.claims import ClaimSelector, resuming_write
 from amends_coordinator.ledger.letter_groups import merge_groups
-from amends_coordinator.ledger.sql import handover, holds, membership, migrate
+from amends_coordinator.ledger.sql import handover, holds, membership, migrate, sizes
 from amends_coordinator.ledger.sql.key_rotation import register_key
 from amends_coordinator.ledger.sql.read import dead_letters, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import (
         AuditEntry,
         AuditPage,
+        Claimed,
         ClaimQuota,
         DefinitionPage,
         FoundLetter,
@@ -259,24 +260,25 @@ class SqlLedger:
 
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
-    ) -> Sequence[StoredSaga]:
+    ) -> Claimed:
         access = self._opened()
         letters: set[DeadLetterId] = set()
         take = partial(
             tasks.claim, node_id=access.node, now=now, limit=limit, held=held, room=room, on_crash_loop=letters.add
         )
 
-        def take_unless_paused(connection: Connection) -> tuple[Sequence[SagaId], Sequence[SagaId]]:
-            paused = holds.resumable(connection, limit)
-            return paused, () if paused else take(connection)
+        def take_unless_paused(connection: Connection) -> ClaimSelector | Sequence[SagaId]:
+            return holds.resumable(connection, limit) or take(connection)
 
-        paused, ids = await access.writer.run(take_unless_paused)
-        if paused:
-            await self._resume(paused, now)
-            ids = await access.writer.run(take)
+        selector = await access.writer.run(take_unless_paused)
+        if not isinstance(selector, ClaimSelector):
+            resumed_all = await self._resume(selector, now)
+            selector = await access.writer.run(take)
+            if not resumed_all:
+                selector.cut_short()
         self._notify_opened(DeadLetterReason.DRIVER_FAILED, letters)
-        if not ids:
-            return []
+        if not (ids := list(selector.picked)):
+            return selector.result(())
         found = await self._load(ids)
         unreadable = {saga_id: error for saga_id, error in found.items() if isinstance(error, UnreadableSagaError)}
         for saga_id, error in unreadable.items():
@@ -286,14 +288,18 @@ class SqlLedger:
             await access.writer.run(lambda connection: tasks.set_due_time(connection, list(unreadable), later))
             await self.report_unreadable(unreadable, now)
         loaded = (found.get(saga_id) for saga_id in ids)
-        return [stored for stored in loaded if isinstance(stored, StoredSaga) and stored.owner == access.node]
+        return selector.result(each for each in loaded if isinstance(each, StoredSaga) and each.owner == access.node)
 
-    async def _resume(self, ids: Sequence[SagaId], now: Instant) -> None:
-        access, found = self._opened(), await self._load(ids)
+    async def _resume(self, paused: Sequence[SagaId], now: Instant) -> bool:
+        """Resume one batch of paused sagas, and return whether it had room for all of them."""
+        access = self._opened()
+        ids = await access.pool.run(lambda connection: sizes.one_batch(connection, paused))
+        found = await self._load(ids)
         readable = {saga_id: stored for saga_id, stored in found.items() if isinstance(stored, StoredSaga)}
         writes = [write for stored in readable.values() if (write := resuming_write(stored, access.node, now))]
         unreadable = [saga_id for saga_id in ids if saga_id not in readable]
         await access.writer.run(lambda connection: holds.resume(connection, self._dialect, writes, unreadable))
+        return len(ids) == len(paused)
 
     async def reschedule_future(self, now: Instant) -> None:
         await self._opened().writer.run(lambda connection: tasks.reschedule_future(connection, now))

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0013"
+REVISION = "0014"
 """The newest revision in `migrations`."""
 
 FORMAT = 1
@@ -432,6 +432,14 @@ paused_saga = Table(
     Column("saga_id", _id_of_saga(), primary_key=True, comment="The saga's id."),
     _instant("paused_time", "When its timers stopped (UTC)."),
     comment="The restored sagas that no node may run yet.",
+)
+
+large_saga = Table(
+    "amends_large_saga",
+    metadata,
+    # SQLite would read a saga's whole input to reach a further column of its row.
+    Column("saga_id", _id_of_saga(), primary_key=True, comment="The saga's id."),
+    comment="The large sagas that have waited for memory. A claim without room skips them.",
 )
 
 PAUSED_TIME = select(paused_saga.c.paused_time).where(paused_saga.c.saga_id == saga.c.id).scalar_subquery()

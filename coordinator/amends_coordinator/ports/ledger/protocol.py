@@ -31,6 +31,7 @@ from amends_coordinator.ports.ledger.records import (
     AbortResult,
     AuditEntry,
     AuditPage,
+    Claimed,
     ClaimQuota,
     DefinitionPage,
     FoundLetter,
@@ -161,7 +162,7 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
 
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
-    ) -> Sequence[StoredSaga]:
+    ) -> Claimed:
         """Take up to `limit` due sagas that have no owner or belong to this node, except those in `held`.
 
         Sagas that are rolling back or were interrupted come first. Each group is ordered by due time. A change of
@@ -170,6 +171,8 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
         Sagas beyond `room` are skipped, unless their timeout rolls them back. An unreadable saga is logged,
         dead-lettered and postponed by a minute. Neither kind delays other sagas. A saga in the `CRASH_LOOP` queue is
         dead-lettered, and only a command makes it due again.
+
+        One claim loads a few megabytes, or one larger saga. A large saga that does not fit delays only large ones.
 
         Once the hold that paused them is gone, up to `limit` paused sagas are first resumed with `core.restore`. One
         stays paused until its owner has been fenced or has written a heartbeat, so that it loses no time to a lease.
@@ -189,7 +192,7 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
         Purging removes the input, output, labels, baggage, chosen participants and intents. It also clears the failure
         message and dead letter errors, which may quote payloads. The rest of the saga's row, its dead letters and audit
         entries remain. `version` is incremented and the times are unchanged. Sagas with an open dead letter, remaining
-        work or a locked row are skipped.
+        work or a locked row are skipped. A batch is also bounded by size, so only a count of 0 means that none is left.
         """
         ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeAlias
@@ -15,7 +16,7 @@ from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger.waiting import WaitReason
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from amends_coordinator.core.model.client import AddedStep
     from amends_coordinator.ports.connections import StaticConnection
@@ -157,10 +158,29 @@ class Write(Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimQuota:
-    """How many more sagas may be loaded per queue (`Write.waits_for`): `each`, unless `left` has an entry."""
+    """How many more sagas may be loaded per queue (`Write.waits_for`): `each`, unless `left` has an entry.
+
+    Small and large sagas (see `sizes`) are taken until their total size reaches `small_bytes` and `large_bytes`.
+    """
 
     each: int
     left: Mapping[WaitReason, int] = field(default_factory=lambda: MappingProxyType({}))
+    small_bytes: int = sys.maxsize
+    large_bytes: int = sys.maxsize
+
+
+class Claimed(list[StoredSaga]):
+    """The sagas of one claim.
+
+    Attributes:
+        has_more: A limit ended the claim, so another one may find further sagas.
+        skipped_large: A large saga was due and was left in the ledger.
+    """
+
+    def __init__(self, sagas: Iterable[StoredSaga], *, has_more: bool, skipped_large: bool) -> None:
+        super().__init__(sagas)
+        self.has_more = has_more
+        self.skipped_large = skipped_large
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

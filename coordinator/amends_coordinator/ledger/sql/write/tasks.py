@@ -28,7 +28,7 @@ from sqlalchemy import (
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector
-from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ledger.sql import schema, sizes
 from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.membership import IS_SUSPECT, IS_UNOWNED
@@ -45,6 +45,10 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ports.ledger import ClaimQuota, InstanceRow, ParticipantRow
+    from amends_coordinator.ports.ledger.waiting import WaitReason
+
+MARKED_PER_CLAIM = 1_000
+"""A claim ends after it has marked this many sagas as large, so that its transaction stays short."""
 
 
 def claim(
@@ -56,41 +60,47 @@ def claim(
     held: frozenset[SagaId],
     room: ClaimQuota = UNLIMITED_QUOTA,
     on_crash_loop: Callable[[DeadLetterId], None] = lambda _: None,
-) -> Sequence[SagaId]:
-    """Take ownership of due sagas and return their ids, in the order that `Ledger.claim` describes."""
+) -> ClaimSelector:
+    """Take ownership of due sagas, in the order that `Ledger.claim` describes."""
     saga = schema.saga
     selector = ClaimSelector(limit=limit, held=held, room=room)
-    unowned: list[str] = []
+    unowned: set[str] = set()
+    marked_count = 0
     for goes_first in (True, False):
         more = True
         while more and selector.wanted > 0:
             # Fetch extra rows, so that sagas already held or picked cannot hide others.
             most = selector.wanted + selector.passed_over
-            due = _due(goes_first=goes_first, any_saturated=bool(selector.saturated))
+            due = _due(goes_first=goes_first, any_saturated=bool(selector.saturated), skip_large=selector.skipped_large)
             saturated = sorted(queue.name for queue in selector.saturated)
             asked = {"me": node_id, "now": now, "most": most, "saturated": saturated}
             found = connection.execute(due, asked).all()
+            offers: list[tuple[SagaId, WaitReason | None]] = []
             for saga_id, owner, waits_for, timed_out in found:
-                if waits_for == CRASH_LOOP.name:
-                    set_due_time(connection, [saga_id], None)
-                    reason = DeadLetterReason.DRIVER_FAILED
-                    if letter := put_dead_letter(
-                        connection, saga_id, reason=reason, last_error=CRASH_LOOP_ERROR, now=now
-                    ):
-                        on_crash_loop(letter)
-                elif (
-                    selector.offer(SagaId(saga_id), None if timed_out else from_column(waits_for)) and owner != node_id
-                ):
-                    unowned.append(saga_id)
-            more = len(found) == most  # The next query excludes participants whose quota is now full.
-    if unowned:
-        claimed = saga.c.id.in_(unowned)
-        connection.execute(update(saga).where(claimed).values(owner=node_id, version=saga.c.version + 1))
-    return list(selector.picked)
+                if waits_for != CRASH_LOOP.name:
+                    offers.append((SagaId(saga_id), None if timed_out else from_column(waits_for)))
+                    unowned.update([saga_id] if owner != node_id else ())
+                elif letter := _end_crash_loop(connection, saga_id, now):
+                    on_crash_loop(letter)
+            if skipped := sizes.offer_all(connection, selector, offers):
+                sizes.mark_large(connection, skipped)
+                marked_count += len(skipped)
+            more = len(found) == most  # The next query excludes full queues, and large sagas if they do not fit.
+            if more and marked_count >= MARKED_PER_CLAIM:
+                selector.cut_short()
+    if claimed := [saga_id for saga_id in selector.picked if saga_id in unowned]:
+        connection.execute(update(saga).where(saga.c.id.in_(claimed)).values(owner=node_id, version=saga.c.version + 1))
+    return selector
+
+
+def _end_crash_loop(connection: Connection, saga_id: SagaId, now: Instant) -> DeadLetterId | None:
+    set_due_time(connection, [saga_id], None)
+    reason = DeadLetterReason.DRIVER_FAILED
+    return put_dead_letter(connection, saga_id, reason=reason, last_error=CRASH_LOOP_ERROR, now=now)
 
 
 @cache
-def _due(*, goes_first: bool, any_saturated: bool) -> Select[Any, Any, Any, bool]:
+def _due(*, goes_first: bool, any_saturated: bool, skip_large: bool) -> Select[Any, Any, Any, bool]:
     """Build the query for due sagas. It is cached, because building it takes longer than running it.
 
     The query skips sagas that wait for a participant with a full quota, unless their timeout rolls them back.
@@ -103,6 +113,9 @@ def _due(*, goes_first: bool, any_saturated: bool) -> Select[Any, Any, Any, bool
         ~IS_SUSPECT,
     )
     fits = or_(saga.c.waits_for.not_in(bindparam("saturated", expanding=True)), timed_out) if any_saturated else true()
+    fits = and_(fits, saga.c.format <= schema.FORMAT)
+    if skip_large:  # CASE fixes the order, because SQLite reads a saga's whole input to reach the columns after it.
+        fits = case((sizes.IS_MARKED_LARGE, false()), else_=fits)
     return (
         select(saga.c.id, saga.c.owner, saga.c.waits_for, timed_out)
         .where(
@@ -111,7 +124,6 @@ def _due(*, goes_first: bool, any_saturated: bool) -> Select[Any, Any, Any, bool
             saga.c.due_time <= now,
             fits,
             or_(saga.c.owner == bindparam("me"), IS_UNOWNED),
-            saga.c.format <= schema.FORMAT,
             schema.PAUSED_TIME.is_(None),
         )
         .order_by(saga.c.due_time, saga.c.id)
@@ -233,10 +245,10 @@ def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
         .limit(limit)
         .with_for_update(key_share=True, skip_locked=True)
     )
-    ids = connection.execute(over).scalars().all()
+    ids = sizes.one_batch(connection, connection.execute(over).scalars().all())
     if not ids:
         return 0
-    for table in (schema.intent, schema.saga_step, schema.saga_label, schema.saga_participant):
+    for table in (schema.intent, schema.saga_step, schema.saga_label, schema.saga_participant, schema.large_saga):
         connection.execute(delete(table).where(table.c.saga_id.in_(ids)))
     letters = schema.dead_letter
     connection.execute(update(letters).where(letters.c.saga_id.in_(ids)).values(last_error="", report=None))

@@ -1,0 +1,87 @@
+"""Measures stored sagas without loading them, as `ports.ledger.sizes` measures loaded ones."""
+
+from __future__ import annotations
+
+from functools import cache, reduce
+from operator import add
+from typing import TYPE_CHECKING
+
+from sqlalchemy import bindparam, exists, func, insert, select
+
+from amends_coordinator.ledger.claims import ClaimSelector
+from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
+from amends_coordinator.ports.ledger.sizes import LARGE_BYTES, ROW_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import ColumnElement, Connection, Select, Table
+
+    from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.ports.ledger.waiting import WaitReason
+
+CHUNK = 200
+
+_PAYLOADS = {
+    schema.intent: ("request", "response"),
+    schema.saga_step: ("request", "compensation_request", "lookup_request"),
+    schema.dead_letter: ("report",),
+}
+
+IS_MARKED_LARGE = exists().where(schema.large_saga.c.saga_id == schema.saga.c.id)
+
+
+def offer_all(
+    connection: Connection, selector: ClaimSelector, sagas: Sequence[tuple[SagaId, WaitReason | None]]
+) -> list[SagaId]:
+    """Offer sagas with their queues and sizes to a selector, and return the large ones that did not fit.
+
+    All rows are counted only of a large saga that the selector takes, so the cost follows the size of the batch.
+    """
+    skipped: list[SagaId] = []
+    for start in range(0, len(sagas), CHUNK):
+        chunk = [each for each in sagas[start : start + CHUNK] if selector.considers(*each)]
+        sizes = _measure(connection, [saga_id for saga_id, _ in chunk], exact=False) if chunk else {}
+        for saga_id, queue in (each for each in chunk if selector.considers(*each)):
+            size = sizes.get(saga_id, 0)
+            if size > LARGE_BYTES and selector.takes_large:
+                size = _measure(connection, [saga_id], exact=True)[saga_id]
+            if not selector.offer(saga_id, queue, size):
+                skipped.append(saga_id)
+    return skipped
+
+
+def one_batch(connection: Connection, ids: Sequence[SagaId]) -> list[SagaId]:
+    """Return those of some sagas that a claim would load together, and at least the first."""
+    selector = ClaimSelector(limit=len(ids), held=frozenset(), room=UNLIMITED_QUOTA)
+    offer_all(connection, selector, [(saga_id, None) for saga_id in ids])
+    return list(selector.picked)
+
+
+def mark_large(connection: Connection, ids: Sequence[SagaId]) -> None:
+    """Let later claims skip these sagas without measuring them. The caller has locked their rows."""
+    unmarked = select(schema.saga.c.id).where(schema.saga.c.id.in_(ids), ~IS_MARKED_LARGE)
+    connection.execute(insert(schema.large_saga).from_select(["saga_id"], unmarked))
+
+
+def _measure(connection: Connection, ids: Sequence[SagaId], *, exact: bool) -> dict[str, int]:
+    """Return each saga's size. Unless it is `exact`, counting stops once a saga is known to be large."""
+    return {saga_id: int(size) for saga_id, size in connection.execute(_sizes(exact=exact), {"ids": list(ids)})}
+
+
+@cache
+def _sizes(*, exact: bool) -> Select[str, int]:
+    saga = schema.saga
+    size = _lengths(saga, ("input",))
+    for table, names in _PAYLOADS.items():
+        rows = select((_lengths(table, names) + ROW_BYTES).label("size")).where(table.c.saga_id == saga.c.id)
+        counted = rows.limit(None if exact else LARGE_BYTES // ROW_BYTES + 1).correlate(saga).subquery()
+        size += select(func.coalesce(func.sum(counted.c.size), 0)).scalar_subquery()
+    return select(saga.c.id, size).where(saga.c.id.in_(bindparam("ids", expanding=True)))
+
+
+def _lengths(table: Table, names: Sequence[str]) -> ColumnElement[int]:
+    """Neither database reads a value to find its length."""
+    lengths: list[ColumnElement[int]] = [func.coalesce(func.length(table.c[name]), 0) for name in names]
+    return reduce(add, lengths)

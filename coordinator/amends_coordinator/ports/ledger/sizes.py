@@ -1,0 +1,43 @@
+"""Estimates how much memory a loaded saga takes. The ledger applies the same estimate to a saga's rows."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.model.saga import IndexedIntents
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.saga import Saga
+
+ROW_BYTES = 1_280
+"""About what an intent, a dead letter or a client's step takes without its payloads."""
+
+LARGE_BYTES = 64 << 10
+"""A saga above this size is large. Large sagas have their own share of memory, so small ones never wait for them."""
+
+
+def saga_bytes(saga: Saga) -> int:
+    """Return a saga's estimated size."""
+    return state_bytes(saga) + added_step_bytes(saga)
+
+
+def state_bytes(saga: Saga) -> int:
+    """Return the size without a client's steps, which is cheap enough for every write."""
+    intents = saga.intents
+    size = len(saga.input) + ROW_BYTES * (len(intents) + len(saga.dead_letters))
+    if isinstance(intents, IndexedIntents):
+        return size + intents.payload_bytes
+    for intent in intents:
+        size += len(intent.request) + len(intent.response or b"")
+    return size
+
+
+def added_step_bytes(saga: Saga) -> int:
+    """Return the size of the steps that a client added."""
+    if not isinstance(saga.plan, ClientPlan):
+        return 0
+    steps = saga.plan.added.values()
+    return sum(
+        ROW_BYTES + len(step.request) + len(step.compensation_request) + len(step.lookup_request) for step in steps
+    )

@@ -1,0 +1,131 @@
+"""The limit on the total size of the sagas in memory. All tests use virtual time."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from amends import Retry, Saga
+from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.states import Outcome, SagaState
+from amends_coordinator.ports.engine import StartRequest
+from amends_coordinator.ports.ledger.sizes import saga_bytes
+from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
+from tests.support.engine.rig import LOST, stored, succeed
+from tests.support.scenarios.sagas import Do, Undo
+from tests.unit.engine.test_cluster import ACTOR, in_cluster, takes
+from tests.unit.engine.test_restore import EVERYTHING, HOUR, MINUTE, order
+
+BUDGET = 1 << 20
+LARGE = 100_000
+MANY = 30
+ADMITTED = 4
+"""Large sagas are admitted until they fill three quarters of half the budget."""
+
+
+@pytest.fixture
+def cluster():
+    """A placeholder for `in_cluster`."""
+
+
+async def start(node, saga, names, size=0):
+    definition = await node.ledger.put_definition(stored(saga))
+    payload = ScenarioInput(note="x" * size).SerializeToString()
+    requests = (StartRequest(saga_id=str(name), definition=definition, input=payload) for name in names)
+    await asyncio.gather(*map(node.engine.start, requests))
+
+
+def loaded_bytes(node):
+    return sum(saga_bytes(driver.stored.saga) for driver in node.engine._supervisor._in_memory.values())
+
+
+def states(cluster):
+    return Counter(record.stored.saga.state for record in cluster.store.records.values())
+
+
+@pytest.mark.parametrize("cause", ["start", "signal", "hold", "timeout", "crash"])
+@in_cluster
+async def test_large_sagas_that_are_all_due_take_turns_and_small_ones_pass(cluster, cause):
+    """L1, L2."""
+    saga = order()
+    if cause in ("signal", "timeout"):
+        saga.wait_for("approval", DoResponse, timeout=MINUTE)
+        saga.retriable("b", Do(name="b"), timeout=HOUR)
+    if cause != "start":
+        first = await cluster.add(takes(3_000 if cause == "crash" else 0))
+        if cause == "hold":
+            await first.engine.commands.place_hold(EVERYTHING, ACTOR)
+        await start(first, saga, range(MANY), LARGE)
+        await asyncio.sleep(50)
+        first.running.cancel()
+        await first.engine.stop(0)
+        first.ledger.abandon()
+    most = 0
+
+    async def answer(request):
+        nonlocal most
+        most = max(most, loaded_bytes(node))
+        return await takes(0 if request.saga_id == "small" else 20)(request)
+
+    node = await cluster.add(answer, max_running_bytes=BUDGET)
+    if cause == "start":
+        await start(node, saga, range(MANY), LARGE)
+    await node.engine.commands.release_hold(EVERYTHING, ACTOR)
+    for name in range(MANY if cause == "signal" else 0):
+        await node.engine.commands.signal(str(name), ACTOR, step="approval", payload=b"")
+    await asyncio.sleep(15)
+    assert node.running_sagas == ADMITTED
+    await start(node, order(), ["small"])
+    await asyncio.sleep(0.01)
+    assert cluster.saga("small").state is SagaState.COMMITTED
+    await asyncio.sleep(20 * (MANY // ADMITTED + 1))
+    assert states(cluster)[SagaState.COMPENSATED if cause == "timeout" else SagaState.COMMITTED] >= MANY
+    assert most <= BUDGET // 2
+
+
+@in_cluster
+async def test_small_sagas_are_bounded_by_their_total_size(cluster):
+    node = await cluster.add(takes(5), max_running_bytes=BUDGET)
+    await start(node, order(), range(MANY), 40_000)
+    await asyncio.sleep(2)
+    assert 0 < loaded_bytes(node) <= BUDGET // 2
+    await asyncio.sleep(15)
+    assert states(cluster) == {SagaState.COMMITTED: MANY}
+
+
+@in_cluster
+async def test_saga_above_the_whole_budget_runs_between_others(cluster):
+    """L1: large sagas that retry forever do not keep their memory."""
+
+    async def answer(request):
+        return await succeed(request) if request.saga_id == "huge" else LOST
+
+    node = await cluster.add(answer, max_running_bytes=BUDGET // 2)
+    second = MINUTE / 60
+    await start(node, order(retry=Retry(initial_delay=second, maximum_delay=second, total_timeout=HOUR)), "abc", LARGE)
+    await start(node, order(), ["huge"], 900_000)
+    await asyncio.sleep(10)
+    assert states(cluster) == {SagaState.COMMITTED: 1, SagaState.RUNNING: 3}
+
+
+@in_cluster
+async def test_sagas_that_grow_give_way_at_no_cost(cluster):
+    """S12: they all start small, and each step allows one attempt."""
+    saga = Saga("growing", input=ScenarioInput, timeout=HOUR)
+    for name in "abcdef":
+        saga.step(name, Do(name=name), retry=Retry(maximum_attempts=1)).compensated_by(Undo(name=name), by_key=True)
+    response, sizes = DoResponse(effect_id="x" * 40_000).SerializeToString(), []
+
+    async def answer(request):
+        await asyncio.sleep(1)
+        sizes.append(loaded_bytes(node))
+        return Answer(outcome=Outcome.SUCCEEDED, status_code="OK", response=response)
+
+    node = await cluster.add(answer, max_running_bytes=BUDGET)
+    await start(node, saga, range(12))
+    await asyncio.sleep(60)
+    assert states(cluster) == {SagaState.COMMITTED: 12}
+    assert len(node.participants.calls) == 12 * 6
+    assert max(sizes) < 1.25 * BUDGET
+    memory = node.engine._context.memory
+    assert (memory.small.used_bytes, memory.large.used_bytes, memory.large.leaving_bytes) == (0, 0, 0)
