@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -112,10 +114,10 @@ def test_claims_use_the_index_of_due_sagas(postgres_ledger: str) -> None:
         postgres_ledger, lambda connection: tasks.claim(connection, NODE, now=after(1), limit=5, held=frozenset())
     )
     assert "Index Scan using ix_saga_due" in found
-    release = handover.Release([NODE], crashed=False)
-    found = explain(postgres_ledger, lambda connection: handover.release_page(connection, release))
-    assert "using ix_saga_state" in found
-    assert "Sort" not in found
+    for state in (SagaState.RUNNING, SagaState.COMMITTED):
+        release = handover.Release([NODE], crashed=False, last_ids={state: "order-1"})
+        found = explain(postgres_ledger, partial(handover.release_page, release=release))
+        assert re.search(f"using ix_saga_{'(unfinished|due)' if state.ended else '(state|due)'} on saga", found), found
 
 
 def test_retention_uses_its_index(postgres_ledger: str) -> None:

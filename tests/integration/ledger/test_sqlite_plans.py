@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,7 @@ from msgspec.structs import replace
 from sqlalchemy import Connection, event
 
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ledger.sql import encode, membership, schema
+from amends_coordinator.ledger.sql import encode, handover, schema
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.sqlite import direct
@@ -104,8 +106,11 @@ def test_documented_retention_query_uses_its_index(tmp_path: Path) -> None:
 
 def test_releasing_looks_at_active_sagas_only(tmp_path: Path) -> None:
     path = make_file(tmp_path)
-    found = plan_for(path, lambda connection: membership.retire(connection, NODE))
-    assert "USING INDEX ix_saga_due" in found
+    for state, last_id in product(SagaState, ("", "order-1")):
+        release = handover.Release([NODE], crashed=False, last_ids={state: last_id})
+        found = plan_for(path, partial(handover.release_page, release=release))
+        assert found.startswith(f"SEARCH saga USING INDEX {'ix_saga_unfinished' if state.ended else 'ix_saga_state'}")
+        assert ("created_time,id)<" in found, "B-TREE" in found) == (bool(last_id), False)
 
 
 def test_lists_use_an_index_and_sort_nothing(tmp_path: Path) -> None:
