@@ -26,6 +26,10 @@ SCENARIOS = {
         Saga("s", (Step("a", "effect", timeout_s=2),), runs=(Run(),)),
         Incident("crash", at_s=0.11, duration_s=20),
     ),
+    "read-only call with a window while the clock is corrected": (
+        Saga("s", (Step("a", "read_only", window_s=20, faults=(CallFault("lose_reply"),)),)),
+        Incident("clock_correction", duration_s=1, amount_s=30),
+    ),
     "terminated saga under HALT": (
         Saga(
             "s",

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import PollPlan
-from amends_coordinator.core.model.states import Direction, IntentState
+from amends_coordinator.core.model.states import Direction, IntentState, StepKind
 
 if TYPE_CHECKING:
     from amends_coordinator.core.draft import Draft
@@ -42,17 +42,18 @@ def clamp_future_times(draft: Draft) -> None:
             end_time = None if last.end_time is None else min(last.end_time, now)
             last = replace(last, start_time=min(last.start_time, now), end_time=end_time)
             draft.put(intent, attempts=(*intent.attempts[:-1], last))
-            if step.call(intent.direction).idempotency_window_us > 0 and (intent.unsettled or intent.in_flight):
+            if _key_can_expire(step, intent) and (intent.unsettled or intent.in_flight):
                 draft.change(unproven=True)  # the key's age is unknown, so it may have expired
 
 
 def key_age_is_unknown(step: StepPlan, intent: Intent, now: Instant) -> bool:
     """Whether a call that may have run has an idempotency window that starts in the future, and so ends too late."""
-    return (
-        intent.created_time > now + SKEW_US
-        and intent.unsettled
-        and step.call(intent.direction).idempotency_window_us > 0
-    )
+    return intent.created_time > now + SKEW_US and intent.unsettled and _key_can_expire(step, intent)
+
+
+def _key_can_expire(step: StepPlan, intent: Intent) -> bool:
+    """A read-only step has no effect that an expired key could repeat."""
+    return step.call(intent.direction).idempotency_window_us > 0 and step.kind is not StepKind.READ_ONLY
 
 
 def _is_too_far_ahead(step: StepPlan, intent: Intent, now: Instant) -> bool:
