@@ -93,10 +93,13 @@ def _for_blocking_client(saga):
     return replace(saga, steps=tuple(steps), runs=runs, blocking=True)
 
 
-def _repeatable(step):
-    """The guide asks for an operator if a lost call cannot simply be sent again."""
-    form = "step" if step.form == "effect" else step.form
-    return replace(step, form=form, at_most_once=False, window_s=None, conflicts=False, codes="", polls=1)
+def _repeatable(saga):
+    """The guide asks for an operator unless each lost call can be sent again, with the same request."""
+    varying = {step.name for step in saga.steps if step.guard in UNGUARDED}  # a repeated call returns a new ticket
+    steps = [replace(step, form="step") if step.form == "effect" else step for step in saga.steps]
+    steps = [replace(step, reads="") if step.reads in varying else step for step in steps]
+    steps = [replace(step, at_most_once=False, window_s=None, conflicts=False, codes="", polls=1) for step in steps]
+    return replace(saga, steps=tuple(steps), start_s=0, timeout_s=300, wait_timeout_s=None)
 
 
 def _for_real_time(step):
@@ -173,14 +176,10 @@ class Dice(random.Random):
 
     def lost_writes(self, seed):
         """Healthy sagas must commit again after a restore to the middle of their run."""
-        sagas = [self.saga(f"s{number}", troubles=(0,)) for number in range(3)]
-        sagas = [
-            replace(saga, steps=tuple(map(_repeatable, saga.steps)), start_s=0, timeout_s=300, wait_timeout_s=None)
-            for saga in sagas
-        ]
+        sagas = tuple(_repeatable(self.saga(f"s{number}", troubles=(0,))) for number in range(3))
         at_s, lost_s = round(self.uniform(0, 0.3), 3), self.choice((0.05, 0.2, 10))
         restore = Incident("restore", at_s, duration_s=self.choice((1, 400)), amount_s=20, lost_s=lost_s)
-        return Scenario(seed, tuple(sagas), (restore,))
+        return Scenario(seed, sagas, (restore,))
 
     def saga(self, name, size=4, troubles=(0, 0.5, 1, 1, 2)):
         self.trouble = self.choice(troubles)
