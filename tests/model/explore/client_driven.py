@@ -108,27 +108,37 @@ class State(NamedTuple):
 
 def explore_client(scenario):
     """Search breadth first, and stop at the first transition that breaks a promise."""
-    at = EventContext(0, "node")
-    session = ClientSession(token="first", idle_timeout_us=IDLE_US, active_time=0, node=at.node)
-    saga = replace(saga_of(), plan=ClientPlan("client:saga", "0", (), 100 * SECOND, scenario.policy), client=session)
-    queue = deque([State(decide(saga, Started(at)).saga, at, scenario.faults)])
+    queue = deque([first_state(scenario, timeout_us=100 * SECOND)])
     seen, decisions, broken = {queue[0].key()}, 0, []
     while queue and not broken:
         state = queue.popleft()
-        for cost, event, sender in (*_client_moves(scenario, state), *((*move, 0) for move in _other_moves(state))):
-            if cost > state.faults_left:
-                continue
-            with suppress(CommandRefusedError):
-                after = _note_performer(_apply(state, cost, event), event, sender)
-                decisions += 1
-                checks = (_saga_violations, _client_violations, _step_violations)
-                found = [text for check in checks for text in check(state.saga, after, event)]
-                found += _effect_violations(state, after, event, sender)
-                broken += tuple("\n".join((text, *map(repr, after.trace))) for text in found)
-                if (key := after.key()) not in seen:
-                    seen.add(key)
-                    queue.append(after)
+        for event, sender, after in moves(scenario, state):
+            decisions += 1
+            checks = (saga_violations, _client_violations, _step_violations)
+            found = [text for check in checks for text in check(state.saga, after, event)]
+            found += _effect_violations(state, after, event, sender)
+            broken += tuple("\n".join((text, *map(repr, after.trace))) for text in found)
+            if (key := after.key()) not in seen:
+                seen.add(key)
+                queue.append(after)
     return Findings(states=len(seen), sagas=len(seen), decisions=decisions, broken=broken)
+
+
+def first_state(scenario, *, timeout_us, **changes):
+    """Return a saga that was just opened. `changes` are fields of the saga."""
+    at = EventContext(0, "node")
+    session = ClientSession(token="first", idle_timeout_us=IDLE_US, active_time=0, node=at.node)
+    plan = ClientPlan("client:saga", "0", (), timeout_us, scenario.policy)
+    saga = replace(saga_of(), plan=plan, client=session, **changes)
+    return State(decide(saga, Started(at)).saga, at, scenario.faults)
+
+
+def moves(scenario, state):
+    """Yield the event, the sending driver and the next state of each move that the core accepts."""
+    for cost, event, sender in (*_client_moves(scenario, state), *((*move, 0) for move in _other_moves(state))):
+        if cost <= state.faults_left:
+            with suppress(CommandRefusedError):
+                yield event, sender, _note_performer(_apply(state, cost, event), event, sender)
 
 
 def _client_moves(scenario, state):
@@ -228,7 +238,7 @@ def _apply(state, cost, event):
     return State(saga, event.at, state.faults_left - cost, depends, state.performers, trace)
 
 
-def _saga_violations(before, after, event):
+def saga_violations(before, after, event):
     saga, request = after.saga, getattr(event, "request", None)
     commits = saga.client.committing and not before.client.committing
     if before.state.ended and saga.state is not before.state:

@@ -12,6 +12,7 @@ from functools import partial
 
 from tests.model.explore.client_driven import CLIENT_SCENARIOS, ClientScenario, explore_client
 from tests.model.explore.explorer import Findings, explore
+from tests.model.explore.restored_clients import RESTORED_SCENARIOS, RestoredScenario, explore_restored
 from tests.model.explore.scenarios import EVERYTHING
 from tests.model.explore.shapes import Scenario
 from tests.model.explore.walks import random_walks
@@ -31,7 +32,9 @@ def main() -> int:
     arguments = parser.parse_args()
     explored = partial(_explored, max_states=arguments.max_states)
     chosen: list[Scenario | ClientScenario | int] = [
-        scenario for scenario in (*EVERYTHING, *CLIENT_SCENARIOS) if arguments.only in str(scenario)
+        scenario
+        for scenario in (*EVERYTHING, *CLIENT_SCENARIOS, *RESTORED_SCENARIOS)
+        if arguments.only in str(scenario)
     ]
     chosen += [] if arguments.only else range(arguments.mixed)
     states = violations = 0
@@ -61,6 +64,8 @@ def _explored(chosen: Scenario | ClientScenario | int, *, max_states: int) -> tu
     if isinstance(chosen, int):
         scenario, findings = random_walks(chosen, walks=WALKS)
         description = f"mixed {chosen}: {scenario}"
+    elif isinstance(chosen, RestoredScenario):
+        findings, description = explore_restored(chosen), str(chosen)
     elif isinstance(chosen, ClientScenario):
         findings, description = explore_client(chosen), str(chosen)
     else:

@@ -1,0 +1,23 @@
+"""A slice of the exploration of restored client-driven sagas, and proof that it notices each missing rule."""
+
+import pytest
+
+from amends_coordinator.core import restore
+from tests.model.explore.restored_clients import RestoredScenario, explore_restored
+
+SCENARIO = RestoredScenario("E", 1)
+
+
+def test_no_interleaving_breaks_a_promise():
+    """S4, S12, L1."""
+    findings = explore_restored(SCENARIO)
+    assert not findings.broken, findings.broken[0]
+    assert findings.states > 50
+
+
+@pytest.mark.parametrize(
+    ("name", "promise"), [("awaits_client", "S12"), ("report_missing_client", "L1"), ("stop_awaiting_client", "L1")]
+)
+def test_violation_is_found_without_a_rule(name, promise, monkeypatch):
+    monkeypatch.setattr(restore, name, lambda _: False)
+    assert promise in {trace.partition(":")[0] for trace in explore_restored(SCENARIO).broken}
