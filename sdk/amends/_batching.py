@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import abc
 import asyncio
+import hashlib
 from collections import deque
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 import grpc
 
@@ -47,6 +48,17 @@ class StreamEndedError(Exception):
     def __init__(self, *, written: bool) -> None:
         super().__init__("the stream ended")
         self.written = written
+
+
+class DescriptorSet(NamedTuple):
+    """A serialized `FileDescriptorSet`, which is nearly all of a step's request. The start stream sends it once."""
+
+    data: bytes
+    digest: bytes
+
+    @classmethod
+    def of(cls, data: bytes) -> DescriptorSet:
+        return cls(data, hashlib.sha256(data).digest())
 
 
 class FrameQueue(Generic[ItemT]):

@@ -45,6 +45,8 @@ class Usage:
 
     def __init__(self, limits: Limits, monotonic_s: Callable[[], float] = time.monotonic) -> None:
         self.streams = Slots("AMENDS_MAX_STREAMS", limits.max_streams, retry_delay_s=1.0)
+        # Batching is optional, so its streams leave half of the limit to watches.
+        self.start_streams = Slots("AMENDS_MAX_STREAMS", (limits.max_streams + 1) // 2, retry_delay_s=1.0)
         self.pending_starts = Slots("AMENDS_MAX_PENDING_STARTS", limits.max_pending_starts, retry_delay_s=0.25)
         self._rate = self._tokens = float(limits.max_requests_per_s)
         self._monotonic_s, self._filled_s = monotonic_s, monotonic_s()

@@ -30,6 +30,7 @@ class Policy:
             of the saga in `saga_id`, and the service of every `Call` in the request.
         check: Checks further grants of the scoped role against the request.
         creates: The saga in `saga_id` need not exist. If it does and the request has no `name`, `check` is skipped.
+            If `check` passes, the handler must call `require_start` for the saga that it finds.
         results: A caller that may start the saga receives its results unmasked.
     """
 

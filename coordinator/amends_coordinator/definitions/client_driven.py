@@ -35,7 +35,7 @@ from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.validation.registration import resolve, version_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Sequence
 
     from google.protobuf.any_pb2 import Any as AnyMessage
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
@@ -59,37 +59,44 @@ def resolve_header(header: pb.SagaDefinition) -> pb.SagaDefinition:
 
 
 class RequestedSteps:
-    """The steps of one request, as an unresolved definition."""
+    """The steps of one request, as an unresolved definition. Its descriptors are needed only to resolve it."""
 
-    def __init__(self, role: StepRole, steps: Sequence[pb.Step], descriptors: FileDescriptorSet) -> None:
+    def __init__(self, role: StepRole, steps: Sequence[pb.Step]) -> None:
         self._role = role
         self._names = [StepName(step.name) for step in steps]
         self._definition = empty_definition("template")
-        self._definition.descriptors.CopyFrom(descriptors)
         self._steps = self._definition.on_compensated if role is StepRole.ON_COMPENSATED else self._definition.steps
         self._steps.extend(steps)
+        self._literals = [
+            (index, direction, call.request.literals)
+            for index, step in enumerate(self._steps)
+            for direction, call in calls_of(step)
+            if call.request.HasField("literals")
+        ]
         if role is not StepRole.COMMIT:
             self._steps[0].name = TEMPLATE_STEP
-            for call in _all_calls(self._definition):
+            for _, call in calls_of(self._steps[0]):
                 rename_sources(call.request, self._names[0], TEMPLATE_STEP)
 
     def shape(self) -> bytes:
-        """Return everything that determines the template. Of the literals, that is only which fields are set."""
-        shape = copy.deepcopy(self._definition)
-        for step in (*shape.steps, *shape.on_compensated):
-            for direction, call in calls_of(step):
-                if call.request.HasField("literals"):
-                    literals = call.request.literals
-                    literals.value = b"" if direction is ACTION else _field_numbers(literals.value)
-        return self._role.encode() + shape.SerializeToString(deterministic=True)
+        """Return what determines the template, besides descriptors. Of the literals, that is which fields are set."""
+        values = [literals.value for _, _, literals in self._literals]
+        for _, direction, literals in self._literals:
+            literals.value = b"" if direction is ACTION else _field_numbers(literals.value)
+        shape = self._definition.SerializeToString(deterministic=True)
+        for (_, _, literals), value in zip(self._literals, values, strict=True):
+            literals.value = value
+        return self._role.encode() + shape
 
-    def template(self, announced: Sequence[FileDescriptorSet]) -> pb.SagaDefinition:
+    def template(self, descriptors: FileDescriptorSet, announced: Sequence[FileDescriptorSet]) -> pb.SagaDefinition:
         """Resolve the template, or raise `InvalidDefinitionError` with the field paths of the request."""
+        definition = copy.deepcopy(self._definition)
+        definition.descriptors.CopyFrom(descriptors)
         try:
             if self._role is StepRole.EFFECT:
-                resolved = _resolve_effect(self._definition, announced)
+                resolved = _resolve_effect(definition, announced)
             else:
-                resolved = resolve(self._definition, announced=announced, steps_required=False)
+                resolved = resolve(definition, announced=announced, steps_required=False)
         except InvalidDefinitionError as error:
             faults = (Violation(self._request_path(each.path), each.description) for each in error.faults)
             raise InvalidDefinitionError(tuple(dict.fromkeys(faults))) from None
@@ -98,20 +105,14 @@ class RequestedSteps:
             call.request.SetInParent()
         return _renamed(resolved, TEMPLATE_NAME)
 
-    def instantiate(self, template: CompiledDefinition) -> Iterator[AddedStep]:
-        """Yield the steps with their literals, or raise `PayloadError`."""
-        for index, (name, step) in enumerate(zip(self._names, self._steps, strict=True)):
-            literals = {
-                _LITERALS[direction]: canonical_request(
-                    template,
-                    (StepName(step.name), direction),
-                    call.request.literals,
-                    path=self._request_path(f"steps[{index}].{direction.lower()}.request.literals"),
-                )
-                for direction, call in calls_of(step)
-                if call.request.HasField("literals")
-            }
-            yield replace(AddedStep(name=name, role=self._role, template=template.plan), **literals)
+    def instantiate(self, template: CompiledDefinition) -> tuple[AddedStep, ...]:
+        """Return the steps with their literals, or raise `PayloadError`."""
+        steps = [AddedStep(name=name, role=self._role, template=template.plan) for name in self._names]
+        for index, direction, literals in self._literals:
+            path = self._request_path(f"steps[{index}].{direction.lower()}.request.literals")
+            request = canonical_request(template, (steps[index].template_step, direction), literals, path=path)
+            steps[index] = replace(steps[index], **{_LITERALS[direction]: request})
+        return tuple(steps)
 
     def _request_path(self, path: str) -> str:
         found = re.fullmatch(r"(?:steps|on_compensated)\[0\]\.(.+)", path)
@@ -136,9 +137,9 @@ def canonical_request(
     return message.SerializePartialToString(deterministic=True)
 
 
-def _resolve_effect(requested: pb.SagaDefinition, announced: Sequence[FileDescriptorSet]) -> pb.SagaDefinition:
+def _resolve_effect(definition: pb.SagaDefinition, announced: Sequence[FileDescriptorSet]) -> pb.SagaDefinition:
     """Validate an effect's compensation. A definition needs an action, so a placeholder method stands in."""
-    definition, empty = copy.deepcopy(requested), f".{Empty.DESCRIPTOR.full_name}"
+    empty = f".{Empty.DESCRIPTOR.full_name}"
     file = definition.descriptors.file.add(
         name="amends/effect.proto", package="amends", syntax="proto3", dependency=[Empty.DESCRIPTOR.file.name]
     )

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.ids import SagaId, StepName
     from amends_coordinator.definitions.catalog import Catalog
-    from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.engine.execution.supervisor import Supervisor
     from amends_coordinator.engine.watch import WatchHub
     from amends_coordinator.ports.clock import Ids
@@ -80,10 +80,21 @@ class ClientRunner:
             input_hash=input_hash(b""),
             input_hash_recipe=RECIPE,
         )
-        started = await self._context.ledger.start(new)
-        if started.started:
-            self._context.telemetry.saga_started(started.stored.saga)
+        self._supervisor.begin_insert(saga.id)
+        try:
+            started = await self._context.ledger.start(new)
+            if started.started:
+                self._context.telemetry.saga_started(started.stored.saga)
+                await self._supervisor.adopt(started.stored)
+                if (driver := self._supervisor.driver(saga.id)) is not None:
+                    driver.expect_request()
+        finally:
+            self._supervisor.end_insert(saga.id)
         return started.stored
+
+    def loaded_definition_name(self, saga_id: SagaId) -> str | None:
+        driver = self._supervisor.driver(saga_id)
+        return None if driver is None else driver.stored.saga.plan.name
 
     async def with_step(self, saga_id: SagaId, step: StepName) -> StoredSaga:
         driver = self._supervisor.driver(saga_id)

@@ -1,7 +1,8 @@
 """Admits each RPC before its handler runs: authentication, rate limit, role, then grants.
 
 `ApiServer` wraps every handler here, so a new service is denied until `auth.policy` lists it. Only health checks are
-exempt. A stream is authenticated again every second, and ends once its credentials expire or change.
+exempt. A stream is authenticated again every second, and ends once its credentials expire or change. Each client-driven
+request on the start stream is also admitted on its own, as its unary call would be.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from amends_coordinator.auth.authenticator import Authenticator
     from amends_coordinator.auth.policy import Policy
     from amends_coordinator.auth.principals import Principal
+    from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.grpc_api.handlers import Context, RequestBoundary
     from amends_coordinator.ports.ledger import Ledger
 
@@ -65,10 +67,12 @@ class AccessRules:
 
 
 class AccessControl:
-    """Applies the rules to the calls of one incarnation."""
+    """Applies the rules to the calls of one incarnation. `loaded` returns the definition name of a saga in memory."""
 
-    def __init__(self, rules: AccessRules, *, ledger: Ledger, boundary: RequestBoundary) -> None:
-        self._rules, self._ledger, self._boundary = rules, ledger, boundary
+    def __init__(
+        self, rules: AccessRules, *, ledger: Ledger, boundary: RequestBoundary, loaded: Callable[[SagaId], str | None]
+    ) -> None:
+        self._rules, self._ledger, self._boundary, self._loaded = rules, ledger, boundary, loaded
         self._enabled = rules != AccessRules()
         self._usage = UsageTable(rules.limits)
         self._definition_names: LRUCache[str, str] = LRUCache(10_000)  # by saga id; a saga's definition never changes
@@ -94,6 +98,11 @@ class AccessControl:
                 await self._boundary.refuse(context, error, method=method)
 
         return _HANDLER_KINDS[kind](handle)
+
+    async def admit_batched(self, method: str, data: bytes, context: Context) -> None:
+        """Admit one request of a stream, with the stream's credentials. Call it in the task that serves the request."""
+        if self._enabled:
+            current_caller.set(await self._admit(method, data, context))
 
     async def _admit(self, method: str, data: Any, context: Context) -> Caller:
         principal = await self._authenticate(context)
@@ -125,6 +134,10 @@ class AccessControl:
 
     async def _check_grants(self, principal: Principal, policy: Policy, request: Any) -> None:
         require_calls(principal, request)
+        if policy.creates and policy.check is not None:
+            with suppress(PermissionDeniedError):
+                policy.check(principal, request)
+                return  # the handler checks the definition of a saga that exists, so no read is needed
         if hasattr(request, "saga_id") and (request.saga_id or not policy.creates):
             with suppress(*([SagaNotFoundError] if policy.creates else [])):
                 principal.require("definitions", await self._definition_of(request.saga_id))
@@ -138,9 +151,11 @@ class AccessControl:
             checks = Checks()
             saga_id = checks.saga_id("saga_id", text)
             checks.raise_if_any()
-            if (stored := await self._ledger.load(saga_id)) is None:
-                raise SagaNotFoundError(saga_id)  # the handler must not run: another caller may create the saga first
-            name = self._definition_names[text] = stored.saga.plan.name
+            if (name := self._loaded(saga_id)) is None:
+                if (stored := await self._ledger.load(saga_id)) is None:
+                    raise SagaNotFoundError(saga_id)  # the handler must not run: another caller may create the saga
+                name = stored.saga.plan.name
+            self._definition_names[text] = name
         return name
 
     async def _stream(self, work: Any, principal: Principal | None, context: Context) -> object:

@@ -237,11 +237,33 @@ def intent_message(
     if intent.attempt and not intent.by_client:  # zero attempts means that the request could not be built
         request_type = definition.request_type(intent.step, intent.direction)
         _write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))
+    _write_response(message, stored, intent, definition)
+    return message
+
+
+def lean_intent_message(
+    stored: StoredSaga, intent: Intent, definition: CompiledDefinition, ledger_name: str
+) -> saga_pb2.Intent:
+    """Map only what the SDK reads from the answer to one of its steps. See `End.response` in start_service.proto."""
+    message = saga_pb2.Intent(
+        step=intent.step, state=_INTENT_STATES[intent.state], attempt_count=intent.attempt, last_error=intent.last_error
+    )
+    if intent.resolution is not None:
+        message.resolution = _RESOLUTIONS[intent.resolution]
+    if intent.by_client:
+        message.idempotency_key = key = idempotency_key(stored.saga.id, intent.step, intent.direction)
+        message.idempotency_key_uuid = key_uuid(ledger_name, key)
+    _write_response(message, stored, intent, definition)
+    return message
+
+
+def _write_response(
+    message: saga_pb2.Intent, stored: StoredSaga, intent: Intent, definition: CompiledDefinition
+) -> None:
     if intent.response is not None:
         response_type = definition.response_type(intent.step, intent.direction)
         schema = definition.schema_of(intent.step)
         _write_any(message.response, response_type, intent.response, schema, result_of=stored.saga.plan.name)
-    return message
 
 
 def rejection_message(action: Intent) -> saga_pb2.Failure | None:

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.engine.registry.static_participants import StaticParticipants
     from amends_coordinator.grpc_api.handlers import Context
+    from amends_coordinator.grpc_api.servicers.start_stream import Admit
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.engine import SagaCommands, SagaRunner
     from amends_coordinator.ports.ledger import Ledger
@@ -103,9 +104,11 @@ class Api:
         telemetry: Telemetry,
     ) -> None:
         self.tracker = RequestTracker()
-        self.access = AccessControl(settings.access, ledger=ledger, boundary=RequestBoundary(self.tracker, telemetry))
+        boundary, loaded = RequestBoundary(self.tracker, telemetry), runner.clients.loaded_definition_name
+        self.access = AccessControl(settings.access, ledger=ledger, boundary=boundary, loaded=loaded)
         handlers = all_handlers(
             tracker=self.tracker,
+            admit=self.access.admit_batched,
             runner=runner,
             commands=commands,
             ledger=ledger,
@@ -265,6 +268,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     payload_limit_bytes: int,
     default_response_limit_bytes: int | None = None,
     propagators: frozenset[str] = PROPAGATORS,
+    admit: Admit | None = None,
 ) -> Sequence[grpc.GenericRpcHandler]:
     """Build the handlers of the public services and the internal start stream. Rehearsals call them directly."""
     definitions = KnownDefinitions(ledger=ledger, catalog=catalog)
@@ -275,6 +279,15 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         definitions=definitions,
         payload_limit_bytes=payload_limit_bytes,
     )
+    client_driven = ClientDrivenService(
+            sagas=runner.clients,
+            definitions=definitions,
+            registry=registry,
+            clock=clock,
+            ledger_name=ledger_name,
+            payload_limit_bytes=payload_limit_bytes,
+            propagators=propagators,
+        )
     sagas = SagaService(
         payload_limit_bytes=payload_limit_bytes,
         runner=runner,
@@ -283,15 +296,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         registry=registry,
         definitions=definitions,
         starts=starts,
-        client_driven=ClientDrivenService(
-            sagas=runner.clients,
-            definitions=definitions,
-            registry=registry,
-            clock=clock,
-            ledger_name=ledger_name,
-            payload_limit_bytes=payload_limit_bytes,
-            propagators=propagators,
-        ),
+        client_driven=client_driven,
         clock=clock,
         ledger_name=ledger_name,
     )
@@ -305,4 +310,4 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         service_handler(service, servicer, boundary)
         for service, servicer in zip(PUBLIC_SERVICES, servicers, strict=True)
     ]
-    return [*public, StartStreams(starts, boundary).handler()]
+    return [*public, StartStreams(starts, boundary, client_driven=client_driven, admit=admit).handler()]

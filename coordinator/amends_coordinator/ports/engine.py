@@ -83,6 +83,10 @@ class ClientSagas(Protocol):
         """Insert a saga without steps, or return the saga that has its id."""
         ...
 
+    def loaded_definition_name(self, saga_id: SagaId) -> str | None:
+        """Return the definition name of a saga of either kind, or None unless the saga is in memory."""
+        ...
+
     async def with_step(self, saga_id: SagaId, step: StepName) -> StoredSaga:
         """Return any version of the saga that has the step, or else the latest."""
         ...

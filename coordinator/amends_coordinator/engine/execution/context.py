@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.events import EventContext
 from amends_coordinator.engine.execution.holds import ActiveHolds
+from amends_coordinator.engine.execution.idle_sagas import IdleSagas
 from amends_coordinator.engine.execution.memory import MemoryBudget
 from amends_coordinator.engine.execution.pauses import PauseDetector
 from amends_coordinator.engine.execution.uptime import UptimeTracker
@@ -53,6 +54,10 @@ class DriverContext:
     def holds(self) -> ActiveHolds:
         # Half an interval makes every regular sweep reload, but not every early one.
         return ActiveHolds(self.ledger, self.clock, self.directory, max_age_s=self.settings.sweep_interval_s / 2)
+
+    @cached_property
+    def idle_sagas(self) -> IdleSagas:
+        return IdleSagas(max_running_sagas=self.settings.max_running_sagas, idle_s=self.settings.idle_unload_s)
 
     def event_context(self, *, interrupted: bool = False) -> EventContext:
         """Return the context for an event that happens now."""

@@ -115,7 +115,7 @@ class Driver:
         self._wake_time: Instant | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._exited = False
-        self._submissions = Submissions(context)
+        self._submissions = Submissions(context, stored.saga.id)
 
     @property
     def stored(self) -> StoredSaga:
@@ -170,6 +170,10 @@ class Driver:
         if self._running is not None and not self._deciding:
             self._spawn(self._resume(), f"saga {self._saga.id} is looked at again")
 
+    def expect_request(self) -> None:
+        """Keep a saga that was just opened in memory for its client's first request."""
+        self._submissions.expects_request = True
+
     async def submit(self, request: ClientRequest) -> StoredSaga | None:
         """Decide a client's request and return the durable saga, or None if the driver exits first.
 
@@ -220,11 +224,15 @@ class Driver:
             return False
         if self._admission.must_yield:
             return True
-        if self._submissions.lingering:
+        if self._submissions.lingers(self):
             return False
-        if self._wake_time is None or self._admission.hold_queue(self._saga):
+        if self._wake_time is None or self._is_evicted() or self._admission.hold_queue(self._saga):
             return True
         return self._wake_time - self._context.clock.now() > self._context.settings.idle_unload_s * 1e6
+
+    def _is_evicted(self) -> bool:
+        """A saga whose call is about to be retried stays, like a declared one."""
+        return self._submissions.evicted and not self._reservation.names
 
     async def decide(self, event: Event | None) -> None:
         """Decide and write one event, or reload for None. Only the task that is deciding may call this."""
@@ -240,6 +248,7 @@ class Driver:
                 self._emit_attempt(event)
             if self._saga.state is not before:
                 self._submissions.stop_lingering()
+            self._submissions.count(decision.records.intents, decision.records.steps)
             self._wake_time = None
             self._on_write(self.stored)
         for effect in decision.effects:
@@ -302,6 +311,7 @@ class Driver:
         if current.owner != self._context.node:
             raise SagaLostError(f"saga {current.saga.id} is driven by {current.owner or 'nobody'} now")
         self._saga, self._version = current.saga, current.version
+        self._submissions.recount()
         self._on_write(current)
         self._reservation.move(pending_quota_names(self._saga))
         self._cancel_closed_calls()

@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.events import ClientRequested
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.client import ClientRequest
+    from collections.abc import Iterable
+
+    from amends_coordinator.core.model.client import AddedStep, ClientRequest
     from amends_coordinator.core.model.events import Event
+    from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.core.model.saga import Intent
     from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.ports.ledger import StoredSaga
+
+SAGA_BYTES, ROW_BYTES = 8_192, 1_024
+"""The approximate memory of a saga with its driver, and of an intent or a step, without payloads."""
 
 
 class Decider(Protocol):
@@ -46,23 +55,49 @@ class Submissions:
     """Decides a client's requests, and keeps its saga in memory for the next one.
 
     The driver is passed to each call, because a reference cycle would keep it in memory after it exits.
+
+    Attributes:
+        expects_request: The saga's client is active, so the saga should stay in memory when it has no work.
+        evicted: `IdleSagas` has ended the saga's stay, so it leaves memory even if it is due soon.
     """
 
-    __slots__ = ("_context", "_linger")
+    __slots__ = ("_context", "_saga_id", "_size_bytes", "_sizes", "evicted", "expects_request")
 
-    def __init__(self, context: DriverContext) -> None:
+    def __init__(self, context: DriverContext, saga_id: SagaId) -> None:
         self._context = context
-        self._linger: asyncio.TimerHandle | None = None
+        self._saga_id = saga_id
+        self._sizes: dict[object, int] | None = None  # by intent key or step name; None until the saga is first idle
+        self._size_bytes = 0
+        self.expects_request = self.evicted = False
 
-    @property
-    def lingering(self) -> bool:
-        """Whether the client's last request is recent enough to expect another."""
-        return self._linger is not None
+    def lingers(self, driver: Decider) -> bool:
+        """Return whether a saga without work stays in memory for its client."""
+        if not self.expects_request:
+            return False
+        if self._sizes is None:
+            saga, self._sizes, self._size_bytes = driver.stored.saga, {}, SAGA_BYTES
+            self.count(saga.intents, saga.plan.added.values() if isinstance(saga.plan, ClientPlan) else ())
+        return self._context.idle_sagas.keep(self._saga_id, self._size_bytes, partial(self._evict, driver))
 
     def stop_lingering(self) -> None:
-        if self._linger is not None:
-            self._linger.cancel()
-            self._linger = None
+        if self.expects_request:
+            self.expects_request = False
+            self._context.idle_sagas.discard(self._saga_id)
+
+    def count(self, intents: Iterable[Intent], steps: Iterable[AddedStep]) -> None:
+        """Update the saga's estimated size with new or changed rows."""
+        if self._sizes is None:
+            return
+        sizes: dict[object, int] = {each.key: len(each.request) + len(each.response or b"") for each in intents}
+        for step in steps:
+            sizes[step.name] = len(step.request) + len(step.compensation_request) + len(step.lookup_request)
+        for key, size_bytes in sizes.items():
+            self._size_bytes += size_bytes - self._sizes.get(key, -ROW_BYTES)
+        self._sizes.update(sizes)
+
+    def recount(self) -> None:
+        """Forget the saga's size, because another writer has changed the saga."""
+        self._sizes = None
 
     async def serve(self, driver: Decider, submission: Submission) -> None:
         """Decide a request and complete its future. Only the task that is deciding may call this."""
@@ -70,8 +105,7 @@ class Submissions:
         if result.cancelled():
             return
         self.stop_lingering()
-        idle_s = self._context.settings.idle_unload_s
-        self._linger = asyncio.get_running_loop().call_later(idle_s, self._linger_ended, driver)
+        self.expects_request, self.evicted = True, False
         try:
             await self._decide(driver, submission.request)
             stored = driver.stored
@@ -101,6 +135,6 @@ class Submissions:
         except LedgerUnavailableError:
             return False
 
-    def _linger_ended(self, driver: Decider) -> None:
-        self._linger = None
+    def _evict(self, driver: Decider) -> None:
+        self.expects_request, self.evicted = False, True
         driver.exit_if_idle()

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from cachetools import LRUCache
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from msgspec.structs import replace
 
+from amends._batching import DescriptorSet
 from amends.v1 import saga_definition_pb2 as definition_pb
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
@@ -33,14 +35,13 @@ from amends_coordinator.definitions.validation.step_order import STEP_NAME
 from amends_coordinator.engine.watch import WAIT_STATES
 from amends_coordinator.grpc_api import mapping
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
+from amends_coordinator.grpc_api.handlers import parse_request
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import NAME, Checks
 from amends_coordinator.ports.engine import StartRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
     from amends.v1 import saga_pb2
     from amends_coordinator.core.model.client import AddedStep
@@ -64,6 +65,19 @@ _STEP_FIELDS = frozenset({
 """The fields of `Step` that apply without a definition."""
 
 
+class Batched(NamedTuple):
+    """Takes the place of the gRPC context for a request from the start stream, which gets a lean response."""
+
+    headers: tuple[tuple[str, str], ...]
+    descriptors: DescriptorSet | None
+
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        return self.headers
+
+
+Origin: TypeAlias = "Context | Batched"
+
+
 class TemplateCache:
     """Resolves and stores each template once. Entries expire when a participant's descriptors change."""
 
@@ -83,32 +97,35 @@ class TemplateCache:
             header.timeout.CopyFrom(request.timeout)
         return await self._stored(header.SerializeToString(), partial(resolve_header, header))
 
-    async def steps(self, requested: RequestedSteps) -> tuple[AddedStep, ...]:
+    async def steps(self, requested: RequestedSteps, descriptors: DescriptorSet) -> tuple[AddedStep, ...]:
         """Validate steps and return them once their template is durable."""
         try:
-            return await self._steps(requested)
+            return await self._steps(requested, descriptors)
         except InvalidDefinitionError:
             await self._registry.refresh()  # the participant may just have registered at another node
-            return await self._steps(requested)
+            return await self._steps(requested, descriptors)
 
-    async def _steps(self, requested: RequestedSteps) -> tuple[AddedStep, ...]:
+    async def _steps(self, requested: RequestedSteps, descriptors: DescriptorSet) -> tuple[AddedStep, ...]:
         announced = tuple(self._registry.schemas().values())
         if announced != self._announced:  # unchanged sets are identical objects, which compare at once
             self._cache = LRUCache(CACHED_TEMPLATES)
         self._announced = announced
-        stored = await self._stored(requested.shape(), partial(requested.template, announced))
-        compiled = self._definitions.compiled(stored)
+
+        def resolve() -> definition_pb.SagaDefinition:
+            return requested.template(parse_request(FileDescriptorSet, descriptors.data), announced)
+
+        compiled = self._definitions.compiled(await self._stored(descriptors.digest + requested.shape(), resolve))
         require_plan(current_caller.get().principal, compiled.plan)  # all callers share the cache
-        return tuple(requested.instantiate(compiled))
+        return requested.instantiate(compiled)
 
     async def _stored(self, shape: bytes, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
         cache, key = self._cache, hashlib.sha256(shape).digest()
-        if key not in cache:
+        if (stored := cache.get(key)) is None:
             async with self._resolving:
-                if key not in cache:
+                if (stored := cache.get(key)) is None:
                     candidate = await asyncio.to_thread(self._resolved, resolve)
-                    cache[key] = await self._definitions.register(candidate, make_default=False)
-        return cache[key]
+                    stored = cache[key] = await self._definitions.register(candidate, make_default=False)
+        return stored
 
     def _resolved(self, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
         resolved = resolve()
@@ -144,7 +161,7 @@ class ClientDrivenService:
         self._limit_bytes = payload_limit_bytes
         self._propagators = propagators
 
-    async def OpenSaga(self, request: pb.OpenSagaRequest, context: Context) -> pb.OpenSagaResponse:
+    async def OpenSaga(self, request: pb.OpenSagaRequest, context: Origin) -> pb.OpenSagaResponse:
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id) if request.saga_id or request.resume else None
         idle_timeout_us = checks.timeout_us("idle_timeout", request.idle_timeout)
@@ -181,7 +198,7 @@ class ClientDrivenService:
             read_only_steps=[step.name for step in stored.saga.plan.steps if step.kind is StepKind.READ_ONLY],
         )
 
-    async def ExecuteStep(self, request: pb.ExecuteStepRequest, _: Context) -> pb.ExecuteStepResponse:
+    async def ExecuteStep(self, request: pb.ExecuteStepRequest, context: Origin) -> pb.ExecuteStepResponse:
         checks, step = Checks(), request.options
         saga_id, name = _driven_saga(checks, request.saga_id, request.driver), _step_name(checks, request.step)
         self._check_step(checks, step, "options.", readable=name)
@@ -195,7 +212,7 @@ class ClientDrivenService:
         step.name, step.action.method = name, request.method
         step.action.request.literals.CopyFrom(request.request)
         role = StepRole.ON_COMPENSATED if request.on_compensated else StepRole.CALL
-        (added,) = await self._templates.steps(RequestedSteps(role, [step], request.descriptors))
+        (added,) = await self._templates.steps(RequestedSteps(role, [step]), _descriptors(request, context))
         if request.on_compensated:
             stored = await self._sagas.submit(saga_id, AddStep(request.driver, added))
             return pb.ExecuteStepResponse(saga_failure=_saga_failure(stored.saga))
@@ -206,12 +223,12 @@ class ClientDrivenService:
             timeout_s=wait_s,
         )
         return pb.ExecuteStepResponse(
-            intent=await self._intent(stored, name),
+            intent=await self._intent(stored, name, context),
             rejection=mapping.rejection_message(_action(stored.saga, name)),
             saga_failure=_saga_failure(stored.saga),
         )
 
-    async def AnnounceStep(self, request: pb.AnnounceStepRequest, _: Context) -> pb.AnnounceStepResponse:
+    async def AnnounceStep(self, request: pb.AnnounceStepRequest, context: Origin) -> pb.AnnounceStepResponse:
         checks = Checks()
         saga_id, name = _driven_saga(checks, request.saga_id, request.driver), _step_name(checks, request.step)
         step = definition_pb.Step(name=name, compensation=request.compensation, participant=request.participant)
@@ -220,17 +237,17 @@ class ClientDrivenService:
         timeout_us = checks.timeout_us("effect_timeout", request.effect_timeout) if has_timeout else 0
         checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)
         checks.raise_if_any()
-        (added,) = await self._templates.steps(RequestedSteps(StepRole.EFFECT, [step], request.descriptors))
+        (added,) = await self._templates.steps(RequestedSteps(StepRole.EFFECT, [step]), _descriptors(request, context))
         added = replace(added, effect_timeout_us=timeout_us)
         stored = await self._sagas.submit(saga_id, AddStep(request.driver, added, request.request_id))
         if is_abandoned(_action(stored.saga, name)):
             raise not_open(stored.saga)  # a client would take the pending intent as its turn
-        response = pb.AnnounceStepResponse(intent=await self._intent(stored, name))
+        response = pb.AnnounceStepResponse(intent=await self._intent(stored, name, context))
         remaining_us = effect_deadline(stored.saga, _action(stored.saga, name)) - self._clock.now()
         response.remaining_timeout.FromMicroseconds(max(0, remaining_us))
         return response
 
-    async def ReportStep(self, request: pb.ReportStepRequest, _: Context) -> pb.ReportStepResponse:
+    async def ReportStep(self, request: pb.ReportStepRequest, context: Origin) -> pb.ReportStepResponse:
         checks, happened = Checks(), request.HasField("compensation_request")
         saga_id, name = checks.saga_id("saga_id", request.saga_id), _step_name(checks, request.step)
         checks.size("compensation_request", len(request.compensation_request.value), limit_bytes=self._limit_bytes)
@@ -251,9 +268,9 @@ class ClientDrivenService:
             outcome, message = Outcome.NOT_SENT if request.not_started else failed, clean_text(request.error_message)
             report = Report(name, outcome, message=message, request_id=request.request_id)
         stored = await self._sagas.submit(saga_id, report)
-        return pb.ReportStepResponse(intent=await self._intent(stored, name), saga_failure=_saga_failure(stored.saga))
+        return pb.ReportStepResponse(intent=await self._intent(stored, name, context), saga_failure=_saga_failure(stored.saga))
 
-    async def CommitSaga(self, request: pb.CommitSagaRequest, _: Context) -> pb.CommitSagaResponse:
+    async def CommitSaga(self, request: pb.CommitSagaRequest, context: Origin) -> pb.CommitSagaResponse:
         checks = Checks()
         saga_id = _driven_saga(checks, request.saga_id, request.driver)
         for index, step in enumerate(request.steps):
@@ -264,7 +281,8 @@ class ClientDrivenService:
         checks.raise_if_any()
         steps: tuple[AddedStep, ...] = ()
         if request.steps:
-            steps = await self._templates.steps(RequestedSteps(StepRole.COMMIT, request.steps, request.descriptors))
+            requested = RequestedSteps(StepRole.COMMIT, request.steps)
+            steps = await self._templates.steps(requested, _descriptors(request, context))
         stored = await self._sagas.submit_and_wait(
             saga_id, Commit(request.driver, steps), until=lambda saga: saga.state in WAIT_STATES, timeout_s=wait_s
         )
@@ -290,9 +308,18 @@ class ClientDrivenService:
                 if source and readable not in (None, source):
                     checks.fault(f"{path}.bindings[{index}]", "cannot read that step; send the value as a literal")
 
-    async def _intent(self, stored: StoredSaga, step: StepName) -> saga_pb2.Intent:
+    async def _intent(self, stored: StoredSaga, step: StepName, context: Origin) -> saga_pb2.Intent:
         definition = await self._definitions.of(stored)
-        return mapping.intent_message(stored, _action(stored.saga, step), definition, self._ledger_name)
+        to_message = mapping.lean_intent_message if isinstance(context, Batched) else mapping.intent_message
+        return to_message(stored, _action(stored.saga, step), definition, self._ledger_name)
+
+
+def _descriptors(
+    request: pb.ExecuteStepRequest | pb.AnnounceStepRequest | pb.CommitSagaRequest, context: Origin
+) -> DescriptorSet:
+    if isinstance(context, Batched) and context.descriptors is not None:
+        return context.descriptors
+    return DescriptorSet.of(request.descriptors.SerializeToString(deterministic=True))
 
 
 def _driven_saga(checks: Checks, saga_id: str, driver: int) -> SagaId:

@@ -1,8 +1,12 @@
-"""`amends.internal.v1alpha1.StartService`: batched `StartSaga` calls on one stream.
+"""`amends.internal.v1alpha1.StartService`: batched starts and client-driven requests on one stream.
 
-Each start has the validation, errors, deadline and cancellation of a unary call. Memory is bounded in both directions:
-reading pauses while a client exceeds its capacity, and responses beyond `UNREAD_BYTES` are replaced by a marker that
-makes the client repeat the call.
+Each request has the admission, validation, errors, deadline and cancellation of a unary call. Memory is bounded in both
+directions: reading pauses while a client exceeds its capacity, and responses beyond `UNREAD_BYTES` are replaced by a
+marker that makes the client repeat the call. Client-driven requests beyond `RECEIVED_BYTES` get the same marker.
+
+A client sends a step's descriptors once, and then only their digest. The cache holds plain bytes, under the principal
+that sent them and a digest that this node computed, so no caller can read or replace another's entry. It saves only the
+transfer: the step is validated and authorized as if the request held the descriptors.
 
 A stream ends when the client disconnects, or when all responses are sent after a half-close or during shutdown.
 """
@@ -10,39 +14,71 @@ A stream ends when the client disconnects, or when all responses are sent after 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import grpc
+from cachetools import LRUCache
 
-from amends._batching import CAPACITY, FRAME_BYTES, ServerStream
+from amends._batching import CAPACITY, FRAME_BYTES, MAX_STREAM_BYTES, DescriptorSet, ServerStream
 from amends.internal.v1alpha1 import start_service_pb2 as pb
-from amends.v1.saga_service_pb2 import StartSagaRequest
+from amends.v1 import saga_service_pb2 as api
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.definitions.errors import Violation
 from amends_coordinator.grpc_api.handlers import parse_request
+from amends_coordinator.grpc_api.servicers.client_driven import Batched
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from google.protobuf.message import Message
+
     from amends_coordinator.grpc_api.handlers import Context, RequestBoundary
+    from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
     from amends_coordinator.grpc_api.servicers.starting import StartHandler
     from amends_coordinator.grpc_api.trace_context import TraceContext
 
 SERVICE = pb.DESCRIPTOR.services_by_name["StartService"].full_name
 OPEN_STARTS = "OpenStarts"
-START_SAGA = "amends.v1.SagaService/StartSaga"  # the metric label of refused starts
+SAGA_SERVICE = api.DESCRIPTOR.services_by_name["SagaService"].full_name
 
 UNREAD_BYTES = 16 << 20
-YIELD_EVERY = 32  # starts accepted before other tasks get to run
+RECEIVED_BYTES = 16 << 20
+"""Bounds what a stream's waiting requests hold. The SDK replaces a stream long before."""
+CACHED_DESCRIPTOR_BYTES = 32 << 20
+ENTRY_BYTES = 512  # the overhead of a cache entry
+YIELD_EVERY = 32  # requests accepted before other tasks get to run
+
+CLIENT_DRIVEN_METHODS: dict[int, tuple[str, type[Message]]] = {
+    pb.METHOD_OPEN_SAGA: ("OpenSaga", api.OpenSagaRequest),
+    pb.METHOD_EXECUTE_STEP: ("ExecuteStep", api.ExecuteStepRequest),
+    pb.METHOD_ANNOUNCE_STEP: ("AnnounceStep", api.AnnounceStepRequest),
+    pb.METHOD_REPORT_STEP: ("ReportStep", api.ReportStepRequest),
+    pb.METHOD_COMMIT_SAGA: ("CommitSaga", api.CommitSagaRequest),
+}
+
+Admit: TypeAlias = "Callable[[str, bytes, Context], Awaitable[None]]"
+"""Admits a serialized request of "package.Service/Method" with the credentials of a stream, or raises."""
+_Work: TypeAlias = "Callable[[], Awaitable[Message]]"
 
 
 class StartStreams:
-    """Serves the streams of all clients."""
+    """Serves the streams of all clients. Without `client_driven`, they carry only starts."""
 
-    def __init__(self, starts: StartHandler, boundary: RequestBoundary, *, capacity: int = CAPACITY) -> None:
-        self._starts = starts
-        self._boundary = boundary
-        self._capacity = capacity
+    def __init__(
+        self,
+        starts: StartHandler,
+        boundary: RequestBoundary,
+        *,
+        client_driven: ClientDrivenService | None = None,
+        admit: Admit | None = None,
+        capacity: int = CAPACITY,
+    ) -> None:
+        self.starts, self.boundary, self.client_driven, self.admit = starts, boundary, client_driven, admit
+        self.capacity = capacity
+        self.descriptors: LRUCache[tuple[str, bytes], DescriptorSet] = LRUCache(CACHED_DESCRIPTOR_BYTES, _entry_bytes)
 
     def handler(self) -> grpc.GenericRpcHandler:
         handle: Any = self._open  # Any: the stubs know handlers of the synchronous server only
@@ -50,35 +86,44 @@ class StartStreams:
         return grpc.method_handlers_generic_handler(SERVICE, {OPEN_STARTS: opened})
 
     async def _open(self, _: object, context: Context) -> None:
-        stream = _Stream(context, self._starts, self._boundary, capacity=self._capacity)
         try:
-            self._boundary.tracker.require_open()
-            await stream.run()
+            self.boundary.tracker.require_open()
+            with current_caller.get().usage.start_streams:
+                await _Stream(context, self).run()
         except grpc.aio.AbortError:
             raise
         except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
-            await self._boundary.refuse(context, error, method=f"{SERVICE}/{OPEN_STARTS}")
+            await self.boundary.refuse(context, error, method=f"{SERVICE}/{OPEN_STARTS}")
+
+
+def _entry_bytes(descriptors: DescriptorSet) -> int:
+    return len(descriptors.data) + ENTRY_BYTES
 
 
 class _Result(NamedTuple):
-    """An unsent result. With neither response nor status, the client must repeat the start as a unary call."""
+    """An unsent result. With only an id, the client must repeat the request as a unary call."""
 
     start_id: int
-    response: bytes = b""
+    response: bytes | None = None
     status: bytes = b""
+    descriptors_unknown: bool = False
 
 
 class _Stream(ServerStream[_Result]):
     """One client's stream."""
 
-    def __init__(self, context: Context, starts: StartHandler, boundary: RequestBoundary, *, capacity: int) -> None:
-        super().__init__(context, capacity=capacity)
-        self._starts = starts
-        self._boundary = boundary
+    def __init__(self, context: Context, shared: StartStreams) -> None:
+        super().__init__(context, capacity=shared.capacity)
+        principal = current_caller.get().principal
+        self._shared, self._boundary = shared, shared.boundary
+        self._principal_name = "" if principal is None else principal.name
+        self._received_bytes = 0
+        self._used_digests: set[bytes] = set()
 
     async def run(self) -> None:
         """Send the handshake, then exchange frames. Raises `InvalidRequestError` for a malformed frame."""
         hello = pb.OpenStartsResponse(frame_version=pb.FRAME_VERSION_1, capacity=self._capacity)
+        hello.client_driven = self._shared.client_driven is not None
         await self._serve(hello.SerializeToString(), self._boundary.tracker.closed)
 
     async def _receive(self, data: bytes) -> None:
@@ -97,37 +142,75 @@ class _Stream(ServerStream[_Result]):
             fault = f"start {start_id} is already in flight or has no timeout; send a new id and a timeout"
             raise InvalidRequestError((Violation("starts", fault),))
         # The fields are copied, because a reference to one would keep the whole frame in memory.
-        trace = trace_context((("traceparent", message.traceparent), ("tracestate", message.tracestate)))
-        work = self._run_start(start_id, message.request, trace)
-        self._spawn(start_id, work, self._loop.time() + message.timeout_ms / 1_000, "start saga")
+        headers = (("traceparent", message.traceparent), ("tracestate", message.tracestate))
+        work: _Work
+        if not message.method:
+            work, name = partial(self._start, message.request, trace_context(headers)), "StartSaga"
+        elif (call := self._client_driven_call(message, (*headers, ("baggage", message.baggage)))) is not None:
+            work, name = call, CLIENT_DRIVEN_METHODS[message.method][0]
+        else:
+            return
+        self._spawn(start_id, self._run(start_id, name, work), self._loop.time() + message.timeout_ms / 1_000, name)
 
-    async def _run_start(self, start_id: int, data: bytes, trace: TraceContext) -> None:
-        """Handle one start. Cancellation drops the response but does not stop a saga that is being stored."""
+    def _client_driven_call(self, message: pb.Start, headers: tuple[tuple[str, str], ...]) -> _Work | None:
+        """Return a request's work, or None if it has been answered. Descriptors are cached before the next request."""
+        cache, descriptors = self._shared.descriptors, None
+        if message.HasField("descriptors"):
+            descriptors = DescriptorSet.of(message.descriptors)
+            if _entry_bytes(descriptors) <= MAX_STREAM_BYTES:
+                cache[self._principal_name, descriptors.digest] = descriptors
+        elif message.HasField("descriptors_digest"):
+            descriptors = cache.get((self._principal_name, message.descriptors_digest))
+            if descriptors is None:
+                self._put(_Result(message.start_id, descriptors_unknown=True), 0)
+                return None
+        self._received_bytes += message.ByteSize()
+        is_served = self._shared.client_driven is not None and message.method in CLIENT_DRIVEN_METHODS
+        if descriptors is not None and self._received_bytes <= RECEIVED_BYTES:
+            # A waiting request keeps its descriptors in memory, even after the cache has evicted them.
+            self._received_bytes += 0 if descriptors.digest in self._used_digests else _entry_bytes(descriptors)
+            self._used_digests.add(descriptors.digest)
+        if not is_served or self._received_bytes > RECEIVED_BYTES:
+            self._put(_Result(message.start_id), 0)
+            return None
+        return partial(self._drive, message.method, message.request, Batched(headers, descriptors))
+
+    async def _run(self, start_id: int, name: str, work: _Work) -> None:
+        """Handle one request. Cancellation drops the response but does not stop a saga that is being stored."""
         try:
-            current_caller.get().usage.count_request()
             self._boundary.tracker.enter()
             try:
-                response = await self._starts.start(parse_request(StartSagaRequest, data), trace)
-                self._respond(start_id, response.SerializeToString())
+                self._respond(start_id, (await work()).SerializeToString())
             finally:
                 self._boundary.tracker.leave()
         except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
-            self._refuse(start_id, error)
+            status = self._boundary.refusal(error, method=f"{SAGA_SERVICE}/{name}").SerializeToString()
+            self._put(_Result(start_id, status=status), len(status))
         finally:
             self._finish(start_id)
 
+    async def _start(self, data: bytes, trace: TraceContext) -> Message:
+        current_caller.get().usage.count_request()
+        return await self._shared.starts.start(parse_request(api.StartSagaRequest, data), trace)
+
+    async def _drive(self, method: int, data: bytes, batched: Batched) -> Message:
+        name, request_class = CLIENT_DRIVEN_METHODS[method]
+        if self._shared.admit is not None:
+            await self._shared.admit(f"{SAGA_SERVICE}/{name}", data, self._context)
+        response: Message = await getattr(self._shared.client_driven, name)(parse_request(request_class, data), batched)
+        return response
+
     def _respond(self, start_id: int, response: bytes) -> None:
         if len(response) > FRAME_BYTES or self._results.size_bytes + len(response) > UNREAD_BYTES:
-            response = b""
-        self._put(_Result(start_id, response), len(response))
-
-    def _refuse(self, start_id: int, error: Exception) -> None:
-        status = self._boundary.refusal(error, method=START_SAGA).SerializeToString()
-        self._put(_Result(start_id, status=status), len(status))
+            self._put(_Result(start_id), 0)
+        else:
+            self._put(_Result(start_id, response), len(response))
 
     def _encode(self, results: list[_Result]) -> bytes:
         frame = pb.OpenStartsResponse()
         add = frame.ends.add
-        for start_id, response, status in results:
-            add(start_id=start_id, response=response, status=status)
+        for start_id, response, status, descriptors_unknown in results:
+            end = add(start_id=start_id, response=response, status=status)
+            if not response:
+                end.empty_response, end.descriptors_unknown = response is not None, descriptors_unknown
         return frame.SerializeToString()

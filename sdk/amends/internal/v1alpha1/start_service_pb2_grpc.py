@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class StartServiceStub(object):
-    """Batches many starts into one stream message, which amortises gRPC's per-message cost.
+    """Batches many requests into one stream message, which amortises gRPC's per-message cost.
     """
 
     def __init__(self, channel):
@@ -43,14 +43,15 @@ class StartServiceStub(object):
 
 
 class StartServiceServicer(object):
-    """Batches many starts into one stream message, which amortises gRPC's per-message cost.
+    """Batches many requests into one stream message, which amortises gRPC's per-message cost.
     """
 
     def OpenStarts(self, request_iterator, context):
         """Streams starts to the coordinator and their results, in any order, back to the client. The client sends nothing
         until it receives the coordinator's first frame, which holds only the frame version and capacity. Frames are never
         delayed: the next frame fills while the previous one is written, up to 256 starts or 1 MiB. When the stream ends,
-        each start is either durable or was never applied, so retrying with the same saga ids is safe.
+        each start is either durable or was never applied, so retrying with the same saga ids is safe. The same holds for
+        the requests of client-driven sagas, which travel as a `Start` with a `method`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -73,7 +74,7 @@ def add_StartServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class StartService(object):
-    """Batches many starts into one stream message, which amortises gRPC's per-message cost.
+    """Batches many requests into one stream message, which amortises gRPC's per-message cost.
     """
 
     @staticmethod
