@@ -280,14 +280,14 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         payload_limit_bytes=payload_limit_bytes,
     )
     client_driven = ClientDrivenService(
-            sagas=runner.clients,
-            definitions=definitions,
-            registry=registry,
-            clock=clock,
-            ledger_name=ledger_name,
-            payload_limit_bytes=payload_limit_bytes,
-            propagators=propagators,
-        )
+        sagas=runner.clients,
+        definitions=definitions,
+        registry=registry,
+        clock=clock,
+        ledger_name=ledger_name,
+        payload_limit_bytes=payload_limit_bytes,
+        propagators=propagators,
+    )
     sagas = SagaService(
         payload_limit_bytes=payload_limit_bytes,
         runner=runner,

@@ -29,6 +29,7 @@ from amends._client.step_requests import (
     CallOptions,
     DeferredStep,
     MethodOrCall,
+    Prepared,
     Req,
     Res,
     SagaReferences,
@@ -120,7 +121,9 @@ class DrivenSaga(SagaReferences, ABC):
             self._claims.requesting(name, may_outlive=not options.get("read_only")),
         ):
             while True:
-                response, sent_s = await session.send_timed(session.rpcs.ExecuteStep, execute, f"step {name!r} of")
+                response, sent_s = await session.send_timed(
+                    session.rpcs.ExecuteStep, execute.message, f"step {name!r} of", execute.descriptors
+                )
                 if response.HasField("saga_failure"):
                     raise session.not_running(response.saga_failure)
                 if response.HasField("rejection"):
@@ -146,7 +149,7 @@ class DrivenSaga(SagaReferences, ABC):
         """
         session = self._running()
         execute = self._requests.on_compensated(name, bound_call(name, method, request), options)
-        await session.send(session.rpcs.ExecuteStep, execute, f"step {name!r} of")
+        await session.send(session.rpcs.ExecuteStep, execute.message, f"step {name!r} of", execute.descriptors)
 
     @overload
     async def commit(self, *, pivot: DeferredStep[Res], then: Iterable[DeferredStep[Any]] = ()) -> Res: ...
@@ -196,7 +199,7 @@ class DrivenSaga(SagaReferences, ABC):
     async def _enter(self) -> None:
         """Get a driver number."""
 
-    async def _commit(self, request: CommitSagaRequest) -> None:
+    async def _commit(self, request: Prepared[CommitSagaRequest]) -> None:
         session = self._session
         await asyncio.sleep(0)  # a call in a task that was only just created must count as running
         if running := self._claims.running:
@@ -205,10 +208,12 @@ class DrivenSaga(SagaReferences, ABC):
                 reason="STEPS_OPEN",
                 status_code=grpc.StatusCode.FAILED_PRECONDITION,
             )
-        self._claims.claim(step.name for step in request.steps)
+        self._claims.claim(step.name for step in request.message.steps)
         unclaimed = await self._check_unclaimed()
         try:
-            saga = (await session.send(session.rpcs.CommitSaga, request, "committing")).saga
+            saga = (
+                await session.send(session.rpcs.CommitSaga, request.message, "committing", request.descriptors)
+            ).saga
         except SagaNotRunningError:
             saga = await session.read()
             if saga.point_of_no_return_passed:

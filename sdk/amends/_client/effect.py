@@ -15,6 +15,7 @@ import grpc
 from amends._client.arguments import pack
 from amends._client.handle import action_intent, unpack
 from amends._client.session import Session
+from amends._client.step_requests import Prepared
 from amends._definition.payloads import to_message
 from amends._formats import escape
 from amends.errors import (
@@ -105,11 +106,14 @@ class Effects:
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     @asynccontextmanager
-    async def announced(self, request: AnnounceStepRequest, undo_type: type[U]) -> AsyncGenerator[SagaEffect[U]]:
+    async def announced(
+        self, prepared: Prepared[AnnounceStepRequest], undo_type: type[U]
+    ) -> AsyncGenerator[SagaEffect[U]]:
         """Announce an effect, and report it however the block ends. The block is not interrupted at its timeout."""
+        request = prepared.message
         request.request_id = uuid4().hex
         async with self._turn(request):
-            intent, deadline_s = await self._begin(request)
+            intent, deadline_s = await self._begin(prepared)
             if intent.state == Intent.STATE_REJECTED or intent.resolution == RESOLUTION_DID_NOT_HAPPEN:
                 raise _rejected(request.step, intent.last_error)
             is_new = intent.state == Intent.STATE_PENDING
@@ -147,10 +151,10 @@ class Effects:
         finally:
             lock.release()
 
-    async def _begin(self, request: AnnounceStepRequest) -> tuple[Intent, float]:
+    async def _begin(self, prepared: Prepared[AnnounceStepRequest]) -> tuple[Intent, float]:
         """Announce an effect. If its block will not run, withdraw the announcement, so that it needs no operator."""
-        session = self._session
-        announcing = session.spawn(_announce(session, request))
+        session, request = self._session, prepared.message
+        announcing = session.spawn(_announce(session, prepared))
         try:
             await asyncio.wait([announcing])
             intent, deadline_s = announcing.result()
@@ -211,11 +215,12 @@ def _is_rejection(report: ReportStepRequest) -> bool:
     return not report.outcome_unknown and not report.HasField("compensation_request")
 
 
-async def _announce(session: Session, request: AnnounceStepRequest) -> tuple[Intent, float]:
+async def _announce(session: Session, prepared: Prepared[AnnounceStepRequest]) -> tuple[Intent, float]:
     """Return the effect's intent and its deadline on the loop's clock."""
+    request = prepared.message
     doing = f"announcing step {request.step!r} of"
     try:
-        response, sent_s = await session.send_timed(session.rpcs.AnnounceStep, request, doing)
+        response, sent_s = await session.send_timed(session.rpcs.AnnounceStep, request, doing, prepared.descriptors)
     except SagaNotRunningError:
         # A committed saga accepts no announcement, but a resumed run must still get past its finished effects.
         saga = await session.read()

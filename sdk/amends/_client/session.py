@@ -8,9 +8,11 @@ from typing import Any, TypeVar, cast
 
 import grpc
 
+from amends._batching import DescriptorSet
 from amends._channel import MAX_BACKOFF_S
 from amends._client.arguments import trace_headers
 from amends._client.handle import LONG_POLL_S, failure_of
+from amends._client.starts import DrivenAttempt
 from amends._client.transport import PROBE_WAIT_S, Outage, Request, Response, Transport
 from amends.errors import (
     ClientClosedError,
@@ -97,13 +99,21 @@ class Session:
             task.exception()  # a caller that still waits raises it; otherwise the coordinator's timeouts take over
 
     async def send(
-        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, doing: str
+        self,
+        rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response],
+        request: Request,
+        doing: str,
+        descriptors: DescriptorSet | None = None,
     ) -> Response:
-        """Address a request to this saga, and retry it during an outage."""
-        return (await self.send_timed(rpc, request, doing))[0]
+        """Address a request to this saga, and retry it during an outage. `descriptors` completes the request."""
+        return (await self.send_timed(rpc, request, doing, descriptors))[0]
 
     async def send_timed(
-        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Any, doing: str
+        self,
+        rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response],
+        request: Any,
+        doing: str,
+        descriptors: DescriptorSet | None = None,
     ) -> tuple[Response, float]:
         """Like `send`, but also return when the successful attempt began."""
         transport, doing, outage = self.transport, f"{doing} saga {self.saga_id!r}", None
@@ -112,14 +122,16 @@ class Session:
             request.driver = self._driver
         limit_s = self._outage_limit_s
         while True:
-            sent_s, timeout_s = self.now(), transport.timeouts.call_s
+            attempt, timeout_s = DrivenAttempt(descriptors, outage is not None, self.now()), transport.timeouts.call_s
             if rpc is cast("object", self.rpcs.ExecuteStep):
                 wait_s = PROBE_WAIT_S if outage else LONG_POLL_S
                 request.wait_timeout.FromMilliseconds(int(wait_s * 1_000))
                 timeout_s += wait_s
             try:
-                call = transport.call_once(rpc, request, doing=doing, timeout_s=timeout_s, trace=trace_headers())
-                return await call, sent_s
+                call = transport.call_once(
+                    rpc, request, doing=doing, timeout_s=timeout_s, trace=trace_headers(), driven=attempt
+                )
+                return await call, attempt.sent_s
             except CoordinatorUnavailableError as error:
                 outage = outage or Outage(transport.notices, transport.spare_count)
                 if error.reason == "SAGA_BUSY":  # a later error of another kind must not lower the limit again

@@ -1,29 +1,36 @@
-"""Batches concurrent saga starts onto one bidirectional stream.
+"""Batches saga starts and the requests of client-driven sagas onto one bidirectional stream.
 
-A batch of one costs more than a unary call, so the stream opens only when starts overlap. No start waits for a batch to
-fill: the next frame collects starts while the previous one is written. Each start returns the same response or
-`AioRpcError` as `StartSaga` would.
+No request waits for a batch to fill: the next frame collects requests while the previous one is written. Each request
+returns the same result or `AioRpcError` as its unary call would. A batch of one start costs more than a unary call, so
+starts use the stream only when they overlap. A client-driven request gains even alone, because the stream carries a
+step's descriptors only once.
 
-A start uses a unary call if it is too large, has baggage or is a retry, the stream is full or silent, or the server
-does not support the frame version. A broken or frozen stream therefore never blocks a start.
+A request uses a unary call if it is too large or a retry, the stream is full or silent or was opened with other
+credentials, or the server does not support it. So does a start with baggage. A client-driven request also moves to a
+unary call if its stream breaks or stays silent, which is safe because every such request is idempotent.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, TypeAlias
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import grpc
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 from google.rpc import status_pb2  # type: ignore[import-untyped]  # it ships no stubs
 
-from amends._batching import SILENCE_S, STATUS_CODES, ClientStream, StreamEndedError
+from amends._batching import SILENCE_S, STATUS_CODES, ClientStream, DescriptorSet, StreamEndedError
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
+from amends.v1 import saga_service_pb2 as api
 from amends.v1.saga_service_pb2 import StartSagaRequest, StartSagaResponse
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
+
+Response = TypeVar("Response", bound=Message)
 
 LARGEST_FRAME_BYTES = 2 << 20
 """The channel's message limits must be at least this, or batching is off."""
@@ -32,24 +39,55 @@ REOPEN_DELAY_S = 1.0
 MAX_STREAMS = 8
 """A full stream stays open until its last result arrives, and each counts against the coordinator's limit."""
 START_OVERHEAD_BYTES = 48  # an upper bound for a start's framing and its cancellation
+LARGEST_STEP_BYTES = 64 << 10
+"""Larger client-driven requests would use up a stream after a few steps. Descriptors do not count."""
+SILENT_PINGS = 8
+"""After this many ping intervals without a result, client-driven requests leave the stream.
+
+They wait for slow steps, or the node is frozen. Unlike seconds, intervals do not pass while the event loop is blocked.
+"""
+REMEMBERED_DIGESTS = 1_000
 DETAILS = "grpc-status-details-bin"
+
+_CLIENT_DRIVEN: dict[type, tuple[pb.Method.ValueType, type[Message]]] = {
+    api.OpenSagaRequest: (pb.METHOD_OPEN_SAGA, api.OpenSagaResponse),
+    api.ExecuteStepRequest: (pb.METHOD_EXECUTE_STEP, api.ExecuteStepResponse),
+    api.AnnounceStepRequest: (pb.METHOD_ANNOUNCE_STEP, api.AnnounceStepResponse),
+    api.ReportStepRequest: (pb.METHOD_REPORT_STEP, api.ReportStepResponse),
+    api.CommitSagaRequest: (pb.METHOD_COMMIT_SAGA, api.CommitSagaResponse),
+}
+
+
+@dataclass(slots=True)
+class DrivenAttempt:
+    """One attempt of a client-driven saga's request.
+
+    Attributes:
+        descriptors: The request's `descriptors` field, which the message itself lacks.
+        sent_s: When the call that returned the response began, on the loop's clock.
+    """
+
+    descriptors: DescriptorSet | None
+    is_retry: bool
+    sent_s: float
 
 
 class StartBatcher:
-    """Sends each start on the stream or as a unary call.
+    """Sends each request on the stream or as a unary call. `identity` returns the credentials of the next call.
 
     Attributes:
         min_in_flight: How many starts must be in flight before the next one is batched.
     """
 
-    def __init__(self, channel: grpc.aio.Channel, *, enabled: bool) -> None:
-        self._channel = channel
+    def __init__(self, channel: grpc.aio.Channel, *, enabled: bool, identity: Callable[[], object]) -> None:
+        self._channel, self._identity = channel, identity
         self._enabled = enabled
         self._stream: StartStream | None = None
         self._next: StartStream | None = None
         self._streams: set[StartStream] = set()
         self._in_flight = 0
         self._reopen_at_s = 0.0
+        self._sent_digests: dict[bytes, object] = {}  # each value identifies one transfer of the descriptors
         self.min_in_flight = 1
 
     @property
@@ -70,7 +108,7 @@ class StartBatcher:
             batch = self._enabled and self._in_flight > self.min_in_flight and "baggage" not in trace
             if batch and (stream := self.open()) is not None:
                 data = request.SerializeToString()
-                if stream.accepts(data, trace):
+                if stream.accepts(_size_bytes(data, trace)):
                     response = await stream.start(data, timeout_s=timeout_s, trace=trace)
                     if response is not None:
                         return response
@@ -78,15 +116,73 @@ class StartBatcher:
         finally:
             self._in_flight -= 1
 
+    async def drive(
+        self,
+        request: Any,  # Any: a request of any client-driven method
+        attempt: DrivenAttempt,
+        *,
+        timeout_s: float,
+        trace: Mapping[str, str],
+        unary: Callable[[Any], Awaitable[Any]],
+    ) -> Any:
+        """Make one attempt of a client-driven request. `unary` makes the fallback call with a whole request."""
+        if self._enabled and not attempt.is_retry and type(request) in _CLIENT_DRIVEN:
+            method, response_class = _CLIENT_DRIVEN[type(request)]
+            with suppress(StreamEndedError):
+                end = await self._send(method, request.SerializeToString(), attempt.descriptors, timeout_s, trace)
+                if end is not None and (response := _response(end, response_class)) is not None:
+                    return response
+            attempt.sent_s = asyncio.get_running_loop().time()
+        if attempt.descriptors is not None:
+            request = type(request).FromString(request.SerializeToString())
+            request.descriptors.MergeFromString(attempt.descriptors.data)
+        return await unary(request)
+
+    async def _send(
+        self,
+        method: pb.Method.ValueType,
+        data: bytes,
+        descriptors: DescriptorSet | None,
+        timeout_s: float,
+        trace: Mapping[str, str],
+    ) -> pb.End | None:
+        """Send a request, and once more if the node lacks its descriptors. Return None if no stream takes it."""
+        sent, end = self._sent_digests, None
+        for _ in range(2):
+            fields: dict[str, Any] = dict(trace)
+            if descriptors is not None and descriptors.digest in sent:
+                fields["descriptors_digest"] = descriptors.digest
+            elif descriptors is not None:
+                fields["descriptors"] = descriptors.data
+            size_bytes, stream = _size_bytes(data, fields), self.open()
+            if not (stream and stream.client_driven and len(data) <= LARGEST_STEP_BYTES and stream.accepts(size_bytes)):
+                return None
+            fields["method"] = method
+            if descriptors is None:
+                return await stream.drive(data, fields, size_bytes, timeout_s)
+            if len(sent) >= REMEMBERED_DIGESTS:
+                del sent[next(iter(sent))]
+            transfer = sent.setdefault(descriptors.digest, object())
+            end = await stream.drive(data, fields, size_bytes, timeout_s)
+            if not end.descriptors_unknown:
+                break
+            if sent.get(descriptors.digest) is transfer:  # of the requests that missed together, only one sends them
+                del sent[descriptors.digest]
+        return end
+
     def open(self) -> StartStream | None:
         """Return the stream if it is ready. Open the first one, or a successor, in the background."""
         if self._next is not None and self._next.is_open:
             if self._stream is not None:
                 self._stream.drain()
             self._stream, self._next = self._next, None
+        identity, now = self._identity(), asyncio.get_running_loop().time
+        if self._stream is not None and self._stream.identity != identity:
+            self._stream.drain()
+            self._stream, self._reopen_at_s = None, now() + REOPEN_DELAY_S  # a token may change with every call
         is_needed = self._next is None and (self._stream is None or self._stream.is_half_full)
-        if is_needed and len(self._streams) < MAX_STREAMS and asyncio.get_running_loop().time() >= self._reopen_at_s:
-            self._next = StartStream(StartServiceStub(self._channel), ended=self._ended)
+        if is_needed and len(self._streams) < MAX_STREAMS and now() >= self._reopen_at_s:
+            self._next = StartStream(StartServiceStub(self._channel), identity, ended=self._ended)
             self._streams.add(self._next)
         return self._stream if self.is_streaming else None
 
@@ -110,34 +206,61 @@ def allows_batching(options: Mapping[str, int]) -> bool:
     return not any(0 <= options.get(name, -1) < LARGEST_FRAME_BYTES for name in MESSAGE_LIMITS)
 
 
-_Start: TypeAlias = "tuple[bytes, Mapping[str, str]]"  # the request and its trace headers
+_Start: TypeAlias = "tuple[bytes, Mapping[str, Any]]"  # the request, and the other fields of `pb.Start`
 
 
 class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
-    """One `OpenStarts` call. It calls `ended` when it ends."""
+    """One `OpenStarts` call. It calls `ended` when it ends.
 
-    def __init__(self, stub: StartServiceStub, *, ended: Callable[[StartStream], None]) -> None:
+    Attributes:
+        identity: The credentials that the stream was opened with, which apply to all its requests.
+        client_driven: Whether the server takes client-driven requests.
+    """
+
+    def __init__(self, stub: StartServiceStub, identity: object, *, ended: Callable[[StartStream], None]) -> None:
         super().__init__(stub.OpenStarts(), name="start stream")
+        self.identity, self.client_driven = identity, False
         self._on_end, self._closed = ended, False
-        self._asked_s = 0.0  # when the first start after the last received frame was sent
+        self._asked_s = 0.0  # when the first request after the last received frame was sent
+        self._driven_ids: set[int] = set()
+        self._silent_pings = 0
 
-    def accepts(self, request: bytes, trace: Mapping[str, str]) -> bool:
+    def accepts(self, size_bytes: int) -> bool:
         """Behind a load balancer, unary calls can reach another coordinator while this stream's is frozen."""
         is_silent = self.received_s < self._asked_s < self._loop.time() - SILENCE_S
-        return not is_silent and self.has_room(_size_bytes(request, trace))
+        return not is_silent and self.has_room(size_bytes)
 
     async def start(self, request: bytes, *, timeout_s: float, trace: Mapping[str, str]) -> StartSagaResponse | None:
         """Send one start. None means that the saga is durable, but the response must be fetched with a unary call."""
+        try:
+            end = await self._ask((request, trace), _size_bytes(request, trace), timeout_s)
+        except StreamEndedError:
+            raise _error(grpc.StatusCode.UNAVAILABLE, "the start stream ended") from None  # retried as a unary call
+        return _response(end, StartSagaResponse)
+
+    async def drive(self, request: bytes, fields: Mapping[str, Any], size_bytes: int, timeout_s: float) -> pb.End:
+        """Send one client-driven request. Raises `StreamEndedError` if it must move to a unary call."""
+        request_id = self._last_id + 1
+        self._driven_ids.add(request_id)
+        try:
+            end = await self._ask((request, fields), size_bytes, timeout_s)
+        finally:
+            self._driven_ids.discard(request_id)
+        if end.status and status_pb2.Status.FromString(end.status).code == grpc.StatusCode.UNAVAILABLE.value[0]:
+            self.drain()  # a load balancer may know a better node
+        return end
+
+    async def _ask(self, start: _Start, size_bytes: int, timeout_s: float) -> pb.End:
         if self._asked_s <= self.received_s:
             self._asked_s = self._loop.time()
         try:
-            return _response(await self.submit((request, trace), _size_bytes(request, trace), timeout_s))
+            return await self.submit(start, size_bytes, timeout_s)
         except TimeoutError:
             raise _error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded") from None
         except StreamEndedError:
             if self._closed:
                 raise grpc.aio.UsageError("the channel is closed") from None
-            raise _error(grpc.StatusCode.UNAVAILABLE, "the start stream ended") from None  # retried as a unary call
+            raise
 
     async def close(self) -> None:
         """End the stream. Pending starts raise `UsageError`, like calls on a closed channel."""
@@ -145,35 +268,46 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
         await super().close()
 
     def _capacity_in(self, hello: pb.OpenStartsResponse) -> int:
+        self.client_driven = hello.client_driven
         return hello.capacity if hello.frame_version == pb.FRAME_VERSION_1 else 0
 
     def _encode(self, requests: list[tuple[int, float, _Start]], cancelled: list[int], now_s: float) -> object:
         frame = pb.OpenStartsRequest(cancelled_start_ids=cancelled)
         add = frame.starts.add
-        for start_id, deadline_s, (request, trace) in requests:
-            add(start_id=start_id, request=request, timeout_ms=max(1, int((deadline_s - now_s) * 1_000)), **trace)
+        for start_id, deadline_s, (request, fields) in requests:
+            add(start_id=start_id, request=request, timeout_ms=max(1, int((deadline_s - now_s) * 1_000)), **fields)
         return frame
 
     def _receive(self, frame: pb.OpenStartsResponse) -> None:
+        self._silent_pings = 0
         for end in frame.ends:
             self._resolve(end.start_id, end)
+
+    def _ping_if_silent(self) -> None:
+        super()._ping_if_silent()
+        self._silent_pings = self._silent_pings + 1 if self._driven_ids else 0
+        if self._silent_pings >= SILENT_PINGS:
+            self.drain()
+            for request_id in sorted(self._driven_ids):
+                if (result := self._waiting.get(request_id)) is not None and not result.done():
+                    result.set_exception(StreamEndedError(written=True))
 
     def _ended(self) -> None:
         self._on_end(self)
 
 
-def _size_bytes(request: bytes, trace: Mapping[str, str]) -> int:
-    return len(request) + sum(map(len, trace.values())) + START_OVERHEAD_BYTES
+def _size_bytes(request: bytes, fields: Mapping[str, str | bytes]) -> int:
+    return len(request) + sum(map(len, fields.values())) + START_OVERHEAD_BYTES
 
 
-def _response(end: pb.End) -> StartSagaResponse | None:
+def _response(end: pb.End, response_class: type[Response]) -> Response | None:
     if end.status:
         status = status_pb2.Status.FromString(end.status)
         raise _error(STATUS_CODES.get(status.code, grpc.StatusCode.UNKNOWN), status.message, details=end.status)
-    if not end.response:
+    if not (end.response or end.empty_response):
         return None
     try:
-        return StartSagaResponse.FromString(end.response)
+        return response_class.FromString(end.response)
     except DecodeError as error:
         raise _error(grpc.StatusCode.INTERNAL, f"cannot parse the response: {error}") from error
 

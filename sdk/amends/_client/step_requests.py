@@ -5,31 +5,37 @@ Each request comes from a temporary `Saga` builder, so both kinds of saga have t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import lru_cache
 from typing import Any, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast, overload
 
+from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.empty_pb2 import Empty
 
+from amends._batching import DescriptorSet
 from amends._client.arguments import build_request, pack
 from amends._definition.conditions import Condition
-from amends._definition.definition import build_definition
-from amends._definition.descriptors import step_options
+from amends._definition.definition import build_without_descriptors, files_of
+from amends._definition.descriptors import descriptor_set, step_options
 from amends._definition.methods import Call, Method, MethodLike, check_call
-from amends._definition.options import Codes, Guarantee, OnUnknown, Retry, check_duration
+from amends._definition.options import Codes, Guarantee, OnUnknown, Retry, check_duration, check_identifier
 from amends._definition.payloads import message_class, to_message
 from amends._definition.references import FailureReference, Scope, message_reference, saga_reference
 from amends._definition.saga import Saga
 from amends._definition.templates import Template, template_of
 from amends.errors import DefinitionError
-from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends.v1.saga_definition_pb2 import SagaDefinition, Step
 from amends.v1.saga_service_pb2 import AnnounceStepRequest, CommitSagaRequest, ExecuteStepRequest
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")
+Built = TypeVar("Built")
 MethodOrCall: TypeAlias = MethodLike[Req, Res] | Call[Req, Res]
 Undo: TypeAlias = MethodOrCall[Any, Any] | Callable[[Res], Call[Any, Any]]
+
+_IMMUTABLE_OPTIONS = frozenset({type(None), bool, str, timedelta, Retry, Guarantee, OnUnknown})
 
 
 class ActionOptions(TypedDict, total=False):
@@ -77,6 +83,14 @@ class DeferredStep(Generic[Res]):
     """A reference to the step's response, for the requests of later deferred steps."""
 
 
+@dataclass(frozen=True, slots=True)
+class Prepared(Generic[Built]):
+    """A message, and the value for its `descriptors` field. The transport adds that only if it must."""
+
+    message: Built
+    descriptors: DescriptorSet | None
+
+
 class Fragment(Saga[Empty, None]):
     """A builder for the steps of one request. Fragments of one saga accept each other's references."""
 
@@ -84,13 +98,22 @@ class Fragment(Saga[Empty, None]):
         super().__init__(scope.saga, input=Empty)
         self._scope = scope
 
-    def definition(self) -> SagaDefinition:
-        """Skip the cache and the fingerprint, because a fragment is built only once."""
-        return build_definition(self._spec())
+    def build(self) -> Prepared[SagaDefinition]:
+        """Skip the cache and the fingerprint of `definition`, because a fragment is built only once."""
+        spec = self._spec()
+        return Prepared(build_without_descriptors(spec), _descriptor_set(frozenset(files_of(spec))))
+
+
+@lru_cache(maxsize=256)
+def _descriptor_set(files: frozenset[FileDescriptor]) -> DescriptorSet:
+    return DescriptorSet.of(descriptor_set(files).SerializeToString(deterministic=True))
 
 
 class StepRequests:
     """Builds the requests of one saga, without the saga id and the driver number."""
+
+    reuses_steps = True
+    """Whether `execute` may skip `build` for a step that differs from an earlier one only in name and request."""
 
     def __init__(self, name: str) -> None:
         self.scope = Scope(name, runs_once=True)
@@ -103,9 +126,27 @@ class StepRequests:
         undo: Undo[Res] | None,
         lookup: MethodOrCall[Any, Res] | None,
         options: CallOptions,
-    ) -> ExecuteStepRequest:
-        fragment, action, given = Fragment(self.scope), _method(method, name), dict[str, Any](options)
+    ) -> Prepared[ExecuteStepRequest]:
+        action = _method(method, name)
         message = to_message(action.request, request, f"the request of step {name!r}")
+        step = _reused_step(name, action, undo, lookup, options) if self.reuses_steps else None
+        step = step or self.step(name, action, undo, lookup, options)
+        built = ExecuteStepRequest(step=name, method=action.full_name, request=pack(message, "request"))
+        built.options.CopyFrom(step.message)
+        if step.message.name != name:
+            _rename(built.options, name)
+        return Prepared(built, step.descriptors)
+
+    def step(
+        self,
+        name: str,
+        action: Method[..., Any, Any],
+        undo: Undo[Any] | None,
+        lookup: MethodOrCall[Any, Any] | None,
+        options: Mapping[str, Any],
+    ) -> Prepared[Step]:
+        """Build the `options` of an `ExecuteStepRequest`."""
+        fragment, given = Fragment(self.scope), dict(options)
         add = fragment.read_only if given.pop("read_only", False) else fragment.step
         undo_options = _pop_undo_options(given)
         step = add(name, _unbound(action), **given)
@@ -122,49 +163,44 @@ class StepRequests:
             )
         if lookup is not None:
             step.looked_up_by(_as_call(lookup, name))
-        definition = self.build(fragment)
-        built = ExecuteStepRequest(
-            step=name,
-            method=action.full_name,
-            request=pack(message, "request"),
-            options=definition.steps[0],
-        )
-        built.descriptors.CopyFrom(definition.descriptors)  # the constructor would serialize and parse them
-        return built
+        built = self.build(fragment)
+        return Prepared(built.message.steps[0], built.descriptors)
 
-    def announce(self, name: str, undo: MethodOrCall[Any, Any], options: EffectOptions) -> AnnounceStepRequest:
+    def announce(
+        self, name: str, undo: MethodOrCall[Any, Any], options: EffectOptions
+    ) -> Prepared[AnnounceStepRequest]:
         fragment, call, given = Fragment(self.scope), _as_call(undo, name), dict[str, Any](options)
         timeout, undo_options = given.pop("timeout", None), _pop_undo_options(given)
         check_duration(f"step {name!r}: timeout", timeout)
         # The builder needs an action, but only the compensation is sent.
         fragment.step(name, _unbound(call.method), **given).compensated_by(call, **undo_options)
-        definition = self.build(fragment)
-        return build_request(
+        built = self.build(fragment)
+        request = build_request(
             AnnounceStepRequest,
             step=name,
             effect_timeout=timeout,
-            compensation=definition.steps[0].compensation,
-            participant=definition.steps[0].participant,
-            descriptors=definition.descriptors,
+            compensation=built.message.steps[0].compensation,
+            participant=built.message.steps[0].participant,
         )
+        return Prepared(request, built.descriptors)
 
-    def on_compensated(self, name: str, call: Call[Any, Any], options: ActionOptions) -> ExecuteStepRequest:
+    def on_compensated(self, name: str, call: Call[Any, Any], options: ActionOptions) -> Prepared[ExecuteStepRequest]:
         fragment = Fragment(self.scope)
         fragment.on_compensated(name, call, **options)
         fragment.read_only("a" if name != "a" else "b", _unbound(call.method))  # a definition needs a forward step
-        definition = self.build(fragment)
-        step = definition.on_compensated[0]
+        built = self.build(fragment)
+        step = built.message.on_compensated[0]
         step.action.request.ClearField("literals")
-        return ExecuteStepRequest(
+        request = ExecuteStepRequest(
             step=name,
             method=call.method.full_name,
             request=pack(call.template.literals, "request"),
             options=step,
-            descriptors=definition.descriptors,
             on_compensated=True,
         )
+        return Prepared(request, built.descriptors)
 
-    def commit(self, pivot: DeferredStep[Any] | None, then: Iterable[DeferredStep[Any]]) -> CommitSagaRequest:
+    def commit(self, pivot: DeferredStep[Any] | None, then: Iterable[DeferredStep[Any]]) -> Prepared[CommitSagaRequest]:
         fragment = Fragment(self.scope)
         for deferred in then if pivot is None else (pivot, *then):
             if type(deferred) is not DeferredStep:
@@ -174,13 +210,43 @@ class StepRequests:
             if deferred.lookup is not None:
                 step.looked_up_by(_as_call(deferred.lookup, deferred.name))
         if not fragment.steps:
-            return CommitSagaRequest()
-        definition = self.build(fragment)
-        return CommitSagaRequest(steps=definition.steps, descriptors=definition.descriptors)
+            return Prepared(CommitSagaRequest(), None)
+        built = self.build(fragment)
+        return Prepared(CommitSagaRequest(steps=built.message.steps), built.descriptors)
 
-    def build(self, fragment: Fragment) -> SagaDefinition:
+    def build(self, fragment: Fragment) -> Prepared[SagaDefinition]:
         """Convert a fragment. The fault matrix overrides this to record the steps."""
-        return fragment.definition()
+        return fragment.build()
+
+
+def _reused_step(
+    name: str, action: Method[..., Any, Any], undo: object, lookup: object, options: Mapping[str, object]
+) -> Prepared[Step] | None:
+    """Return a step from the cache if its arguments are immutable, and hold neither literals nor references."""
+    others = [each if each is None or type(each) is Call else getattr(each, "method", each) for each in (undo, lookup)]
+    if any(each is not None and type(each) is not Method for each in others):
+        return None
+    if not _IMMUTABLE_OPTIONS.issuperset(map(type, options.values())):
+        return None
+    try:
+        check_identifier("step", name, "_")
+        return _cached_step(action, *others, **options)
+    except DefinitionError:
+        return None  # the caller builds the step again, so that the error has the step's own name
+
+
+@lru_cache(maxsize=1_024, typed=True)
+def _cached_step(action: Method[..., Any, Any], undo: Any, lookup: Any, /, **options: object) -> Prepared[Step]:
+    return StepRequests("saga").step("step", action, undo, lookup, options)
+
+
+def _rename(step: Step, name: str) -> None:
+    """Rename a step whose bindings can read no other step."""
+    step.name = name
+    for binding in (*step.compensation.request.bindings, *step.lookup.request.bindings):
+        for source in (binding.step_request, binding.step_response):
+            if source.step:
+                source.step = name
 
 
 class SagaReferences:

@@ -21,7 +21,8 @@ from grpc import StatusCode
 from amends import errors
 from amends._channel import AnyCredentials, Backoff, ChannelOptions, open_channel
 from amends._client.notices import Notices
-from amends._client.starts import DETAILS, StartBatcher, allows_batching
+from amends._client.starts import DETAILS, DrivenAttempt, StartBatcher, allows_batching
+from amends._credentials import Credentials
 from amends._failover import FailoverChannel
 from amends.errors import CoordinatorError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
@@ -87,8 +88,9 @@ class Transport:
         credentials: AnyCredentials = None,
         options: ChannelOptions = (),
         channel: grpc.aio.Channel | None = None,
+        batching: bool = False,
     ) -> None:
-        """Open a channel to `target`, or take ownership of `channel`."""
+        """Open a channel to `target`, or take ownership of `channel`, which needs `batching` to use a stream."""
         overrides = dict(options)
         self.target, self.timeouts = target, timeouts
         self.failover = FailoverChannel(
@@ -97,7 +99,8 @@ class Transport:
         self.channel = channel or self.failover.for_stubs()
         self.spare_count = 0 if channel else self.failover.spare_count
         self.sagas = SagaServiceStub(self.channel)
-        self.batcher = StartBatcher(self.channel, enabled=channel is None and allows_batching(overrides))
+        enabled = (batching or channel is None) and allows_batching(overrides)
+        self.batcher = StartBatcher(self.channel, enabled=enabled, identity=partial(_identity, credentials))
         self.notices = Notices(partial(self.get, deadline_s=-math.inf))
         # Without this header, the coordinator omits payloads to fit gRPC's default limit of 4 MiB.
         limit = overrides.get("grpc.max_receive_message_length", -1)
@@ -123,13 +126,18 @@ class Transport:
         doing: str = "",
         timeout_s: float | None = None,
         trace: Mapping[str, str] | None = None,
+        driven: DrivenAttempt | None = None,
     ) -> Response:
-        """Make one attempt of a unary call."""
+        """Make one attempt of a unary call. With `driven`, the request may travel on the start stream instead."""
         timeout_s = timeout_s or self.timeouts.call_s
         if self._closed:
             raise _closed_error(doing)
         metadata = (*self._metadata, *trace.items()) if trace else self._metadata
-        return await self._attempt(lambda: rpc(request, timeout=timeout_s, metadata=metadata), doing)
+        unary = partial(rpc, timeout=timeout_s, metadata=metadata)
+        if driven is None:
+            return await self._attempt(partial(unary, request), doing)
+        batched = partial(self.batcher.drive, request, driven, timeout_s=timeout_s, trace=trace or {}, unary=unary)
+        return cast("Response", await self._attempt(batched, doing))
 
     async def call(
         self,
@@ -254,6 +262,13 @@ class Transport:
         self._answered_s = time.monotonic()
         self.notices.available()
         return response
+
+
+def _identity(credentials: AnyCredentials) -> object:
+    """Return what identifies the caller of the next call. It changes when a token or a certificate is rotated."""
+    if not isinstance(credentials, Credentials):
+        return None
+    return credentials.metadata(), credentials.tls_material(local=False)
 
 
 def _closed_error(doing: str) -> errors.ClientClosedError:

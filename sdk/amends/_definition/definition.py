@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from google.protobuf import duration_pb2
@@ -41,11 +40,15 @@ class SagaSpec(NamedTuple):
     runs_once: bool
 
 
-_cached_descriptor_set = lru_cache(maxsize=64)(descriptor_set)  # client-driven sagas build a definition for every step
-
-
 def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     """Build the definition, or raise `DefinitionError` listing everything that is missing."""
+    definition = build_without_descriptors(saga)
+    definition.descriptors.CopyFrom(descriptor_set(files_of(saga)))
+    return definition
+
+
+def build_without_descriptors(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
+    """Like `build_definition`, for a caller that sends the descriptors of `files_of` separately."""
     missing = list(_missing(saga))
     if missing:
         raise DefinitionError(f"saga {saga.name!r} isn't complete: " + "; ".join(missing))
@@ -57,7 +60,6 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
         on_compensated=_steps(saga.steps_once_compensated, inline_marks=saga.runs_once),
         compensation_failure_policy=saga.policy or saga_definition_pb2.COMPENSATION_FAILURE_POLICY_UNSPECIFIED,
     )
-    definition.descriptors.CopyFrom(_cached_descriptor_set(frozenset(_files(saga))))
     if saga.output_type is not None and saga.output_template is not None:
         definition.output_type = saga.output_type.DESCRIPTOR.full_name
         definition.output.CopyFrom(saga.output_template.to_proto())
@@ -167,7 +169,8 @@ def duration_message(duration: timedelta | None) -> duration_pb2.Duration | None
     return message
 
 
-def _files(saga: SagaSpec) -> Iterator[FileDescriptor]:
+def files_of(saga: SagaSpec) -> Iterator[FileDescriptor]:
+    """Yield the files that declare a saga's methods and messages. A file may repeat."""
     yield descriptor_of(saga.input_type).file
     if saga.output_type is not None:
         yield descriptor_of(saga.output_type).file

@@ -24,11 +24,11 @@ class Workload:
             step.ClearField("after")
             step.ClearField("after_none")
         steps, descriptors = sequential.steps, sequential.descriptors
-        self.calls = [self._added(RequestedSteps(StepRole.CALL, [step], descriptors))[0] for step in steps[:2]]
-        self.commit_steps = self._added(RequestedSteps(StepRole.COMMIT, steps[2:], descriptors))
+        self.calls = [self._added(RequestedSteps(StepRole.CALL, [step]), descriptors)[0] for step in steps[:2]]
+        self.commit_steps = self._added(RequestedSteps(StepRole.COMMIT, steps[2:]), descriptors)
 
-    def _added(self, requested):
-        return tuple(requested.instantiate(self.catalog.compiled(self._store(requested.template(())))))
+    def _added(self, requested, descriptors):
+        return requested.instantiate(self.catalog.compiled(self._store(requested.template(descriptors, ()))))
 
     def _store(self, resolved):
         content = resolved.SerializeToString(deterministic=True)

@@ -268,7 +268,9 @@ class ClientDrivenService:
             outcome, message = Outcome.NOT_SENT if request.not_started else failed, clean_text(request.error_message)
             report = Report(name, outcome, message=message, request_id=request.request_id)
         stored = await self._sagas.submit(saga_id, report)
-        return pb.ReportStepResponse(intent=await self._intent(stored, name, context), saga_failure=_saga_failure(stored.saga))
+        return pb.ReportStepResponse(
+            intent=await self._intent(stored, name, context), saga_failure=_saga_failure(stored.saga)
+        )
 
     async def CommitSaga(self, request: pb.CommitSagaRequest, context: Origin) -> pb.CommitSagaResponse:
         checks = Checks()

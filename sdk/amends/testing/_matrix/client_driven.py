@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from amends._client.client import SagaClient
-from amends._client.step_requests import Fragment, StepRequests
+from amends._client.step_requests import Fragment, Prepared, StepRequests
 from amends._client.transport import Timeouts, Transport
 from amends._definition.references import Scope
 from amends._definition.steps import StepKind
@@ -236,7 +236,7 @@ class _Client(RehearsedClient):
 
 class _InterceptedTransport(Transport):
     def __init__(self, timeouts: Timeouts, channel: grpc.aio.Channel, runner: ProgramRunner) -> None:
-        super().__init__(TARGET, timeouts, channel=channel)
+        super().__init__(TARGET, timeouts, channel=channel, batching=True)
         self._runner = runner
 
     async def call_once(self, rpc: Any, request: Any, **options: Any) -> Any:
@@ -245,10 +245,12 @@ class _InterceptedTransport(Transport):
 
 
 class _RecordingRequests(StepRequests):
+    reuses_steps = False
+
     def __init__(self, name: str, recording: Recording) -> None:
         super().__init__(name)
         self._recording = recording
 
-    def build(self, fragment: Fragment) -> SagaDefinition:
+    def build(self, fragment: Fragment) -> Prepared[SagaDefinition]:
         self._recording.built |= {step.name: step for step in fragment.steps_once_compensated or fragment.steps}
         return super().build(fragment)

@@ -73,6 +73,13 @@ class InProcessServer:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not a server-streaming method")
         await cast("Awaitable[None]", cast("Any", handler.unary_stream)(request, context))
 
+    async def exchange(self, method: str, context: InProcessContext) -> None:
+        """Run a bidirectional handler, which reads from `context` and writes to it."""
+        handler = await self._handler(method, context)
+        if handler.stream_stream is None:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not a bidirectional method")
+        await cast("Awaitable[None]", cast("Any", handler.stream_stream)(None, context))
+
     def spawn(self, work: Coroutine[Any, Any, T], method: str) -> asyncio.Task[T]:
         """Run a call in a tracked task."""
         task = asyncio.create_task(work, name=f"{self._name}{method}")
@@ -150,6 +157,16 @@ class InProcessChannel(grpc.aio.Channel):
         raise NotImplementedError(STREAMED)
 
 
+class CoordinatorChannel(InProcessChannel):
+    """A channel that also carries the start stream."""
+
+    def stream_stream(
+        self, method: str, request_serializer: Any = None, response_deserializer: Any = None, *_: Any, **__: Any
+    ) -> Any:
+        """See gRPC."""
+        return _Bidirectional(self._server, method, request_serializer, response_deserializer)
+
+
 @dataclass(frozen=True, slots=True)
 class _Method:
     server: InProcessServer
@@ -173,6 +190,13 @@ class _Streaming(_Method):
         context = _context(timeout, metadata)
         work = self.server.stream(self.method, self._request(request), context)
         return StreamCall(self.server.spawn(work, self.method), context, self.deserialize)
+
+
+class _Bidirectional(_Method):
+    def __call__(self) -> BidirectionalCall:
+        context = _context(None, None)
+        task = self.server.spawn(self.server.exchange(self.method, context), self.method)
+        return BidirectionalCall(task, context, self._request, self.deserialize)
 
 
 class UnaryCall:
@@ -237,6 +261,32 @@ class StreamCall:
         return self._task.cancel()
 
 
+class BidirectionalCall(StreamCall):
+    """A call that also streams its requests."""
+
+    def __init__(
+        self,
+        task: asyncio.Task[None],
+        context: InProcessContext,
+        serialize: Callable[[Any], bytes],
+        deserialize: Callable[[bytes], Any] | None,
+    ) -> None:
+        super().__init__(task, context, deserialize)
+        self._serialize = serialize
+
+    async def write(self, request: Any) -> None:
+        """See gRPC."""
+        self._context.requests.put_nowait(self._serialize(request))
+
+    async def done_writing(self) -> None:
+        """See gRPC."""
+        self._context.requests.put_nowait(grpc.aio.EOF)
+
+    def done(self) -> bool:
+        """See gRPC."""
+        return self._task.done()
+
+
 def _context(timeout_s: float | None, metadata: Any) -> InProcessContext:
     deadline_s = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
     return InProcessContext(pairs_of(metadata), deadline_s=deadline_s)
@@ -276,6 +326,11 @@ class InProcessContext(LocalContext):
     def __init__(self, metadata: Pairs, *, deadline_s: float | None) -> None:
         super().__init__(metadata, deadline_s=deadline_s)
         self.messages: asyncio.Queue[bytes | None] = asyncio.Queue(maxsize=1)
+        self.requests: asyncio.Queue[object] = asyncio.Queue()
+
+    async def read(self) -> Any:
+        """Return the next request of a bidirectional call, or `grpc.aio.EOF`."""
+        return await self.requests.get()
 
     async def write(self, message: Any) -> None:
         """Queue a message once the caller has read the previous one."""

@@ -6,6 +6,7 @@ Handlers run behind the SDK's dispatch code and receive the same metadata as in 
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -21,7 +22,7 @@ from amends._client.transport import Transport
 from amends.errors import AmendsError
 from amends.testing._runtime.fault import NoFault
 from amends.testing._runtime.fault_hooks import JournalingHooks
-from amends.testing._runtime.in_process import InProcessServer
+from amends.testing._runtime.in_process import CoordinatorChannel, InProcessServer
 from amends.testing._runtime.journal import (
     CoordinatorFailed,
     CoordinatorKilled,
@@ -145,7 +146,7 @@ class Rehearsal:
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._changed = asyncio.Event()
         self._api_server = InProcessServer("coordinator", self._serve, begin=_no_wait)
-        self.channel: grpc.aio.Channel = self._api_server.channel()
+        self.channel: grpc.aio.Channel = CoordinatorChannel(self._api_server)
         """A channel to the coordinator, for stubs of its public services."""
         self.client: SagaClient = RehearsedClient(self.channel, new_saga_id=self._ids.saga_id)
         """A client of the coordinator. It retries while a killed coordinator is being replaced."""
@@ -407,5 +408,6 @@ class RehearsedClient(SagaClient):
         self._in_process_channel, self._new_saga_id = channel, new_saga_id
 
     async def __aenter__(self) -> SagaClient:
-        self._transport = Transport(TARGET, self._timeouts, channel=self._in_process_channel)
+        self._transport = Transport(TARGET, self._timeouts, channel=self._in_process_channel, batching=True)
+        self._transport.batcher.min_in_flight = sys.maxsize  # a start then takes the same turns, alone or among others
         return self
