@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from amends_coordinator.auth.authenticator import Authenticator
     from amends_coordinator.auth.policy import Policy
     from amends_coordinator.auth.principals import Principal
-    from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.grpc_api.handlers import Context, RequestBoundary
+    from amends_coordinator.ports.engine import ClientSagas
     from amends_coordinator.ports.ledger import Ledger
 
 _log: Any = structlog.get_logger("amends.auth")
@@ -67,12 +67,10 @@ class AccessRules:
 
 
 class AccessControl:
-    """Applies the rules to the calls of one incarnation. `loaded` returns the definition name of a saga in memory."""
+    """Applies the rules to the calls of one incarnation."""
 
-    def __init__(
-        self, rules: AccessRules, *, ledger: Ledger, boundary: RequestBoundary, loaded: Callable[[SagaId], str | None]
-    ) -> None:
-        self._rules, self._ledger, self._boundary, self._loaded = rules, ledger, boundary, loaded
+    def __init__(self, rules: AccessRules, *, ledger: Ledger, boundary: RequestBoundary, sagas: ClientSagas) -> None:
+        self._rules, self._ledger, self._boundary, self._sagas = rules, ledger, boundary, sagas
         self._enabled = rules != AccessRules()
         self._usage = UsageTable(rules.limits)
         self._definition_names: LRUCache[str, str] = LRUCache(10_000)  # by saga id; a saga's definition never changes
@@ -151,7 +149,7 @@ class AccessControl:
             checks = Checks()
             saga_id = checks.saga_id("saga_id", text)
             checks.raise_if_any()
-            if (name := self._loaded(saga_id)) is None:
+            if (name := self._sagas.loaded_definition_name(saga_id)) is None:
                 if (stored := await self._ledger.load(saga_id)) is None:
                     raise SagaNotFoundError(saga_id)  # the handler must not run: another caller may create the saga
                 name = stored.saga.plan.name

@@ -104,8 +104,8 @@ class Api:
         telemetry: Telemetry,
     ) -> None:
         self.tracker = RequestTracker()
-        boundary, loaded = RequestBoundary(self.tracker, telemetry), runner.clients.loaded_definition_name
-        self.access = AccessControl(settings.access, ledger=ledger, boundary=boundary, loaded=loaded)
+        boundary = RequestBoundary(self.tracker, telemetry)
+        self.access = AccessControl(settings.access, ledger=ledger, boundary=boundary, sagas=runner.clients)
         handlers = all_handlers(
             tracker=self.tracker,
             admit=self.access.admit_batched,
