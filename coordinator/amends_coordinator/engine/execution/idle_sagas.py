@@ -23,7 +23,7 @@ LIMIT_BYTES = 64 << 20
 class _Entry(NamedTuple):
     end_s: float
     size_bytes: int
-    unload: Callable[[], None]
+    release: Callable[[bool], None]
 
 
 class IdleSagas:
@@ -36,17 +36,18 @@ class IdleSagas:
         self._size_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    def keep(self, saga_id: SagaId, size_bytes: int, unload: Callable[[], None]) -> bool:
-        """Return whether a saga may stay until `unload` is called. A saga that is already kept gets no more time.
+    def keep(self, saga_id: SagaId, size_bytes: int, release: Callable[[bool], None]) -> bool:
+        """Return whether a saga may stay until `release` is called, with True if that is because of a limit.
 
-        The newest saga stays even if it alone exceeds the size limit, or each of its steps would read all earlier ones.
+        A saga that is already kept gets no more time. The newest saga stays even if it alone exceeds the size limit,
+        because each of its steps would otherwise read all earlier ones.
         """
         if saga_id in self._entries or not self._limit:
             return bool(self._limit)
         while self._entries and (len(self._entries) >= self._limit or self._size_bytes + size_bytes > LIMIT_BYTES):
-            self._unload_oldest()
+            self._release_oldest(evicted=True)
         loop = asyncio.get_running_loop()
-        self._entries[saga_id] = _Entry(end_s := loop.time() + self._idle_s, size_bytes, unload)
+        self._entries[saga_id] = _Entry(end_s := loop.time() + self._idle_s, size_bytes, release)
         self._size_bytes += size_bytes
         if self._timer is None:
             self._timer = loop.call_at(end_s, self._expire, end_s)
@@ -57,10 +58,10 @@ class IdleSagas:
         if (entry := self._entries.pop(saga_id, None)) is not None:
             self._size_bytes -= entry.size_bytes
 
-    def _unload_oldest(self) -> None:
+    def _release_oldest(self, *, evicted: bool) -> None:
         _, entry = self._entries.popitem(last=False)
         self._size_bytes -= entry.size_bytes
-        entry.unload()
+        entry.release(evicted)
 
     def _expire(self, due_s: float) -> None:
         loop, self._timer = asyncio.get_running_loop(), None
@@ -69,4 +70,4 @@ class IdleSagas:
             if end_s > max(due_s, loop.time()):
                 self._timer = loop.call_at(end_s, self._expire, end_s)
                 return
-            self._unload_oldest()
+            self._release_oldest(evicted=False)

@@ -58,7 +58,7 @@ class Submissions:
 
     Attributes:
         expects_request: The saga's client is active, so the saga should stay in memory when it has no work.
-        evicted: `IdleSagas` has ended the saga's stay, so it leaves memory even if it is due soon.
+        evicted: `IdleSagas` has no room for the saga, so it leaves memory even if it is due soon.
     """
 
     __slots__ = ("_context", "_saga_id", "_size_bytes", "_sizes", "evicted", "expects_request")
@@ -77,7 +77,9 @@ class Submissions:
         if self._sizes is None:
             saga, self._sizes, self._size_bytes = driver.stored.saga, {}, SAGA_BYTES
             self.count(saga.intents, saga.plan.added.values() if isinstance(saga.plan, ClientPlan) else ())
-        return self._context.idle_sagas.keep(self._saga_id, self._size_bytes, partial(self._evict, driver))
+        is_kept = self._context.idle_sagas.keep(self._saga_id, self._size_bytes, partial(self._release, driver))
+        self.evicted = not is_kept
+        return is_kept
 
     def stop_lingering(self) -> None:
         if self.expects_request:
@@ -135,6 +137,6 @@ class Submissions:
         except LedgerUnavailableError:
             return False
 
-    def _evict(self, driver: Decider) -> None:
-        self.expects_request, self.evicted = False, True
+    def _release(self, driver: Decider, evicted: bool, /) -> None:
+        self.expects_request, self.evicted = False, evicted
         driver.exit_if_idle()
