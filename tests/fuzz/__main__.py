@@ -16,8 +16,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import grpc
+from google.rpc.status_pb2 import Status
 
 from amends import ParticipantServer, SagaClient
+from amends._batching import STATUS_CODES
+from amends.internal.v1alpha1.start_service_pb2 import OpenStartsResponse
 from amends.v1.operator_service_pb2 import ListHoldsRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends_coordinator.ledger.factory import upgrade
@@ -37,10 +40,21 @@ async def send(channel, method, data):
     call = channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}")(data, timeout=TIMEOUT_S)
     try:
         await call.read()
+        if method.name == "OpenStarts":  # that was the handshake
+            return await batched_status(call)
     except grpc.aio.AioRpcError as error:
         return error.code().name
     call.cancel()
     return "OK"
+
+
+async def batched_status(call):
+    """Return the status name of a stream's worst result."""
+    names = ["OK"]
+    while (frame := await call.read()) is not grpc.aio.EOF:
+        statuses = (Status.FromString(end.status) for end in OpenStartsResponse.FromString(frame).ends)
+        names += [STATUS_CODES[status.code].name for status in statuses]
+    return max(names, key=lambda name: (name in INTERNAL, name != "OK"))
 
 
 async def release_holds(channel):

@@ -6,20 +6,26 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from amends import Retry
+from amends._batching import DescriptorSet
 from amends.internal.v1alpha1 import start_service_pb2
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_service_pb2
+from scenario.v1 import scenario_pb2
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput, UndoRequest
 from tests.fuzz.mutations import corrupt, mutate
 from tests.support.api.client_driven import DO, UNDO, call, commit_step, packed
+from tests.support.api.samples import files_of
+from tests.support.api.streamed import METHODS as STREAMED
 from tests.support.scenarios.coordinator import announcement
 from tests.support.scenarios.sagas import steps
 
 METHODS = [
     method
-    for module in (saga_service_pb2, operator_service_pb2, registry_service_pb2, start_service_pb2)
+    for module in (saga_service_pb2, operator_service_pb2, registry_service_pb2, *[start_service_pb2] * len(STREAMED))
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 ]
+BATCHED = [(0, saga_service_pb2.StartSagaRequest), *((method, kind) for kind, method in STREAMED.items())]
+FILES = DescriptorSet.of(files_of(scenario_pb2.DESCRIPTOR).SerializeToString())
 SAGAS = (steps("a", "b"), steps("a", "rejected"), steps("stuck", "rejected", undo_retry=Retry(maximum_refusal_count=1)))
 
 
@@ -58,17 +64,23 @@ class Requests:
             request.connection.target = self._address
         return request.SerializePartialToString(deterministic=True)
 
+    def _batched(self, start_id):
+        """A mutation of the frame cannot reach the fields of its serialized requests, so those are mutated here."""
+        rng = self._rng
+        method, request_class = rng.choice(BATCHED)
+        request = self._plausible(request_class.DESCRIPTOR)
+        if rng.random() < 0.5:
+            mutate(rng, request)
+        descriptors = rng.choice(({}, {"descriptors": FILES.data}, {"descriptors_digest": FILES.digest}))
+        data = request.SerializePartialToString(deterministic=True)
+        return start_service_pb2.Start(start_id=start_id, timeout_ms=1000, method=method, request=data, **descriptors)
+
     def _plausible(self, descriptor):
         rng, kind = self._rng, descriptor.name.removesuffix("Request")
         if kind == "RegisterParticipant":
             return announcement("other", self._address, services=["typed.v1.TravelService"])
         if kind == "OpenStarts":
-            start = {
-                "start_id": 1,
-                "timeout_ms": 1000,
-                "request": self._plausible(saga_service_pb2.StartSagaRequest.DESCRIPTOR).SerializeToString(),
-            }
-            return start_service_pb2.OpenStartsRequest(starts=[start])
+            return start_service_pb2.OpenStartsRequest(starts=[self._batched(number) for number in (1, 2)])
         saga, epoch = rng.choice(SAGAS), self._count // 300
         opened = kind in {"OpenSaga", "ReportStep"} or "driver" in descriptor.fields_by_name
         opened ^= rng.random() < (0.05 if opened or kind == "StartSaga" else 0.2)

@@ -59,6 +59,8 @@ ON_VIRTUAL_TIME = (
     "tests/integration/client_driven/test_rules.py",
     "tests/support/api/client_driven.py",
     "tests/support/client/rehearsed.py",
+    "tests/integration/client_driven/test_idle_sagas.py",
+    "tests/integration/client_driven/test_stream.py",
     "tests/integration/flow/",
     "tests/unit/engine/test_outages.py",
 )

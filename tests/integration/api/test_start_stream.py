@@ -93,7 +93,9 @@ def reason(end: pb.End) -> str:
 
 async def test_handshake_states_version_and_capacity(served: Served) -> None:
     stream = Stream(served.channel)
-    assert await stream.hello() == pb.OpenStartsResponse(frame_version=pb.FRAME_VERSION_1, capacity=1_024)
+    assert await stream.hello() == pb.OpenStartsResponse(
+        frame_version=pb.FRAME_VERSION_1, capacity=1_024, client_driven=True
+    )
     await stream.call.done_writing()
     assert await stream.call.code() is Code.OK
 
