@@ -90,7 +90,11 @@ func run(ctx context.Context, coordinator, database, listen, advertise string, r
 
 // open creates missing tables in one transaction.
 func open(ctx context.Context, database string) (*pgxpool.Pool, error) {
-	pool, err := pgxpool.New(ctx, database)
+	config, err := pgxpool.ParseConfig(database)
+	if err != nil {
+		return nil, err
+	}
+	pool, err := amends.NewPool(ctx, config)
 	if err != nil {
 		return nil, err
 	}

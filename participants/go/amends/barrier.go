@@ -25,8 +25,11 @@ type Barrier struct {
 }
 
 // NewBarrier creates a barrier on a database that has its tables (see Tables). Rejections carry the participant
-// name.
+// name. Open the pool with NewPool if the database has a synchronous standby.
 func NewBarrier(pool *pgxpool.Pool, participant string) *Barrier {
+	if pool.Config().ConnConfig.OnNotice == nil {
+		slog.Warn("the barrier cannot detect a commit that no standby has confirmed: open its pool with amends.NewPool")
+	}
 	return &Barrier{pool: pool, participant: participant}
 }
 
@@ -328,7 +331,7 @@ func answerOf(standing *row, call *call, err error) (*row, error) {
 func (barrier *Barrier) transaction(ctx context.Context, work func(pgx.Tx) (*row, error)) (*row, error) {
 	var answer *row
 	begun := false
-	err := pgx.BeginTxFunc(ctx, barrier.pool, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}, func(tx pgx.Tx) error {
+	err := replicated(ctx, barrier.pool, func(tx pgx.Tx) error {
 		begun = true
 		if err := boundWaits(ctx, tx); err != nil {
 			return err

@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 from amends.barrier import statements
 from amends.barrier.claims import GuardedCall
 from amends.barrier.errors import BarrierUseError, UndecidedError
+from amends.barrier.replication import commit_replicated
 from amends.barrier.statements import DIALECTS
 from amends.barrier.tables import BARRIER
 from amends.participant._dispatch.concurrency import run_to_completion
@@ -67,14 +68,14 @@ def connection_of(session: Session) -> Connection:
 
 
 def commit(session: Session) -> None:
-    """Commit, and discard the connection after any error.
+    """Commit, and discard the connection after any error. Raises `UndecidedError` if a standby may lack the commit.
 
     A failed commit can leave the transaction open, as on SQLite when a reader blocks it. The next call on that pooled
     connection would take the uncommitted rows for durable ones.
     """
     connection = connection_of(session)
     try:
-        session.commit()
+        commit_replicated(session, connection)
     except BaseException:
         if not connection.closed:
             connection.invalidate()

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
+from amends.barrier.replication import commit_replicated
+from amends.outbox.tables import OUTBOX
 from amends.outbox.writing import check_database
 
 if TYPE_CHECKING:
@@ -36,8 +38,8 @@ class Database:
     async def run(self, work: Callable[[Session], T]) -> T:
         """Run `work` in one transaction. Database errors propagate."""
         if isinstance(self._sessions, async_sessionmaker):
-            async with self._sessions.begin() as session:
-                result: T = await session.run_sync(work)
+            async with self._sessions() as session:
+                result: T = await session.run_sync(_transact, work)
                 return result
         return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_sync, self._sessions, work)
 
@@ -47,5 +49,12 @@ class Database:
 
     @staticmethod
     def _run_sync(sessions: sessionmaker[Any], work: Callable[[Session], T]) -> T:  # Any: as above
-        with sessions.begin() as session:
-            return work(session)
+        with sessions() as session:
+            return _transact(session, work)
+
+
+def _transact(session: Session, work: Callable[[Session], T]) -> T:
+    session.begin()
+    result = work(session)
+    commit_replicated(session, session.connection(bind_arguments={"clause": OUTBOX}))
+    return result

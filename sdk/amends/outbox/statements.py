@@ -73,7 +73,11 @@ def next_events(session: Session, without: Collection[str], limit: int, *, refus
         other = OUTBOX.alias()
         query = query.where(OUTBOX.c.key.not_in(select(other.c.key).where(other.c.attempt_count > 0)))
     rows = session.execute(query.order_by(OUTBOX.c.id).limit(limit))
-    return [_read(row) for row in rows.mappings()]
+    found = [_read(row) for row in rows.mappings()]
+    if found and _on_postgresql(session):
+        # PostgreSQL may show an event that a failover would lose. Only a commit that writes waits for the standby.
+        session.execute(update(RELAY).where(RELAY.c.name == LEASE_NAME).values(holder=RELAY.c.holder))
+    return found
 
 
 def delete_events(session: Session, numbers: Collection[int]) -> None:

@@ -1,15 +1,17 @@
-"""S4: a barrier's reply waits for the synchronous standby, even if it comes from a stored row.
+"""S4: a barrier's reply and an outbox event wait for the synchronous standby, even if they come from a stored row.
 
-The standby is down. The test cancels each wait for it, which leaves rows that only the primary has.
+The standby goes down, and the test cancels each wait for it. PostgreSQL then reports success with only a warning.
 """
 
 import asyncio
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 
 import grpc
 import pytest
+from sqlalchemy import create_engine
+from sqlalchemy.orm import sessionmaker
 
-from amends import Rejected
+from amends import Rejected, outbox
 from tests.e2e.participants import points_calls
 from tests.e2e.participants.go_points import built, points_process
 from tests.support.barrier import effects
@@ -21,72 +23,120 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 CANCEL = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 REPLAY = (("amends-replay", "1"),)
+UNKNOWN = (grpc.StatusCode.ABORTED, grpc.StatusCode.UNKNOWN)
 
 
 @pytest.fixture(scope="module")
-def primary():
-    with replicated_servers(find_package() or pytest.skip(NOT_TESTED)) as (primary, standby):
-        standby.kill()
-        yield primary
+def servers():
+    with replicated_servers(find_package() or pytest.skip(NOT_TESTED)) as servers:
+        yield servers
 
 
 @pytest.fixture
-def replicated(primary):
-    """Await a call, and fail unless it waited for the standby."""
-
-    async def run(call):
-        task, waited = asyncio.ensure_future(call), False
-        while not task.done():
-            waited |= bool(connection.execute(CANCEL).fetchall())
-            await pause()
-        assert waited, f"sent without the standby: {task.result()}"
-        return task.result()
-
-    with closing(primary.connect("postgres")) as connection:
-        yield run
+def database(servers, request):
+    """With `client_min_messages = error`, PostgreSQL would not send the warning."""
+    name = servers[0].create_database()
+    with closing(servers[0].connect("postgres")) as connection:
+        connection.execute(f"ALTER DATABASE {name} SET client_min_messages = {getattr(request, 'param', 'notice')}")
+    return servers[0].url(name)
 
 
-@pytest.fixture
-async def database(primary, replicated):
-    return primary.url(await replicated(asyncio.to_thread(primary.create_database)))
+@asynccontextmanager
+async def cancelled_waits(servers):
+    """Stop the standby and cancel every wait for it. Yields the list of cancellations."""
+    (primary, standby), cancelled = servers, []
+
+    async def cancel():
+        with closing(primary.connect("postgres")) as connection:
+            while True:
+                cancelled.extend(connection.execute(CANCEL).fetchall())
+                await pause()
+
+    standby.kill()
+    task = asyncio.create_task(cancel())
+    try:
+        yield cancelled
+    finally:
+        task.cancel()
+        standby.start()
+
+
+def assert_unknown(reply):
+    assert (getattr(reply, "code", None) in UNKNOWN, getattr(reply, "sealed", False)) == (True, False), reply
 
 
 def reject(_session):
     raise Rejected("no")
 
 
-@pytest.mark.parametrize("plain", [False, True])
-async def test_transaction_and_lookup(database, replicated, plain):
+@pytest.mark.parametrize(("database", "plain"), [("notice", False), ("error", True)], indirect=["database"])
+async def test_transaction_and_lookup(servers, database, plain):
     async with rig_at(effects.with_driver(database), plain=plain) as rig, staged(rig) as stage:
-        await replicated(asyncio.to_thread(make_tables, rig.outside))
+        make_tables(rig.outside)
         done, absent, refused = Step(saga_id="done"), Step(saga_id="absent"), Step(saga_id="refused")
         replay, retriable = Step(saga_id="done", headers=REPLAY), Step(saga_id="done", kind="retriable")
-        for call, step in [(stage.do, done), (stage.do, done), (stage.do, replay), (stage.find, retriable)]:
-            assert (await replicated(call(step))).effect_id == "1"
-        for call in (stage.find, stage.undo, stage.undo):
-            assert (await replicated(call(done))).code is grpc.StatusCode.OK
-        for call in (stage.find, stage.find, stage.do):
-            assert (await replicated(call(absent))).sealed
-        stage.handlers.do = reject
-        for call in (stage.do, stage.do, stage.find):
-            assert (await replicated(call(refused))).sealed
+        async with cancelled_waits(servers):
+            for call, step in [(stage.do, done), (stage.do, done), (stage.do, replay), (stage.find, retriable)]:
+                assert_unknown(await call(step))
+            for call in (stage.find, stage.undo, stage.undo):
+                assert_unknown(await call(done))
+            for call in (stage.find, stage.find, stage.do):
+                assert_unknown(await call(absent))
+            stage.handlers.do = reject
+            for call in (stage.do, stage.do, stage.find):
+                assert_unknown(await call(refused))
+        assert (await stage.do(done)).effect_id == "1"
+        assert (await stage.do(refused)).sealed
 
 
-async def test_effect(database, replicated):
+async def test_effect(servers, database):
     rig = effects.Rig(url=database, threaded=False)
     async with rig_at(effects.with_driver(database), plain=True) as other:
-        await replicated(asyncio.to_thread(make_tables, other.outside))
+        make_tables(other.outside)
     async with rig.serving() as caller:
-        for call in (caller.act, caller.act, caller.look_up, caller.undo, caller.undo, caller.look_up):
-            assert (await replicated(call())).code is grpc.StatusCode.OK
-        assert (await replicated(caller.act())).sealed
+        for calls in [(caller.act, caller.act), (caller.act, caller.look_up, caller.undo), (caller.undo,)]:
+            async with cancelled_waits(servers):
+                for call in calls:
+                    assert_unknown(await call())
+            assert (await calls[-1]()).code is grpc.StatusCode.OK
 
 
-async def test_go(database, replicated, tmp_path):
+async def test_outbox(servers, database):
+    """The relay already holds its lease when the event becomes visible."""
+    engine, publisher = create_engine(effects.with_driver(database)), outbox.MemoryPublisher()
+    outbox.TABLES.create_all(engine)
+    sessions, busy, free = sessionmaker(engine), asyncio.Event(), asyncio.Event()
+
+    class Publisher:
+        async def publish(self, event):
+            if event.key == "slow":
+                busy.set()
+                await free.wait()
+            await publisher.publish(event)
+
+    def write(key):
+        with sessions.begin() as session:
+            outbox.publish("topic", key, b"", content_type="text/plain", session=session)
+
+    write("slow")
+    async with outbox.Relay(sessions, Publisher()):
+        await busy.wait()
+        async with cancelled_waits(servers) as cancelled:
+            await asyncio.to_thread(write, "unconfirmed")
+            while len(cancelled) < 4 and not publisher.events:
+                await pause()
+            assert publisher.events == []
+        free.set()
+        assert {event.key for event in await publisher.received(2)} == {"slow", "unconfirmed"}
+    engine.dispose()
+
+
+@pytest.mark.parametrize("database", ["notice", "error"], indirect=True)
+async def test_go(servers, database, tmp_path):
     program = points_process(built(), database=database, coordinator=effects.NO_COORDINATOR, log=tmp_path / "log")
-    await replicated(program.start())
+    await program.start()
     try:
-        await replicated(asyncio.to_thread(points_calls.PointsDatabase(database).open_account, "ann"))
+        points_calls.PointsDatabase(database).open_account("ann")
         async with grpc.aio.insecure_channel(program.address) as channel:
 
             def step(saga_id, **others):
@@ -94,9 +144,12 @@ async def test_go(database, replicated, tmp_path):
 
             done, absent, refused = step("done"), step("absent"), step("refused")
             replay, retriable = step("done", terms=REPLAY), step("done", kind="retriable")
-            for call in (done.spend, done.spend, replay.spend, done.find, retriable.find, *[done.give_back] * 2):
-                assert not isinstance(await replicated(call()), points_calls.Refused)
-            for call in (absent.find, absent.find, absent.spend, *[lambda: refused.spend(1000)] * 2, refused.find):
-                assert (await replicated(call())).sealed
+            async with cancelled_waits(servers):
+                for call in (done.spend, done.spend, replay.spend, done.find, retriable.find, *[done.give_back] * 2):
+                    assert_unknown(await call())
+                for call in (absent.find, absent.find, absent.spend, *[lambda: refused.spend(1000)] * 2, refused.find):
+                    assert_unknown(await call())
+            assert not isinstance(await done.spend(), points_calls.Refused)
+            assert (await refused.spend(1000)).sealed
     finally:
         await program.kill()

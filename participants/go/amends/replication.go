@@ -1,0 +1,64 @@
+package amends
+
+import (
+	"context"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
+)
+
+const (
+	// standbyWait is the server function that warns of a cancelled wait for a synchronous standby. The warning has no
+	// SQLSTATE of its own, and its text is localised.
+	standbyWait = "SyncRepWaitForLSN"
+	// Keys of a connection's CustomData.
+	waitCancelled  = "amends.waitCancelled"
+	warningsHidden = "amends.warningsHidden"
+)
+
+// NewPool opens a pool on which a Barrier detects a commit that no synchronous standby has confirmed. PostgreSQL
+// reports such a commit with only a warning, and pgx takes a handler for warnings only before it connects.
+func NewPool(ctx context.Context, config *pgxpool.Config) (*pgxpool.Pool, error) {
+	config = config.Copy()
+	onNotice, afterConnect := config.ConnConfig.OnNotice, config.AfterConnect
+	config.ConnConfig.OnNotice = func(conn *pgconn.PgConn, notice *pgconn.Notice) {
+		if notice.Routine == standbyWait {
+			conn.CustomData()[waitCancelled] = true
+		}
+		if onNotice != nil {
+			onNotice(conn, notice)
+		}
+	}
+	config.AfterConnect = func(ctx context.Context, conn *pgx.Conn) error {
+		if afterConnect != nil {
+			if err := afterConnect(ctx, conn); err != nil {
+				return err
+			}
+		}
+		var level string
+		err := conn.QueryRow(ctx, "SHOW client_min_messages").Scan(&level)
+		conn.PgConn().CustomData()[warningsHidden] = level == "error"
+		return err
+	}
+	return pgxpool.NewWithConfig(ctx, config)
+}
+
+// replicated runs work in a transaction, and fails if the commit's wait for a synchronous standby was cancelled.
+func replicated(ctx context.Context, pool *pgxpool.Pool, work func(pgx.Tx) error) error {
+	return pool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
+		data := conn.Conn().PgConn().CustomData()
+		delete(data, waitCancelled)
+		err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}, func(tx pgx.Tx) error {
+			err := work(tx)
+			if err == nil && data[warningsHidden] == true {
+				_, err = tx.Exec(ctx, "SET LOCAL client_min_messages = warning")
+			}
+			return err
+		})
+		if err == nil && data[waitCancelled] == true {
+			return unknownf("no synchronous standby has confirmed the commit, so a failover may lose it")
+		}
+		return err
+	})
+}
