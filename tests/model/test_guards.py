@@ -94,6 +94,7 @@ WITHOUT = (
     Without("is_known_to_have_happened", _never, ADDED, "S4"),
     Without("may_undo_unrecorded", _always, replace(ADDED, guarantee=Guarantee.BARRIER), "S4"),
     Without("row_is_in_doubt", _never, replace(ADDED, released=True), "S4"),
+    Without("row_is_in_doubt", _never, Scenario(shape="C", lookup=False, rolls=True, released=True), "S4"),
     Without("may_have_missed_barrier", _never, replace(ADDED, shape="P"), "S6"),
     Without("seal_counts", _always, replace(ALONE, elsewhere=True), "S4"),
     Without("may_be_rejected", _always, Scenario(shape="R"), "S6"),

@@ -5,7 +5,8 @@ A barrier knows only its rows, and the coordinator only the replies that arrived
 * A row holds a response that matches `rejected_if`, but the reply was lost. The rollback first looks the action up or
   replays it. If that settles nothing, the compensation is conditional: a barrier tests the stored response, and one
   that is too old to do so refuses the call.
-* An action happened but has no row. Its compensation says so, and the barrier runs the undo or refuses.
+* An action happened but has no row. Its compensation says so, and the barrier runs the undo or refuses. An older
+  barrier would skip it, so wherever the row is in doubt it is told that another participant ran the action.
 * A deployment added or removed the barrier after an unknown attempt. It then proves nothing about that attempt.
   The same holds for an attempt made while some instance lacked the declared barrier, which the attempt records.
 """

@@ -194,6 +194,8 @@ class Draft:
             last = replace(last, reason=answer.reason)
         if last.barrier_missing and answer.outcome is Outcome.UNKNOWN:
             self.change(unproven=True)
+        elif last.barrier_missing and answer.outcome is Outcome.SUCCEEDED:
+            pass  # the mark stays, because the barrier may have no row for this success
         elif last.barrier_missing or before:  # the latest attempt inherits the mark, because older ones are dropped
             last = replace(last, barrier_missing=bool(before) and before[-1].barrier_missing)
         attempts = (

@@ -77,13 +77,20 @@ def may_undo_unrecorded(step: StepPlan, compensation: Intent) -> bool:
 
 
 def row_is_in_doubt(step: StepPlan, action: Intent, barrier_added: bool) -> bool:
-    """Whether there is a known reason why a barrier may have no row for an action that happened."""
-    return barrier_added or (step.guarantee is Guarantee.BARRIER and action.state is IntentState.RESOLVED)
+    """Whether a barrier may have no row for an action that happened, so that an older one must not look for it.
+
+    An older barrier then withholds the stored response. That costs nothing if the request carries the response, so such
+    a compensation also allows for a barrier that was added without being declared.
+    """
+    if step.guarantee is Guarantee.BARRIER:
+        return barrier_added or action.barrier_missing or action.state is IntentState.RESOLVED
+    return barrier_added or step.call(Direction.COMPENSATION).needs_response
 
 
 def may_have_missed_barrier(step: StepPlan, intent: Intent, action: Intent, at: EventContext) -> bool:
     """Whether a deployment added or removed the barrier, so that an unknown attempt may have run without it."""
-    in_doubt = at.barrier_changed or intent.barrier_missing or action.barrier_missing
+    is_unanswered = action.state is not IntentState.SUCCEEDED
+    in_doubt = at.barrier_changed or intent.barrier_missing or (action.barrier_missing and is_unanswered)
     return in_doubt and step.kind is not StepKind.READ_ONLY and (action.unsettled or intent.unsettled)
 
 

@@ -189,6 +189,14 @@ async def test_barrier_added_later_runs_the_compensation(scene, is_released):
     assert "not made here" in end.dead_letters[0].last_error
 
 
+async def test_action_at_an_instance_without_the_declared_barrier_is_not_skipped(scene, is_released):
+    saga = definition()
+    saga.steps[0].compensation.retry.maximum_refusal_count = 1
+    end, _ = await scene.play(saga, 5, "run without the barrier", barrier=False)
+    assert isinstance(end, CompensationFailed)
+    assert ("not made here" if is_released else "no record") in end.dead_letters[0].last_error
+
+
 async def test_declared_barrier_without_the_row_refuses(scene, is_released):
     if is_released:
         pytest.skip("a released barrier cannot be told that the action happened")

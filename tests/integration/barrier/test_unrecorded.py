@@ -7,6 +7,8 @@ from sqlalchemy import delete, insert
 
 from amends import Compensated, CompensationFailed, OnUnknown, Saga, barrier
 from amends._definition.payloads import message_class
+from amends.barrier import terms
+from amends.participant import context
 from amends.v1 import saga_pb2
 from storefront.database import sessions
 from tests.integration.barrier.bank import (
@@ -53,6 +55,15 @@ def test_barrier_added_later_runs_the_undo_once(bank, guard, lost):
     network = Network(replies=lost, before={"compensation": lambda: setattr(bank, "guard", guard)})
     assert isinstance(play(order(undeclared_debit), Debit(5), network), Compensated)
     assert entries() == [5, -5]
+
+
+@GUARDS
+@pytest.mark.parametrize("lost", [[], ["compensation 1"]])
+def test_older_barrier_added_later_runs_the_undo_once(bank, guard, lost, monkeypatch):
+    """A released barrier does not read `amends-if-unrecorded`, and nothing tells the coordinator that it is there."""
+    for module in (context, terms):
+        monkeypatch.setattr(module, "IF_UNRECORDED", "unread")
+    test_barrier_added_later_runs_the_undo_once(bank, guard, lost)
 
 
 @GUARDS

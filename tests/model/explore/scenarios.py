@@ -193,6 +193,7 @@ def _barriers() -> list[Scenario]:
         rolls = replace(PLAIN, shape=shape, lookup=lookup, rolls=True, timeouts=False)
         rounds = 1 if lookup and shape == "C" else 2
         found += [replace(rolls, rounds=rounds), replace(rolls, operator=True, crashes=False)]
+    found.append(replace(PLAIN, shape="C", lookup=False, rolls=True, released=True, timeouts=False))
     return [*found, replace(PLAIN, shape="R", rolls=True, timeouts=False)]
 
 

@@ -71,7 +71,7 @@ class Attempt(Struct, frozen=True, kw_only=True):
     announcement: str = ""
     """Identifies the `AnnounceStep` request that began this attempt of an effect. Older releases did not store it."""
     barrier_missing: bool = False
-    """It may reach an instance without the declared barrier. After its end: it or an earlier one was unknown there."""
+    """It may reach an instance without the declared barrier. After its end: it or an earlier one may have run there."""
 
 
 class Intent(Struct, frozen=True, kw_only=True):
@@ -141,7 +141,7 @@ class Intent(Struct, frozen=True, kw_only=True):
 
     @property
     def barrier_missing(self) -> bool:
-        """Whether the attempt in flight, or an earlier unknown one, may have bypassed the declared barrier."""
+        """Whether the attempt in flight, or an earlier unknown or successful one, may have bypassed the barrier."""
         recent = self.attempts[-2:] if self.in_flight else self.attempts[-1:]
         return any(attempt.barrier_missing for attempt in recent)
 

@@ -56,8 +56,9 @@ def _is_static(intent: Intent, directory: Directory) -> bool:
 
 
 def _ends_at_changed_barrier(saga: Saga, event: AttemptEnded, directory: Directory) -> bool:
-    if event.direction is ACTION and event.attempt == 1 and event.answer.outcome is Outcome.SUCCEEDED:
-        return False  # no attempt is unknown
+    is_first_success = event.direction is ACTION and event.attempt == 1 and event.answer.outcome is Outcome.SUCCEEDED
+    if is_first_success and not saga.plan.by_name[event.step].action.barrier_annotated:
+        return False  # no attempt is unknown, and no row is expected
     intent = saga.intent(event.step, event.direction)
     return intent is not None and _barrier_changed(saga, intent, directory)
 
