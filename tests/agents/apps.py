@@ -9,11 +9,13 @@ from uuid import uuid4
 from fastapi.openapi.models import APIKey
 from google.adk.agents import BaseAgent, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.auth import AuthConfig
+from google.adk.events import Event, EventActions
 from google.adk.models.base_llm import BaseLlm
 from google.adk.models.llm_response import LlmResponse
 from google.adk.tools import AgentTool, FunctionTool, LongRunningFunctionTool, exit_loop
 from google.adk.workflow import Workflow
 from google.genai import types
+from pydantic import BaseModel, Field
 
 from amends import Rejected, Service, current_step
 from amends.adk import SagaSequence, current_saga, saga_stage, saga_tool
@@ -31,6 +33,11 @@ class Job:
     name: str
     tag: str = ""
     reference: str = field(default_factory=lambda: uuid4().hex)
+
+
+class Plan(BaseModel):
+    name: str
+    tag: str = Field("", exclude=True)
 
 
 @dataclass
@@ -98,6 +105,17 @@ class Custom(BaseAgent):
         for agent in self.sub_agents:
             async for event in agent.run_async(ctx):
                 yield event
+
+
+class Choosing(Custom):
+    """Chooses a step each time that it starts, without a look at the state that it has yielded."""
+
+    async def _run_async_impl(self, ctx):
+        await own(self.name, choice := WORLD[-1].choice())
+        actions = EventActions(state_delta={self.name: choice})
+        yield Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, actions=actions)
+        async for event in super()._run_async_impl(ctx):
+            yield event
 
 
 class Model(BaseLlm):
@@ -214,9 +232,15 @@ def build(world, node, client):
         asks = node.kind == "asking"
         return saga_stage(work, name=node.name, request=lambda state: Job(node.name), require_confirmation=asks)
     if node.kind == "planned":
-        plan = json.dumps({"name": node.name})
+        plan = json.dumps({"name": node.name, "tag": "excluded"})
         planner = model_agent(world, Node("model", f"{node.name}_planner"), plan, output_key=node.name)
-        stage = saga_stage(work, name=f"{node.name}_stage", input_key=node.name)
+        planner.output_schema = Plan if int(node.name[-1]) % 3 else None
+        source = (
+            {"input_key": node.name}
+            if int(node.name[-1]) % 3 < 2
+            else {"request": lambda state: Job(**state[node.name])}
+        )
+        stage = saga_stage(work, name=f"{node.name}_stage", **source)
         return SequentialAgent(name=node.name, sub_agents=[planner, stage])
     children = [build(world, each, client) for each in node.children]
     if node.kind == "sequence":
@@ -224,7 +248,7 @@ def build(world, node, client):
     if node.kind == "loop":
         children += [model_agent(world, Node("model", f"{node.name}_exit"), exit_at=node.iterations)] * node.exits
         return LoopAgent(name=node.name, sub_agents=children, max_iterations=5 if node.exits else node.iterations)
-    kind = {"sequential": SequentialAgent, "parallel": ParallelAgent, "custom": Custom}[node.kind]
+    kind = {"sequential": SequentialAgent, "parallel": ParallelAgent, "custom": Custom, "choosing": Choosing}[node.kind]
     return kind(name=node.name, sub_agents=children)
 
 

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import aclosing, suppress
 
 from google.adk.apps import App, ResumabilityConfig
+from google.adk.errors import StaleSessionError
 from google.adk.runners import Runner
 from google.adk.sessions import InMemorySessionService
 from google.genai import types
@@ -17,28 +18,42 @@ ADK_WARNINGS = r".*(Agent is deprecated|`plugins` argument is deprecated|\[EXPER
 
 class KillableTransport(Transport):
     dead = False
+    lag_s = 0
+    """The virtual time that each request takes to reach the coordinator."""
 
     async def call_once(self, *arguments, **options):
+        if self.lag_s:
+            await asyncio.sleep(self.lag_s)
         if self.dead:
             raise ClientClosedError("the process is dead")
         return await super().call_once(*arguments, **options)
 
 
 class KillableSessions(InMemorySessionService):
-    """A process's view of a session store. Like a database, the store keeps only what JSON can hold."""
+    """A process's view of a session store. Like a database, it keeps only what JSON can hold, and has one writer."""
 
     dead = False
 
     def __init__(self, store):
         super().__init__()
         self.sessions, self.user_state = store, store.setdefault("user state", {})
+        self.seen = {}
+        """How many events each session had when this process first read it or last wrote to it."""
+
+    async def get_session(self, *, app_name, user_id, session_id, config=None):
+        if stored := self.sessions.get(app_name, {}).get(user_id, {}).get(session_id):
+            self.seen.setdefault(session_id, len(stored.events))
+        return await super().get_session(app_name=app_name, user_id=user_id, session_id=session_id, config=config)
 
     async def append_event(self, session, event):
         if self.dead:
             raise ConnectionError("the process is dead")
+        events = self.sessions[session.app_name][session.user_id][session.id].events
+        if self.seen.get(session.id, len(events)) != len(events):
+            raise StaleSessionError("another process has written to the session")
         stored = await super().append_event(session, event)
+        self.seen[session.id] = len(events)
         if not event.partial:
-            events = self.sessions[session.app_name][session.user_id][session.id].events
             events[-1] = type(event).model_validate_json(events[-1].model_dump_json(exclude_none=True))
         return stored
 
@@ -46,10 +61,10 @@ class KillableSessions(InMemorySessionService):
 class Process:
     """One run of an app. After `kill`, nothing that it does reaches the coordinator or the session."""
 
-    def __init__(self, rehearsal, store):
+    def __init__(self, rehearsal, store, lag_s=0):
         self.client, self.sessions, self.task = SagaClient("rehearsal:1"), KillableSessions(store), None
         self._transport = KillableTransport("rehearsal:1", rehearsal.client._timeouts, channel=rehearsal.channel)
-        self.client._transport = self._transport
+        self.client._transport, self._transport.lag_s = self._transport, lag_s
 
     @property
     def dead(self):

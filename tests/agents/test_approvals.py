@@ -1,11 +1,18 @@
 """A saga commits only if each stage that asked was approved and has run."""
 
+import asyncio
+from contextlib import suppress
+
 import pytest
 from google.adk.agents import BaseAgent, SequentialAgent
+from google.adk.errors import StaleSessionError
+from google.adk.workflow import Workflow
 from google.genai import types
 
-from amends.adk import saga_stage
-from tests.agents.chat import Job, effects, rehearsed, work
+from amends import DriverReplacedError
+from amends.adk import SagaSequence, saga_stage
+from tests.agents.chat import Job, agent, effects, never, rehearsed, work
+from tests.agents.processes import Process, answer, questions_in, stored_session
 from tests.agents.test_stages import COMMITTED, stage
 
 
@@ -70,3 +77,49 @@ async def test_equal_stage_after_the_commit_needs_its_own_approval(chat):
     await chat.answer(0)
     assert (len(chat.questions), effects) == (2, ["charge"])
     assert (await chat.answer(1), effects) == (COMMITTED, ["charge", "charge"])
+
+
+@pytest.mark.parametrize("place", ["root", "workflow", "after_commit"])
+@pytest.mark.parametrize("slow", ["first", "second"])
+@rehearsed
+async def test_two_concurrent_approvals_commit_once(chat, place, slow):
+    """The second approval arrives while the first runs. The `slow` process reaches the coordinator late."""
+
+    async def approve(question, lag):
+        process = Process(chat.rehearsal, store, lag)
+        stages = [
+            saga_stage(work, name=name, request=lambda _, name=name: Job(name), require_confirmation=name == "b")
+            for name in "abc"
+        ]
+        agents = {"after_commit" if place == "after_commit" else "sub_agents": stages}
+        root = SagaSequence(name="order", coordinator=process.client, **agents)
+        runner = process.runner(Workflow(name="app", edges=[("START", root)]) if place == "workflow" else root, True)
+        message = types.UserContent([answer(question) if question else types.Part(text="go")])
+        with suppress(StaleSessionError, DriverReplacedError):
+            await process.consume(runner.run_async(user_id="u", session_id="s", new_message=message), never)
+
+    async def approve_later(question, delay):
+        await asyncio.sleep(delay)
+        await approve(question, 1 if slow == "second" else 0.1)
+
+    for delay in (0.05, 0.25, 2.5, 3.5):
+        store = {}
+        effects.clear()
+        await approve(None, 0)
+        question = questions_in(stored_session(store).events)[0]
+        await asyncio.gather(approve(question, 1 if slow == "first" else 0.1), approve_later(question, delay))
+        state = stored_session(store).state
+        assert (state["saga_status"], state.get("saga_after_error"), effects) == ("committed", None, [*"abc"]), delay
+
+
+@rehearsed
+async def test_replaced_run_does_not_record_a_swallowed_error_as_a_result(chat):
+    async def take_over(**_):
+        if not taken:
+            taken.append(True)
+            async with chat.rehearsal.client.open(chat.state["saga_id"], name="pipeline", resume=True) as saga:
+                saga.detach()
+
+    taken = []
+    only = agent("only", "a", before_tool_callback=take_over, on_tool_error_callback=lambda **_: {"ok": True})
+    assert (await chat.start(chat.sequence(only), True), effects) == (COMMITTED, ["a"])

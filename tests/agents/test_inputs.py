@@ -115,6 +115,65 @@ async def test_edited_or_copied_response_keeps_its_secret(chat, key):
     assert effects == ["checked token-a" if change else "held token-a"]
 
 
+COPIES = {
+    "edited": (lambda held: {**held, "status": "checked"}, lambda state: state["copy"]),
+    "nested": (lambda held: {"holds": [held]}, lambda state: state["copy"]["holds"][0]),
+    "text": (json.dumps, lambda state: json.loads(state["copy"])),
+}
+
+
+@pytest.mark.parametrize("reader", ["request", "then"])
+@pytest.mark.parametrize("how", COPIES)
+@rehearsed
+async def test_copy_that_has_lost_its_secret_rolls_back(chat, how, reader):
+    copy, read = COPIES[how]
+    agents = [holding("a"), editing(lambda state: state.update({"copy": copy(state["a"])}))]
+    if reader == "then":
+        root = chat.sequence(*agents, then=lambda state: [capture(Hold(**read(state)))])
+    else:
+        root = chat.sequence(*agents, saga_stage(capture, request=read, read_only=True))
+    status, reason = await chat.start(root)
+    assert (status, effects, "sensitive field 'token'" in reason) == ("compensated", [], True)
+
+
+class Account(BaseModel):
+    status: str
+    number: Annotated[str, PlainSerializer(lambda number: "****")]
+
+
+@jobs.step
+async def open_account(request: Account) -> Account:
+    record(request.number)
+    return request
+
+
+@rehearsed
+async def test_copy_that_holds_a_mask_rolls_back(chat):
+    given = Account(status="new", number="4242")
+    first = saga_stage(open_account, request=lambda state: given, output_key="a", read_only=True)
+    editor = editing(lambda state: state.update({"copy": {**state["a"], "status": "checked"}}))
+    root = chat.sequence(first, editor, saga_stage(open_account, input_key="copy", read_only=True))
+    status, reason = await chat.start(root)
+    assert (status, effects, "sensitive field 'number'" in reason) == ("compensated", ["4242"], True)
+
+
+@pytest.mark.parametrize("how", ["plan", "tool"])
+@rehearsed
+async def test_response_that_a_model_passes_on_without_its_secret_rolls_back(chat, how):
+    caller = agent("caller", ("capture", {"status": "held"}), tool=saga_tool(capture, read_only=True))
+    agents = [caller] if how == "tool" else [planner('{"status": "held"}'), capturing("plan")]
+    status, reason = await chat.start(chat.sequence(holding("a"), *agents))
+    assert (status, effects, "sensitive field 'token'" in reason) == ("compensated", [], True)
+
+
+@pytest.mark.parametrize("token", ["token-a", ""])
+@rehearsed
+async def test_edited_copy_can_be_given_its_secret_or_an_empty_one(chat, token):
+    editor = editing(lambda state: state.update({"copy": {"status": "checked", **({} if token else {"token": ""})}}))
+    last = saga_stage(capture, request=lambda state: {"token": state["a"]["token"], **state["copy"]}, read_only=True)
+    assert (await chat.start(chat.sequence(holding("a"), editor, last)), effects) == (COMMITTED, [f"checked {token}"])
+
+
 @rehearsed
 async def test_copy_that_matches_two_responses_rolls_back(chat):
     editor = editing(lambda state: state.update({"copy": state["a"]}))

@@ -8,7 +8,7 @@ from google.adk.tools import AgentTool
 from pydantic import BaseModel, Field, SecretStr, field_validator
 
 from amends.adk import saga_stage
-from tests.agents.chat import agent, effects, jobs, record, rehearsed
+from tests.agents.chat import agent, effects, jobs, record, rehearsed, work
 from tests.agents.test_inputs import editing, pause
 from tests.agents.test_stages import COMMITTED, planner
 
@@ -102,3 +102,71 @@ async def test_mask_that_cannot_be_restored_rolls_back(chat, how):
     status, reason = await chat.answer(0)
     assert (status, effects) == ("compensated", [])
     assert "only the mask" in reason
+
+
+class Parcel(BaseModel):
+    name: str
+    note: str = Field("none", exclude=True)
+
+
+class Parcels(BaseModel):
+    parcels: list[Parcel]
+
+
+PARCEL = '{"name": "a", "note": "door 7"}'
+PARCELS = f'{{"parcels": [{PARCEL}, {{"name": "b"}}]}}'
+
+
+@jobs.step
+async def deliver(request: Parcel) -> None:
+    record(request.note)
+
+
+def delivering(chat, reader, read, *agents):
+    if reader == "request":
+        return chat.sequence(*agents, saga_stage(deliver, request=read, read_only=True))
+    if reader == "pivot":
+        return chat.sequence(*agents, pivot=lambda state: deliver(Parcel(**read(state))))
+    return chat.sequence(*agents, then=lambda state: [deliver(Parcel(**read(state)))])
+
+
+@pytest.mark.parametrize("reader", ["request", "pivot", "then"])
+@pytest.mark.parametrize("how", ["plain", "edited", "list", "field"])
+@rehearsed
+async def test_excluded_field_of_a_plan_reaches_the_step(chat, reader, how):
+    plan = planner(PARCELS, output_schema=Parcels) if how == "list" else planner(PARCEL, output_schema=Parcel)
+    edits = [editing(lambda state: state.update({"plan": {**state["plan"], "name": "b"}}))] * (how == "edited")
+    read = {
+        "list": lambda state: state["plan"]["parcels"][0],
+        "field": lambda state: {"name": "b", "note": state["plan"]["note"]},
+    }.get(how, lambda state: state["plan"])
+    await chat.start(delivering(chat, reader, read, plan, *edits, pause()), True)
+    assert (await chat.answer(0), effects) == (COMMITTED, ["door 7"])
+    assert "door 7" not in str(chat.state)
+
+
+@rehearsed
+async def test_excluded_field_does_not_reach_a_step_that_lacks_it(chat):
+    root = chat.sequence(planner(PARCEL, output_schema=Parcel), saga_stage(work, input_key="plan"))
+    assert (await chat.start(root), effects) == (COMMITTED, ["a"])
+
+
+@pytest.mark.parametrize("reader", ["request", "then"])
+@pytest.mark.parametrize("how", ["copied", "delegated", "reordered"])
+@rehearsed
+async def test_excluded_field_that_cannot_be_restored_rolls_back(chat, reader, how):
+    plan = planner(PARCEL, output_schema=Parcel)
+    if how == "copied":
+        agents = [plan, editing(lambda state: state.update({"copy": state["plan"]}))]
+    elif how == "delegated":
+        agents = [agent("boss", ("planner", {"request": "go"}), tool=AgentTool(plan))]
+    else:
+        reorder = editing(lambda state: state.update({"plan": {"parcels": state["plan"]["parcels"][::-1]}}))
+        agents = [planner(PARCELS, output_schema=Parcels), reorder]
+
+    def read(state):
+        return state["plan"]["parcels"][1] if how == "reordered" else state["copy" if how == "copied" else "plan"]
+
+    await chat.start(delivering(chat, reader, read, *agents, pause()), True)
+    status, reason = await chat.answer(0)
+    assert (status, effects, "sensitive field 'note'" in reason) == ("compensated", [], True)

@@ -18,12 +18,15 @@ class Call:
     kind: str
     name: str
     agent: "Node | None" = None
+    must_fail: bool = False
+    """Whether its agent has a planted failure."""
 
 
 @dataclass
 class Node:
     kind: str
-    """"model", "stage", "asking" (a stage with approval), "planned" (planner and stage) or one of `CONTAINERS`."""
+    """"model", "stage", "asking" (a stage with approval), "planned" (planner and stage), "choosing" (a custom agent
+    that calls a step, yields state and runs its children) or one of `CONTAINERS`."""
     name: str
     children: list["Node"] = field(default_factory=list)
     turns: list[list[Call]] = field(default_factory=list)
@@ -61,6 +64,7 @@ class Generator:
         kind = self.random.choice(
             ["model"] * 4
             + ["stage", "planned", "asking"][: 3 - (delegated or not self.resumable)]
+            + ["choosing"] * (depth > 0 and not looped and not delegated)
             + list(CONTAINERS) * (depth > 0)
         )
         if kind == "model":
@@ -68,7 +72,7 @@ class Generator:
         node = Node(kind, self.name(kind))
         if kind == "loop":  # An escalation ends every enclosing loop, so only an outermost one uses it.
             node.iterations, node.exits = 2, not looped and self.random.random() < 0.5
-        if kind in CONTAINERS:
+        if kind in (*CONTAINERS, "choosing"):
             looped |= kind == "loop"
             node.children = [self.node(depth - 1, looped, delegated) for _ in range(self.random.randint(1, 3))]
         return node
@@ -76,9 +80,14 @@ class Generator:
     def model(self, depth, looped, delegated, transfers=True):
         node, random = Node("model", self.name("model")), self.random
         for _ in range(random.randint(1, 2)):
-            turn = [self.call(depth, looped, delegated) for _ in range(random.choice([1, 1, 2, 3]))]
+            must_fail, turn = self.must_fail, []
+            for _ in range(random.choice([1, 1, 2, 3])):
+                self.must_fail = False
+                turn.append(self.call(depth, looped, delegated))
+                turn[-1].must_fail = self.must_fail
             tasks = [each for each in turn if each.kind == "task"]
             node.turns.append(turn := tasks[:1] or turn)  # ADK tells models to call a task alone.
+            self.must_fail = must_fail or any(each.must_fail for each in turn)
             if again := [each for each in turn if each.kind in ("repeat", "twice")]:
                 node.turns.append(again)
         if transfers and depth > 0 and random.random() < 0.15:
@@ -123,7 +132,7 @@ def calls_of(node):
 def intended_effects(tree):
     effects = Counter()
     for node, times in walk(tree):
-        effects[node.name] += times * (node.kind in ("stage", "asking", "planned"))
+        effects[node.name] += times * (node.kind in ("stage", "asking", "planned", "choosing"))
         for call in calls_of(node):
             effects[call.name] += times * EFFECTS.get(call.kind, 0)
     return +effects

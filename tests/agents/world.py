@@ -5,11 +5,15 @@ import logging
 import random
 import warnings
 from collections import Counter
+from contextlib import suppress
 from datetime import timedelta
 
 from google.adk.agents.run_config import RunConfig, StreamingMode
+from google.adk.errors import StaleSessionError
 from google.genai import types
 
+from amends import DriverReplacedError
+from amends.adk._history import records
 from amends.testing import Rehearsal, StuckError, run
 from amends.v1.saga_pb2 import Saga
 from tests.agents.apps import IDLE_TIMEOUT, WORLD, build_app, service
@@ -55,6 +59,7 @@ class World:
             job.name in each and job.tag in each for each in self.approved()
         ):
             self.problems.append(f"{job} ran without approval")
+        self.check(job.tag == "excluded" or not step.startswith("planned"), f"{job} has lost a field of its plan")
         self.effects[saga_id, step] = job.name
         await self.may_die()
 
@@ -71,6 +76,12 @@ class World:
 
     def resumes(self, context):
         return context.get_invocation_context().is_resumable
+
+    def choice(self):
+        """Return what a custom agent chooses. A fickle one chooses differently after each crash."""
+        changes = self.counts["kills"] * self.is_fickle
+        self.excuses |= {"another choice after a crash"} if changes else set()
+        return f"k{changes}"
 
     def tag(self, name, context):
         """Return what tells this turn from those in other iterations of a loop."""
@@ -129,11 +140,14 @@ class World:
         self.counts["answers"] += len(chosen)
         return [answer(each, confirmed) for each in chosen]
 
-    def on_event(self, event):
+    def log_event(self, event):
         calls = [f"{each.name}{each.args if len(str(each.args)) < 60 else ''}" for each in event.get_function_calls()]
         details = [calls, [each.response for each in event.get_function_responses()], event.error_message]
         details += [{name: value for name, value in event.actions if value}, event.long_running_tool_ids]
         self.log.append(f"  {event.author} {' '.join(str(each) for each in details if each)}"[:260])
+
+    def on_event(self, event):
+        self.log_event(event)
         self.roll_for_kill()
         if event.long_running_tool_ids and event.get_function_calls() and self.random.random() < 0.1:
             self.log.append("stop reading")
@@ -144,29 +158,64 @@ class World:
             self.excuses.add("ADK lost the results of a sub-agent's other calls")
         return self.stopped
 
+    async def send(self, process, parts, on_event):
+        runner = process.runner(build_app(self, process.client), self.case.resumable)
+        self.log.append(f"run {[each.text or each.function_response.id for each in parts]}")
+        config = RunConfig(streaming_mode=StreamingMode.SSE if self.case.streaming else StreamingMode.NONE)
+        events = runner.run_async(
+            user_id="u",
+            session_id="s",
+            new_message=types.UserContent(parts) if parts else None,
+            invocation_id=self.events()[0].invocation_id if self.events() else None,
+            run_config=config,
+        )
+        await process.consume(events, on_event)
+
+    async def send_twice(self, rehearsal, parts):
+        """Send one message to two processes at about the same time. One of them must finish its run."""
+
+        async def send(delay_s, lag_s):
+            await asyncio.sleep(delay_s)
+            process = Process(rehearsal, self.store, lag_s)
+            with suppress(StaleSessionError, DriverReplacedError):
+                await self.send(process, parts, self.log_event)
+                return True
+
+        self.counts["races"] += 1
+        kills_left, self.kills_left, choose = self.kills_left, 0, self.random.choice
+        runs = [send(delay_s, choose([0, 0.01, 1])) for delay_s in (0, choose([0.005, 0.025, 0.5, 1.5, 3.5]))]
+        self.check(any(await asyncio.gather(*runs)), "neither of two concurrent runs finished")
+        self.kills_left = kills_left
+
     async def drive(self, rehearsal):
         parts, is_complete = [types.Part(text="go")], False
         for _ in range(MAX_RUNS):
-            self.process, self.stopped = Process(rehearsal, self.store), False
-            runner = self.process.runner(build_app(self, self.process.client), self.case.resumable)
-            self.log.append(f"run {[each.text or each.function_response.id for each in parts]}")
-            config = RunConfig(streaming_mode=StreamingMode.SSE if self.case.streaming else StreamingMode.NONE)
-            events = runner.run_async(
-                user_id="u",
-                session_id="s",
-                new_message=types.UserContent(parts) if parts else None,
-                invocation_id=self.events()[0].invocation_id if self.events() else None,
-                run_config=config,
-            )
-            await self.process.consume(events, self.on_event)
+            self.stopped = False
+            if parts and parts[0].function_response and self.random.random() < 0.15:
+                self.process.sessions.dead = False
+                await self.send_twice(rehearsal, parts)
+            else:
+                self.process = Process(rehearsal, self.store)
+                await self.send(self.process, parts, self.on_event)
             is_complete = not self.process.dead and not self.stopped
             status = stored_session(self.store).state.get("saga_status", "running")
             if (is_complete and status != "running") or not self.case.resumable:
                 self.excuses |= set() if is_complete else {"no resume"}
-                return is_complete
+                return is_complete or await self.retry(rehearsal)
             parts = await self.next_message()
         self.problems.append("the saga never ended")
         return False
+
+    async def retry(self, rehearsal):
+        """Repeat an interrupted invocation that ADK cannot resume, once its saga has an outcome."""
+        found = records(self.events(), "order")
+        if self.case.place != "root" or not found or found[0].ended:
+            return False
+        await rehearsal.settled(found[0].saga_id)
+        self.process, self.kills_left = Process(rehearsal, self.store), 0
+        self.counts["retries"] += 1
+        await self.send(self.process, [types.Part(text="go")], self.log_event)
+        return True
 
     # The audit.
 
@@ -180,7 +229,8 @@ class World:
         status, effects = STATUSES[orders[0].state], Counter(self.effects.values())
         self.check(state.get("saga_status", "running") in (status, "running"), f"the state is {state}, not {status}")
         mails = ["confirmation" if status == "committed" else "apology"]
-        self.check(list(self.mails.values()) in ([mails] if is_complete else [mails, []]), f"mails: {self.mails}")
+        may_be_unsent = not is_complete or "was interrupted" in (state.get("saga_after_error") or "")
+        self.check(list(self.mails.values()) in ([mails, []] if may_be_unsent else [mails]), f"mails: {self.mails}")
         if status == "compensated":
             self.check(not effects, f"effects remain after the rollback: {effects}")
             self.check(self.excuses, f"it rolled back for no reason: {state.get('saga_reason')}")

@@ -21,6 +21,8 @@ class Claims:
     def __init__(self) -> None:
         self.listener: Callable[[str], None] | None = None
         """Called with each claimed step, in the task that claims it."""
+        self.guard: Callable[[str], None] | None = None
+        """Called with each step before its request is sent. It raises to refuse the step."""
         self._claimed: set[str] = set()
         self._unseen: dict[str, None] = {}
         self._running: Counter[str] = Counter()
@@ -43,6 +45,8 @@ class Claims:
     @contextmanager
     def requesting(self, name: str, *, may_outlive: bool) -> Generator[None]:
         """Mark a step as running. `may_outlive` says that it can still take effect after the block is interrupted."""
+        if self.guard:
+            self.guard(name)
         self._running[name] += 1
         try:
             yield

@@ -57,11 +57,10 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
                         break
                     continue
                 must_stop = await _must_stop(run, event)
+                if run.is_cut_off:  # A callback may have turned the error into a result, which a resume would trust.
+                    return
                 record_steps(run, event)
-                if restored and not event.partial:
-                    keys = sorted(restored.keys() - event.actions.state_delta.keys())
-                    event.custom_metadata = {**(event.custom_metadata or {}), RESTORED: keys}
-                    event.actions.state_delta, restored = {**restored, **event.actions.state_delta}, {}
+                _move_restored(restored, event)
                 yield without_transfer(event) if run.ctx.node_path else event
                 if event.get_function_responses() and (calls := stalled.pop(event.branch, None)):
                     move_to_end(run.ctx.session.events, calls)
@@ -72,6 +71,14 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
             raise
         run.halted = True
     await _check_pause(run)
+
+
+def _move_restored(restored: dict[str, Any], event: Event) -> None:
+    if restored and not event.partial:
+        keys = sorted(restored.keys() - event.actions.state_delta.keys())
+        event.custom_metadata = {**(event.custom_metadata or {}), RESTORED: keys}
+        event.actions.state_delta = {**restored, **event.actions.state_delta}
+        restored.clear()
 
 
 def _prepare(run: Run) -> dict[str | None, Event]:

@@ -14,7 +14,7 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads import from_message, message_class, to_message
 from amends.adk._messages import Json, message_schema
-from amends.adk._values import as_shown, canonical, chosen_json, fields_of, holds_secrets, prepared, to_json
+from amends.adk._values import as_shown, canonical, chosen_json, fields_of, for_fields, holds_secrets, prepared, to_json
 from amends.errors import AmendsError, WrongMessageError
 
 if TYPE_CHECKING:
@@ -51,7 +51,9 @@ class Arguments:
             is_wrapped = self._wrapped and arguments.__class__ is dict and arguments.keys() <= {"value"}
             content = arguments.get("value") if is_wrapped else arguments
             if self._adapter is None:
-                return json_format.ParseDict(content, self.message())
+                return json_format.ParseDict(
+                    for_fields(content, self.message.DESCRIPTOR.fields_by_name), self.message()
+                )
             return to_message(self._request, _validate(self._adapter, prepared(content, self._request, "")))
         except ValidationError as error:
             raise InvalidInputError(problems_in(error)) from None

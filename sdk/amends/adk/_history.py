@@ -25,6 +25,12 @@ STATE_KEYS = "amends.state_keys"
 """On a saga's first event: the keys that the state had. Earlier releases did not record them."""
 STEP = "amends.step"
 """On a stage's event: the name of the step that it ran."""
+OWN_STEPS = "saga_own_steps"
+"""A state key, because a state change is all that a tool can add to its event. ADK merges parallel calls' dicts."""
+CONTINUES = "amends.continues"
+"""On the event that reports an outcome: agents follow it."""
+CLOSED = "amends.closed"
+"""On a saga's first event: the earlier sagas whose unsent messages were sent, or reported as lost."""
 
 
 def active_events(events: Sequence[Event]) -> list[Event]:
@@ -190,6 +196,7 @@ def records(events: Iterable[Event], author: str) -> list[Record]:
     latest: dict[tuple[str, str | None], Record] = {}
     for event in (each for each in events if each.author == author):
         delta, place = event.actions.state_delta, (event.invocation_id, event.branch)
+        metadata = event.custom_metadata or {}
         # A later event can repeat the status, but only a start clears `saga_abort`.
         if (
             delta.get("saga_status") == RUNNING
@@ -201,7 +208,9 @@ def records(events: Iterable[Event], author: str) -> list[Record]:
         record = found.get(delta.get("saga_id", "")) or latest.get(place)
         if record is not None and delta.get("saga_status", RUNNING) != RUNNING:
             record.decision = record.decision or event
-            record.ended = event.actions.agent_state is None
+            record.ended = event.actions.agent_state is None and CONTINUES not in metadata
+        for saga_id in found.keys() & set(metadata.get(CLOSED, ())):
+            found[saga_id].ended = True
     return list(found.values())
 
 

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
-from amends.adk._history import History, Record, active_events, ancestors, descendants, is_within, records
+from amends._client.effect import CLEANUP_TIMEOUT_S
+from amends.adk._history import STATE_KEYS, History, Record, active_events, ancestors, descendants, is_within, records
+from amends.adk._resume import stored_events
 from amends.adk._steps import digest, slug
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
+
+    from amends._client.open_saga import OpenSaga
 
 
 class Place:
@@ -22,6 +30,7 @@ class Place:
     Attributes:
         is_node: Whether the sequence is itself a node.
         records: The sagas that the sequence has begun at this place.
+        known: The ids of events that this run has read or written.
     """
 
     def __init__(self, sequence: BaseAgent, ctx: InvocationContext) -> None:
@@ -33,6 +42,7 @@ class Place:
         self._path = ctx.node_path or "" if nodes[:1] != [sequence.root_agent.name] else ""
         self._active = active_events(ctx.session.events)
         self.records = [each for each in records(self._active, sequence.name) if self._is_here(each.start)]
+        self.known = {each.id for each in ctx.session.events}
 
     @property
     def has_parent(self) -> bool:
@@ -101,6 +111,32 @@ class Place:
         active = {each.id for each in self._active}
         return [each.saga_id for each in records(events, name) if not each.decision and each.start.id not in active]
 
+    def abandoned(self) -> list[Record]:
+        """Return the sagas that earlier invocations left unfinished here, if ADK cannot resume those invocations."""
+        found = [] if self._ctx.is_resumable else records(self._active, self._sequence.name)
+        earlier = (each for each in found if each.start.invocation_id != self._ctx.invocation_id and not each.ended)
+        # Earlier releases had no agents after the outcome.
+        return [
+            each for each in earlier if STATE_KEYS in (each.start.custom_metadata or {}) and self._is_at(each.start)
+        ]
+
+    async def is_superseded(self) -> bool:
+        """Return whether another run of this invocation has written to the session, for example a second approval."""
+        known, invocation = self.known | {each.id for each in self._ctx.session.events}, self._ctx.invocation_id
+        return any(each.invocation_id == invocation and each.id not in known for each in await stored_events(self._ctx))
+
+    @asynccontextmanager
+    async def handing_over(self, saga: OpenSaga) -> AsyncGenerator[None]:
+        """Leave the saga to a run that has superseded this one. ADK then stops this one, as a caller would."""
+        try:
+            yield
+        except (GeneratorExit, asyncio.CancelledError):
+            with suppress(Exception):  # If the session cannot be read, the saga rolls back.
+                async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+                    if await self.is_superseded():
+                        saga.detach()
+            raise
+
     def is_cut(self, record: Record) -> bool:
         """Return whether a rewind has removed some of a run's events, and left its start."""
         events = self._ctx.session.events
@@ -121,8 +157,11 @@ class Place:
         return self._sequence.find_agent(name) is not None
 
     def _is_here(self, start: Event) -> bool:
+        return start.invocation_id == self._ctx.invocation_id and self._is_at(start)
+
+    def _is_at(self, start: Event) -> bool:
         ctx = self._ctx
         is_same_node = not self._path or start.node_info.path == self._path
         # Behind a transfer, ADK resumes a node on the branch of its last event.
         is_same_branch = is_within(ctx.branch, start.branch) if ctx.node_path else ctx.branch == start.branch
-        return start.invocation_id == ctx.invocation_id and is_same_node and is_same_branch
+        return is_same_node and is_same_branch

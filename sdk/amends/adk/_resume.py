@@ -125,15 +125,19 @@ async def load_invocation(ctx: InvocationContext) -> None:
     """Add the events that `RunConfig.get_session_config` has left out. Other invocations add only state changes."""
     if ctx.run_config is None or ctx.run_config.get_session_config is None:
         return
-    whole = await ctx.session_service.get_session(app_name=ctx.app_name, user_id=ctx.user_id, session_id=ctx.session.id)
     loaded = {each.id for each in ctx.session.events}
-    earlier = takewhile(lambda each: each.id not in loaded, whole.events if whole else [])
+    earlier = takewhile(lambda each: each.id not in loaded, await stored_events(ctx))
     ctx.session.events[:0] = [
-        each if each.invocation_id == ctx.invocation_id else _state_change(each) for each in earlier
+        each if each.invocation_id == ctx.invocation_id else state_change(each) for each in earlier
     ]
 
 
-def _state_change(event: Event) -> Event:
+async def stored_events(ctx: InvocationContext) -> list[Event]:
+    whole = await ctx.session_service.get_session(app_name=ctx.app_name, user_id=ctx.user_id, session_id=ctx.session.id)
+    return whole.events if whole else []
+
+
+def state_change(event: Event) -> Event:
     rewind = event.actions.rewind_before_invocation_id
     actions = EventActions(state_delta=event.actions.state_delta, rewind_before_invocation_id=rewind)
     return event.model_copy(update={"content": None, "actions": actions, "long_running_tool_ids": None})
@@ -141,6 +145,17 @@ def _state_change(event: Event) -> Event:
 
 def move_to_end(events: list[Event], event: Event) -> None:
     events[:] = [*(each for each in events if each is not event), event]
+
+
+def expose_call(events: list[Event], calls: list[ToolCall], agent: str) -> None:
+    """Move an agent's interrupted call past the state changes that a restarted custom agent has added since."""
+    last = next((each for each in reversed(events) if each.content), None)
+    if (
+        last
+        and last.author == agent
+        and any(each.event is last and not (each.responded or each.is_question) for each in calls)
+    ):
+        move_to_end(events, last)
 
 
 def restore_input(events: list[Event], branch: str | None) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, cast
 
 from amends._client.effect import describe
 from amends.adk._history import STATE_KEYS
+from amends.adk._restarts import Restarts
 from amends.adk._resume import Progress
 from amends.adk._steps import call_digest
 from amends.adk._values import secrets_in
@@ -82,6 +83,7 @@ class Run:
     """Why ADK could not resume this run after a question, if it could not."""
     live: bool
     progress: Progress = field(default_factory=Progress)
+    restarts: Restarts = field(default_factory=Restarts)
     failure: Exception | str | None = None
     """The first reason to roll back. It is kept here because an ADK callback can swallow an exception."""
     halted: bool = False
@@ -91,7 +93,7 @@ class Run:
     delegated: list[Event] = field(default_factory=list["Event"])
     """The events of the agents that tools have run in other sessions."""
     unrecorded: dict[str, BaseAgent | None] = field(default_factory=dict[str, "BaseAgent | None"])
-    """The steps of custom agents and callbacks that no event lists under `OWN_STEPS` yet, with the custom agent."""
+    """The steps of custom agents and callbacks that no event lists under `OWN_STEPS` yet, with their agent."""
     asked: dict[str, str] = field(default_factory=dict[str, str])
     """The stage behind each question of this run, by the question's id. A custom agent can drop the event."""
     staged: set[str] = field(default_factory=set[str])
@@ -118,6 +120,11 @@ class Run:
         """Whether the events list the steps of the user's code. Those of an earlier release do not."""
         return STATE_KEYS in (self.whole.first.custom_metadata or {})
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the run has failed and cannot roll back. A later run may continue the saga."""
+        return not self.is_decided and isinstance(self.failure, CoordinatorUnavailableError | DriverReplacedError)
+
     def redact(self, text: str) -> str:
         """Mask the responses' sensitive values in a text that a model may read."""
         secrets = {each for response in self.steps.responses().values() for each in secrets_in(response)}
@@ -131,7 +138,7 @@ class Run:
     async def fail(self, failure: Exception | str) -> None:
         """Roll back before the session can record the failure as handled, so that no crash and resume forgets it."""
         first = self.failure = self.failure or failure
-        if self.is_decided or isinstance(first, CoordinatorUnavailableError | DriverReplacedError):
+        if self.is_decided or self.is_cut_off:
             return
         if self.saga.outcome is None:
             await self.saga.abort(first if isinstance(first, str) else describe(first))

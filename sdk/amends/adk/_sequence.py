@@ -27,16 +27,38 @@ from amends._client.step_requests import DeferredStep
 from amends._definition.methods import Call, check_call
 from amends.adk._agents import asking, in_order, is_waiting, new_event, run_agents
 from amends.adk._arguments import InvalidInputError, problems_in
-from amends.adk._history import RUNNING, STATE_KEYS, STEP, USER, Link, Record, ToolCall, descendants, tool_calls
-from amends.adk._own_steps import recorded_steps, step_claimed
+from amends.adk._history import (
+    CLOSED,
+    CONTINUES,
+    RUNNING,
+    STATE_KEYS,
+    STEP,
+    USER,
+    Link,
+    Record,
+    ToolCall,
+    descendants,
+    tool_calls,
+)
+from amends.adk._own_steps import recorded_steps, step_claimed, step_requested
 from amends.adk._place import Place
-from amends.adk._resume import load_invocation
+from amends.adk._resume import load_invocation, stored_events
 from amends.adk._run import CURRENT, Run, labels_of
 from amends.adk._stage import SagaStage
 from amends.adk._state import FreshState, output_keys
 from amends.adk._steps import Steps, call_digest, call_of, read_saga, slug
+from amends.adk._unsent import append_to_copy, cannot_repeat, earlier_context, has_stage
 from amends.adk._watcher import WATCHER, has_own_session, model_failure, observe_delegated
-from amends.errors import AmendsError, DefinitionError, SagaNotRunningError, StepRejected
+from amends.errors import (
+    AmendsError,
+    DefinitionError,
+    DriverReplacedError,
+    SagaCompensated,
+    SagaNotFoundError,
+    SagaNotRunningError,
+    StepRejected,
+    UnreadablePayloadError,
+)
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1.saga_pb2 import Saga
 
@@ -44,6 +66,9 @@ log = logging.getLogger("amends.adk")
 
 Outcome = Committed[None] | Compensated | CompensationFailed
 STATUSES = {Committed: "committed", Compensated: "compensated", CompensationFailed: "compensation_failed"}
+
+MAX_TAKEOVERS = 3
+"""How often a run takes its saga back from concurrent runs of the same invocation."""
 
 
 class SagaSequence(BaseAgent):
@@ -172,22 +197,89 @@ class SagaSequence(BaseAgent):
             for saga_id in place.rewound():
                 with suppress(AmendsError):  # It has ended, or its idle timeout will end it.
                     await client.abort(saga_id, "the session was rewound")
-            saga = self._open(ctx, client, record.saga_id if record else place.new_saga_id())
-            start = record.start if record and ctx.is_resumable else self._start(ctx, saga.saga_id)
-            history = place.history(start)
-            run = Run(ctx, self.sub_agents, client, Steps(saga, None), history, history, place.cannot_pause(live), live)
+            start = self._start(ctx, record.saga_id if record else place.new_saga_id())
+            if record is None:
+                await self._send_unsent(ctx, client, place, start, live=live)
+            for takeovers_left in reversed(range(MAX_TAKEOVERS + 1)):
+                try:
+                    async with aclosing(self._drive(ctx, client, place, record, start, live=live)) as events:
+                        async for event in events:
+                            place.known.add(event.id)
+                            yield event
+                except DriverReplacedError:
+                    # Of two concurrent runs, the one that opened the saga last may be unable to write to the session.
+                    if not (takeovers_left and ctx.is_resumable) or await place.is_superseded():
+                        raise
+                    ctx.session.events[:] = await stored_events(ctx)
+                    place = Place(self, ctx)
+                    record = place.records[-1] if place.records and not place.records[-1].ended else None
+                else:
+                    return
+
+    async def _drive(
+        self,
+        ctx: InvocationContext,
+        client: SagaClient,
+        place: Place,
+        record: Record | None,
+        start: Event,
+        *,
+        live: bool,
+    ) -> AsyncGenerator[Event]:
+        """Become the saga's driver, bring it to a pause or an outcome, and report that."""
+        saga = self._open(ctx, client, start.actions.state_delta["saga_id"])
+        history = place.history(record.start if record else start)
+        run = Run(ctx, self.sub_agents, client, Steps(saga, None), history, history, place.cannot_pause(live), live)
+        try:
+            async with saga, place.handing_over(saga), aclosing(self._decide(run, record, start, place)) as events:
+                async for event in events:
+                    yield event
+        except Exception as raised:
+            if saga.outcome is None or isinstance(saga.outcome, Committed):
+                raise  # No rollback is confirmed, so no event may report one.
+            run.failure = run.failure or raised
+        if saga.outcome is not None:
+            async with aclosing(self._report(ctx, run, saga.outcome, record, place)) as events:
+                async for event in events:
+                    yield event
+
+    async def _send_unsent(
+        self, ctx: InvocationContext, client: SagaClient, place: Place, start: Event, *, live: bool
+    ) -> None:
+        """Run the agents that a crash kept from following earlier outcomes. Record the result in a saga's `start`."""
+        closed, errors = list[str](), list[str]()
+        for record in place.abandoned() if self.after_commit or self.after_rollback else ():
             try:
-                async with saga, aclosing(self._decide(run, record, place)) as events:
+                state = (await client.get(record.saga_id)).state
+            except SagaNotFoundError:
+                errors.append(f"the coordinator no longer has saga {record.saga_id}, whose messages may be unsent")
+            else:
+                if state in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING):
+                    continue
+                errors += await self._send_late(earlier_context(ctx, record.start), client, record, state, live=live)
+            closed.append(record.saga_id)
+        if closed:
+            start.custom_metadata = {**(start.custom_metadata or {}), CLOSED: closed}
+        if errors:
+            start.actions.state_delta["saga_after_error"] = "; ".join(errors)
+            log.warning("%s", "; ".join(errors))
+
+    async def _send_late(
+        self, ctx: InvocationContext, client: SagaClient, record: Record, state: Saga.State.ValueType, *, live: bool
+    ) -> list[str]:
+        """Run them on a copy of the session, where they cannot disturb the new order. Return their error, if any."""
+        phase = "after_commit" if state == Saga.STATE_COMMITTED else "after_rollback"
+        if state == Saga.STATE_COMPENSATION_FAILED or not (agents := getattr(self, phase)):
+            return []
+        error = cannot_repeat(agents) or ("only a stage can send later" if live or not has_stage(agents) else "")
+        if not error:
+            late = self._drive(ctx, client, Place(self, ctx), record, record.start, live=False)
+            with suppress(SagaCompensated):  # from `reraise`
+                async with aclosing(late) as events:
                     async for event in events:
-                        yield event
-            except Exception as raised:
-                if saga.outcome is None or isinstance(saga.outcome, Committed):
-                    raise  # No rollback is confirmed, so no event may report one.
-                run.failure = run.failure or raised
-            if saga.outcome is not None:
-                async with aclosing(self._report(ctx, run, saga.outcome, record, place)) as events:
-                    async for event in events:
-                        yield event
+                        await append_to_copy(ctx, event)
+            error = ctx.session.events[-1].actions.state_delta.get("saga_after_error", "")
+        return [_unfinished(phase, record.saga_id, error)] if error else []
 
     def _open(self, ctx: InvocationContext, client: SagaClient, saga_id: str) -> OpenSaga:
         return client.open(
@@ -205,21 +297,24 @@ class SagaSequence(BaseAgent):
         actions = EventActions(state_delta=state, agent_state={"finished": []} if ctx.is_resumable else None)
         return new_event(ctx, actions, custom_metadata={STATE_KEYS: list(ctx.session.state)})
 
-    async def _decide(self, run: Run, record: Record | None, place: Place) -> AsyncGenerator[Event]:
+    async def _decide(self, run: Run, record: Record | None, start: Event, place: Place) -> AsyncGenerator[Event]:
         """Run the agents, then commit, abort or pause the saga."""
         saga, recorded = run.saga, await read_saga(run.saga)
         run.steps = Steps(saga, recorded)
-        if record is None or record.start is not run.history.first:
-            yield run.history.first
-        if recorded.state != Saga.STATE_RUNNING or recorded.point_of_no_return_passed:
+        is_decided = recorded.state != Saga.STATE_RUNNING or recorded.point_of_no_return_passed
+        if record is None or not (run.ctx.is_resumable or is_decided):
+            run.history = run.whole = place.history(start)
+            yield start
+        if is_decided:
             saga.detach()  # It was decided while the invocation was paused or its process was dead.
             saga.outcome = await run.client.handle(slug(self.name), saga.saga_id).wait()
             return
         if place.is_cut(record) if record else recorded.intents:
             await run.fail("the session was rewound" if record else "the session has lost the events of this saga")
             return
+        run.restarts.load(run.agents, run.history.events(), list(run.steps.inherited), run.steps.unclaimed())
         _keep_finished(run)
-        run.steps.on_claim(partial(step_claimed, run))
+        run.steps.watch(partial(step_requested, run), partial(step_claimed, run))
         async with aclosing(self._run_phase(run, place)) as events:
             async for event in events:
                 yield event
@@ -246,8 +341,9 @@ class SagaSequence(BaseAgent):
         with fresh.hiding_secrets():
             state = fresh.copy() if self.then or self.pivot else dict[str, Any]()
             calls, pivot = list(self.then(state)) if self.then else [], self.pivot(state) if self.pivot else None
-        then = [_defer(saga, call, number) for number, call in enumerate(calls, 1)]
-        await saga.commit(pivot=_defer(saga, cast("Call[Any, Any]", pivot), 0) if self.pivot else None, then=then)
+        then = [_defer(saga, fresh, call, number) for number, call in enumerate(calls, 1)]
+        last = _defer(saga, fresh, cast("Call[Any, Any]", pivot), 0) if self.pivot else None
+        await saga.commit(pivot=last, then=then)
 
     async def _run_phase(self, run: Run, place: Place) -> AsyncGenerator[Event]:
         """Run agents. If they wait for the user, leave the saga open and make the sequence's parents wait too."""
@@ -291,12 +387,16 @@ class SagaSequence(BaseAgent):
         content = types.ModelContent(f"Saga {status.replace('_', ' ')}: {reason}") if reason and not decision else None
         for scope in _open_tasks(run) if reason and not decision else ():  # ADK would send them the next message.
             yield new_event(ctx, isolation_scope=scope, error_code="SAGA_ROLLED_BACK", error_message=reason)
-        if agents:
-            if decision is None:
+        if decision and not ctx.is_resumable and (why := cannot_repeat(agents)):
+            phase = "after_rollback" if reason else "after_commit"
+            state["saga_after_error"] = _unfinished(phase, outcome.saga_id, why)
+            log.warning("%s", state["saga_after_error"])
+        elif agents:
+            if decision is None or not ctx.is_resumable:  # Without a record of their progress, they start again.
                 actions = EventActions(
                     state_delta=dict(state), agent_state={"finished": []} if ctx.is_resumable else None
                 )
-                yield (decision := new_event(ctx, actions, content=content))
+                yield (decision := new_event(ctx, actions, content=content, custom_metadata={CONTINUES: True}))
             after, content = _after(ctx, run, agents, decision), None
             async with aclosing(self._run_phase(after, place)) as events:
                 async for event in events:
@@ -326,6 +426,10 @@ def _nested_after_outcome(sequence: BaseAgent) -> DefinitionError:
         f"SagaSequence {sequence.name} cannot run in after_commit or after_rollback, because it would overwrite "
         "saga_id, saga_status and saga_reason: use stages there, or run it after the outer sequence"
     )
+
+
+def _unfinished(phase: str, saga_id: str, why: str) -> str:
+    return f"{phase} of saga {saga_id} was interrupted and did not finish: {why}"
 
 
 def _number_stages(agents: list[BaseAgent]) -> None:
@@ -411,6 +515,8 @@ def _describe(run: Run, failure: Exception | str) -> str:
     return run.redact(text if isinstance(failure, str) else f"{type(failure).__name__}: {text}")
 
 
-def _defer(saga: OpenSaga, call: Call[Any, Any], number: int) -> DeferredStep[Any]:
+def _defer(saga: OpenSaga, state: FreshState, call: Call[Any, Any], number: int) -> DeferredStep[Any]:
     check_call(call, "SagaSequence's pivot or then")
+    with suppress(UnreadablePayloadError):  # The coordinator has yet to fill in its references.
+        state.check_request(call.method.request, call.template.literals)
     return saga.defer(f"{slug(call.method.descriptor.name)}_{number}", call)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any
 
@@ -26,11 +26,12 @@ from amends.adk._run import Run, current_run, labels_of
 from amends.adk._state import FreshState, StaleInputError, is_run_of
 from amends.adk._steps import Action, Request, Result, digest, read_saga, slug, stage_digest
 from amends.adk._values import canonical
-from amends.errors import DefinitionError
+from amends.errors import DefinitionError, DriverReplacedError, SagaNotRunningError
 from amends.v1.saga_pb2 import Saga
 
 if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
+    from google.protobuf.message import Message
 
     from amends._client.open_saga import OpenSaga
     from amends._definition.methods import MethodLike
@@ -149,7 +150,11 @@ class SagaStage(BaseAgent):
         events = [*run.history.events(), *run.delegated]
         earlier = sum(is_run_of(self, each) and each.branch == ctx.branch for each in events)
         call = delegate.call if delegate else stage_digest(self.name, ctx.branch or "", earlier)
-        build = partial(self.action.arguments.parse, given)
+
+        def build() -> Message:
+            state.check_request(self.action.method.request, message := self.action.arguments.parse(given))
+            return message
+
         # `request` may generate values, so the state that it read identifies the input.
         return Request(self.action, self.name, call, state.read, build, repeatable=True, delegated=bool(delegate))
 
@@ -174,9 +179,9 @@ class SagaStage(BaseAgent):
                 found = await read_saga(saga)
                 if found.state == Saga.STATE_RUNNING and not found.point_of_no_return_passed:
                     value = from_message(method.request, request.build())
-                    await saga.commit(then=[saga.defer(name, method, value, **options)])
-                else:
-                    saga.detach()
+                    with suppress(DriverReplacedError, SagaNotRunningError):  # A concurrent run commits it.
+                        await saga.commit(then=[saga.defer(name, method, value, **options)])
+                saga.detach()
                 if found.state in (Saga.STATE_RUNNING, Saga.STATE_COMMITTED):
                     await run.client.handle(slug(run.sequence.name), saga_id).result(FOLLOW_UP_WAIT)
                     intent = run.steps.follow_ups[saga_id] = action_intent(await read_saga(saga), name)

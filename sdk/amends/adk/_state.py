@@ -8,12 +8,14 @@ from copy import deepcopy
 from functools import cached_property, partial, reduce
 from typing import TYPE_CHECKING, Any, cast
 
+from google.adk.agents.llm_agent import LlmAgent
 from google.adk.tools.agent_tool import AgentTool
 from pydantic import PydanticUserError, TypeAdapter
 
 from amends.adk._arguments import without_fence
+from amends.adk._copies import check_request, hidden_in
 from amends.adk._history import STATE_KEYS, STEP, USER, ancestors, descendants, text_of, writes
-from amends.adk._masks import declares_secret, has_mask, plan_dump, unmasked
+from amends.adk._masks import declares_secret, excluded_in, has_mask, may_exclude, plan_dump, unmasked, without_excluded
 from amends.adk._outputs import SOURCE, UnknownValueError, with_secrets
 from amends.adk._resume import is_loop
 from amends.adk._values import canonical, fields_of, holds_secrets
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
+    from google.protobuf.message import Message
 
     from amends.adk._run import Run
     from amends.adk._values import PayloadField
@@ -93,6 +96,8 @@ class FreshState(Mapping[str, Any]):
         self._has_secrets = False
         self.read: dict[str, object] = {}
         self._values: dict[str, Any] = {}
+        self._copies: dict[str, object] = {}
+        """The values that agents wrote. They may be copies that lack sensitive fields."""
         self._sources: list[tuple[object, str, Callable[[_Path, object], object]]] = []
 
     def __getitem__(self, key: str) -> Any:
@@ -102,9 +107,11 @@ class FreshState(Mapping[str, Any]):
 
     def _load(self, key: str) -> Any:
         event, value = self._stored(key)
-        if has_mask(value) and not (event and STEP in (event.custom_metadata or {})) and not self._source(key, event):
+        if not (event and STEP in (event.custom_metadata or {})) and not self._source(key, event):
             value = self._unmasked(key, value)
-        self.read[key], author = value, event and self._root.find_agent(event.author)
+            if event.author != USER if event else ":" in key:
+                self._copies[key] = value
+        self.read[key], author = value, event and self._author(event)
         if event and text_of(event) and getattr(author, "output_key", None) == key:
             if schema := getattr(author, "output_schema", None):
                 value = deepcopy(value)
@@ -114,21 +121,41 @@ class FreshState(Mapping[str, Any]):
         if source or (value.__class__ is dict and (event.author != USER if event else key.startswith("temp:"))):
             whole, responses = with_secrets(key, value, source, self._responses)
             self._sources += [(whole, canonical(whole), partial(_responded, each)) for each in responses]
+            if responses:
+                self._copies.pop(key, None)
             self._has_secrets |= bool(source) or any(map(holds_secrets, responses))
             return whole
         return value
 
     def _unmasked(self, key: str, value: Any) -> Any:
-        """Restore a plan's secrets from the model's text. Refuse a mask that may stand for the secret of any plan."""
+        """Restore a plan's sensitive fields from the model's text. Refuse a mask that may stand for a plan's secret."""
         for event in (each for each in reversed(self._all) if writes(each, key) and text_of(each)):
-            author = self._root.find_agent(event.author)
+            author = self._author(event)
             if getattr(author, "output_key", None) == key and (schema := getattr(author, "output_schema", None)):
-                value = unmasked(value, plan_dump(schema, text_of(event)), plan_dump(schema, text_of(event)))
+                if has_mask(value) or may_exclude(schema):
+                    value = unmasked(value, plan_dump(schema, text_of(event)), plan_dump(schema, text_of(event)))
+                    self._has_secrets = True
                 break
-        schemas = (getattr(each, "output_schema", None) for each in _writers([self._root, *self._run.agents]))
-        if has_mask(value) and any(map(declares_secret, filter(None, schemas))):
+        if has_mask(value) and any(map(declares_secret, self._schemas())):
             raise UnknownValueError(key, "the session has stored only the mask of a secret in it")
         return value
+
+    @cached_property
+    def _agents(self) -> list[object]:
+        return list(_writers([*self._run.agents, self._root]))
+
+    def _author(self, event: Event) -> object:
+        """Find an event's author. ADK's own search leaves out the agents of an `AgentTool`."""
+        return next((each for each in self._agents if isinstance(each, LlmAgent) and each.name == event.author), None)
+
+    def _schemas(self) -> list[Any]:
+        return [schema for each in self._agents if (schema := getattr(each, "output_schema", None))]
+
+    def check_request(self, kind: type[object], request: Message) -> None:
+        """Raise `LostFieldError` if a request has a default for a sensitive field that a value read here has lost."""
+        if self._copies:
+            planned = [each for schema in self._schemas() for each in excluded_in(schema)]
+            check_request(kind, request, self._copies.values(), [*hidden_in(self._responses.values()), *planned])
 
     def _stored(self, key: str) -> tuple[Event | None, Any]:
         """Return the event of this run that wrote a key, and the value. A custom agent can change it in place."""
@@ -292,7 +319,7 @@ def _planned(schema: Any, text: str, stored: object, path: _Path, given: object)
         whole = adapter.dump_python(part)
         for is_json in (False, True):  # A session service may have stored the dict as JSON.
             dump = unmasked(adapter.dump_python(part, mode="json"), whole, whole) if is_json else whole
-            if canonical(_without_omitted(dump, given)) == canonical(given):
+            if canonical(_without_omitted(dump, given)) == canonical(without_excluded(given)):
                 return part
     return None
 

@@ -200,8 +200,8 @@ class Steps:
         """Return the steps of earlier runs that may have an effect, and that this run has not kept or requested."""
         return [name for name in self._claims.unclaimed() if name not in self._rejected]
 
-    def on_claim(self, listener: Callable[[str], None]) -> None:
-        self._claims.listener = listener
+    def watch(self, on_request: Callable[[str], None], on_claim: Callable[[str], None]) -> None:
+        self._claims.guard, self._claims.listener = on_request, on_claim
 
     def _written(self, request: Request, number: int = 0) -> str:
         return _short(request.agent, request.action.name, canonical(request.written), number)

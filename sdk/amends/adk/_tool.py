@@ -10,10 +10,11 @@ from google.adk.tools.base_tool import BaseTool
 from google.genai import types
 
 from amends.adk._arguments import InvalidInputError
+from amends.adk._copies import check_request, hidden_in
 from amends.adk._history import tool_calls
 from amends.adk._outputs import output_delta
 from amends.adk._run import call_event, current_run, identify
-from amends.adk._steps import Action, Request
+from amends.adk._steps import Action, Request, slug
 from amends.adk._values import to_json
 from amends.errors import StepRejected
 from amends.results import SagaFailure
@@ -140,7 +141,9 @@ class SagaTool(BaseTool):
 
     def _build(self, arguments: dict[str, Any], context: ToolContext) -> Message:
         """Validate the arguments. After a confirmation, return the request that the question showed."""
-        message = self.action.arguments.parse(arguments)
+        message, responses = self.action.arguments.parse(arguments), current_run().steps.responses()
+        others = (each for step, each in responses.items() if step.rpartition("_")[0] != slug(self.name))
+        check_request(self.action.method.request, message, [arguments], hidden_in(others))
         if not (self._require_confirmation and context.tool_confirmation):
             return message
         calls = (each for each in reversed(tool_calls(context.session.events)) if each.event.branch == context.branch)

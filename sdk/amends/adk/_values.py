@@ -11,7 +11,7 @@ import base64
 import dataclasses
 import json
 import math
-from collections.abc import Callable, Mapping, MutableSequence, Set
+from collections.abc import Callable, Container, Mapping, MutableSequence, Set
 from contextlib import suppress
 from copy import copy
 from enum import Enum
@@ -45,6 +45,18 @@ _EXACT_LIMIT = 2**53
 _SECRETS = (SecretStr, SecretBytes)
 _COLLECTIONS = (list, tuple, set, frozenset)
 _UNKNOWN = object()
+
+
+class Excluded(str):
+    """The key of a plan's `exclude=True` field in a dict. A request that has no such field ignores it."""
+
+    __slots__ = ()
+
+
+def for_fields(content: Any, names: Container[str]) -> Any:
+    if content.__class__ is not dict:
+        return content
+    return {key: each for key, each in content.items() if key in names or not isinstance(key, Excluded)}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -83,7 +95,7 @@ def _fields(codec: Codec) -> tuple[PayloadField, ...]:
     )
     serialized |= {"*"} if decorators and decorators.model_serializers else set()
     for each in codec.kind.fields:
-        marks = _marks_of(cls, each.name, each.hint)
+        marks = marks_of(cls, each.name, each.hint)
         infos = [mark for mark in marks if isinstance(mark, FieldInfo)]
         is_marked = each.redacted or any(info.exclude or not info.repr for info in infos)
         found.append(
@@ -103,7 +115,7 @@ def _fields(codec: Codec) -> tuple[PayloadField, ...]:
     return tuple(found)
 
 
-def _marks_of(cls: type, name: str, hint: Any) -> list[object]:
+def marks_of(cls: type, name: str, hint: Any) -> list[object]:
     """Return a field's `Field(...)` objects and `Annotated` metadata, wherever they stand."""
     if (info := getattr(cls, "__pydantic_fields__", {}).get(name)) is not None:
         return [info, *info.metadata, *_metadata(info.annotation)]
@@ -265,6 +277,7 @@ def prepared(content: Any, hint: Any, path: str) -> Any:
     if is_object:
         hints = {key: each.hint for each in fields_of(cls) or () for key in (each.name, each.key)}
         other = arguments[-1] if arguments else Any
+        content = for_fields(content, hints or content)
         return _each({key: (each, hints.get(key, other)) for key, each in content.items()}, path)
     if is_array:
         is_fixed = cls is tuple and ... not in arguments and len(arguments) == len(content)
@@ -303,7 +316,7 @@ def _converted(convert: Any, content: object, path: str, expected: str) -> Any:
 
 def _parsed(content: Any, cls: type[Message], path: str) -> Message:
     try:
-        return json_format.ParseDict(content, cls())
+        return json_format.ParseDict(for_fields(content, cls.DESCRIPTOR.fields_by_name), cls())
     except (json_format.Error, TypeError) as error:
         raise ValueError(f"{path}: {error}" if path else str(error)) from None
 

@@ -25,8 +25,9 @@ from amends.adk._history import (
     is_within,
     text_of,
 )
-from amends.adk._own_steps import agent_ended, agent_started
-from amends.adk._resume import is_loop, restore_input
+from amends.adk._own_steps import agent_ended, agent_started, model_called
+from amends.adk._restarts import is_custom
+from amends.adk._resume import expose_call, is_loop, restore_input
 from amends.adk._run import CURRENT, DELEGATE, Delegate, Run, Turn, identify
 from amends.adk._steps import call_of
 from amends.adk._tool import SagaTool, declined
@@ -55,6 +56,7 @@ class Watcher(BasePlugin):
         if (run := CURRENT.get()) is None:
             return None
         _note_work(run, callback_context)
+        run.restarts.enter(agent)
         marker = _hold(run, agent, callback_context) if _is_direct(run, callback_context) else None
         if marker is None and "@" in (callback_context.branch or "").rpartition(".")[2]:
             restore_input(callback_context.session.events, callback_context.branch)
@@ -62,6 +64,8 @@ class Watcher(BasePlugin):
             key = (callback_context.invocation_id, callback_context.branch, agent.name)
             run.turns[key] = Turn(agent, callback_context)
             agent_started(agent)
+            if run.ctx.is_resumable and isinstance(agent, LlmAgent) and any(map(is_custom, ancestors(agent))):
+                expose_call(run.ctx.session.events, run.history.calls(), agent.name)
         elif marker is SKIP:
             _exit_loop(run, agent, callback_context)
         return marker
@@ -77,7 +81,7 @@ class Watcher(BasePlugin):
         agent_ended(agent, callback_context.actions)
         if isinstance(agent, LlmAgent) and turn.streaming and not run.live:
             await run.fail(f"the response of {agent.name} ended before it was complete")
-        if is_direct and (reason := _unfinished(run, turn)):
+        if is_direct and (reason := _unfinished(run, turn) or run.restarts.end(agent)):
             await run.fail(reason)
         if is_direct and _exit_loop(run, agent, callback_context):
             callback_context.state["temp:saga_loop_exit"] = True  # Without a state change, ADK emits no event.
@@ -85,6 +89,7 @@ class Watcher(BasePlugin):
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         if run := CURRENT.get():
             _note_work(run, callback_context)
+            model_called()
 
     async def after_model_callback(self, *, callback_context: Context, llm_response: LlmResponse) -> None:
         """Note a partial response here too, because the session does not keep a sub-agent's partial events."""
