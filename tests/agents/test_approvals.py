@@ -123,3 +123,17 @@ async def test_replaced_run_does_not_record_a_swallowed_error_as_a_result(chat):
     taken = []
     only = agent("only", "a", before_tool_callback=take_over, on_tool_error_callback=lambda **_: {"ok": True})
     assert (await chat.start(chat.sequence(only), True), effects) == (COMMITTED, ["a"])
+
+
+@rehearsed
+async def test_run_that_is_replaced_before_its_abort_still_rolls_back(chat):
+    async def take_over_and_fail(**_):
+        if not taken:
+            taken.append(True)
+            async with chat.rehearsal.client.open(chat.state["saga_id"], name="pipeline", resume=True) as saga:
+                saga.detach()
+        raise RuntimeError("boom")
+
+    taken = []
+    root = chat.sequence(stage("a"), agent("only", before_agent_callback=take_over_and_fail))
+    assert ((await chat.start(root, True))[0], effects) == ("compensated", ["a", "undo a"])

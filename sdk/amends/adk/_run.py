@@ -140,8 +140,12 @@ class Run:
         first = self.failure = self.failure or failure
         if self.is_decided or self.is_cut_off:
             return
-        if self.saga.outcome is None:
-            await self.saga.abort(first if isinstance(first, str) else describe(first))
+        try:
+            if self.saga.outcome is None:
+                await self.saga.abort(first if isinstance(first, str) else describe(first))
+        except DriverReplacedError as error:  # The run that continues the saga decides.
+            self.failure = error
+            raise
 
     async def share_with(self, events: AsyncGenerator[Event]) -> AsyncGenerator[Event]:
         """Make this the current run while `events` executes. The variable must not leak to the consumer at a yield."""
