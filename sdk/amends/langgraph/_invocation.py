@@ -8,15 +8,16 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
-from uuid import UUID, uuid4
+from uuid import uuid4
 
 from langchain_core.runnables.config import merge_configs
-from langgraph.channels import LastValueAfterFinish, NamedBarrierValue, NamedBarrierValueAfterFinish
 from langgraph.errors import is_invalid_resume
 from langgraph.types import Command
 
 from amends._client.session import is_open
 from amends.errors import SagaNotFoundError
+from amends.langgraph._internals import RESUME_CHANNEL, command_writes, hooks, is_supported, triggers
+from amends.langgraph._tasks import PASSED_NOTE, Tasks
 from amends.langgraph._thread import (
     SAGA_KEY,
     STORE_POLL_S,
@@ -25,11 +26,11 @@ from amends.langgraph._thread import (
     checkpoint_of,
     lost_node_error,
     lost_nodes,
+    next_superstep,
     recorded,
 )
 
 if TYPE_CHECKING:
-    from langchain_core.callbacks import BaseCallbackHandler
     from langchain_core.runnables import RunnableConfig
     from langgraph.checkpoint.base import CheckpointTuple
     from langgraph.pregel import Pregel
@@ -39,10 +40,7 @@ if TYPE_CHECKING:
     from amends.v1.saga_pb2 import Saga
 
 THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
-ANSWER_NOTE, UPDATE_NOTE, BREAKPOINT_NOTE = "amends_answer", "amends_update", "amends_breakpoint"
-INVALID_NOTE = "amends_invalid_answer"
-COMMAND_TASK, RESUME_CHANNEL = str(UUID(int=0)), "__resume__"
-"""A checkpoint holds the writes of a `Command` input under this task id, and its answer in this channel."""
+ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
 UPDATE_WAIT_S = 5.0
 """How long a repeat waits for the first run to store a command. After that, the first run counts as crashed."""
 INTERRUPT_ID = re.compile("[0-9a-f]{32}")
@@ -70,6 +68,7 @@ class Invocation:
         self._starts, self.stays_paused = not (given is None or isinstance(given, Command)), False
         self._input: Any = given
         self._typed_answers: dict[str, str] = {}
+        self._plain_answer: list[object] = []
         self._own: CheckpointTuple | None = None
         self.thread = Thread(getattr(graph, "checkpointer", None), merge_configs(graph.config, config), saga_id)
         self.labels = {THREAD_LABEL: self.thread.id[:256]}
@@ -87,7 +86,14 @@ class Invocation:
 
     async def inspect(self, client: SagaClient) -> None:
         """Refuse a call that does not fit the thread. This comes before the saga is created."""
-        thread, address = self.thread, self._config.get("configurable", {})
+        thread, address, given = self.thread, self._config.get("configurable", {}), self._input
+        if not await is_supported():
+            raise GraphRunError(
+                "amends.langgraph cannot follow the tasks of this langgraph release; upgrade amends, "
+                'or run: pip install "langgraph==1.3.6"'
+            )
+        if not self._starts and given is not None and given.resume is None and not (given.update or given.goto):
+            raise GraphRunError("the Command is empty: resume=None is no answer; pass None to continue without one")
         if address.get("checkpoint_ns") or (
             checkpoint_of(self._config) not in (None, checkpoint_of((await self.state(latest=True)).config))
         ):
@@ -102,7 +108,7 @@ class Invocation:
         with suppress(SagaNotFoundError):
             if owner not in ("", self._saga_id) and is_open(await client.get(owner)):
                 raise GraphRunError(f"thread {thread.id!r} still has the open saga {owner!r}; resume or abort it first")
-        if latest is not None and owner != self._saga_id and (waiting := self._leftover_triggers(latest)):
+        if latest is not None and owner != self._saga_id and (waiting := await self._leftovers(owner)):
             raise GraphRunError(
                 f"an earlier run on thread {thread.id!r} has left a join or a deferred node waiting "
                 f"({', '.join(waiting)}), which this saga would inherit; use a new thread_id"
@@ -132,15 +138,24 @@ class Invocation:
             )
         state = await self.state(latest=True)
         await self.check_tasks(state)
+        if RESUME_CHANNEL in command_writes(await self.thread.get("", checkpoint_of(state.config))):
+            raise GraphRunError(
+                "the thread was answered outside run_graph, and LangGraph would reuse that answer; "
+                "call update_state(config, None) and resume with None to get the questions again"
+            )
         if self._starts:
             await self._repeat(state)
         elif self._input is not None and self._input.resume is not None:
             await self._claim_answers(state, self._input)
+        elif self._input is not None and await self._is_applied(state, self._input, []):
+            await self._repeat(state)
 
     async def check_tasks(self, state: StateSnapshot) -> None:
         """Refuse a state that has lost a task. LangGraph would skip it, although it may be an approval."""
         later = await self.thread.get("", checkpoint_of(state.config))
         lost = lost_nodes(later, {task.id: task.name for task in state.tasks}) - set(self._graph.nodes)
+        channels = cast("Any", self._graph).channels
+        lost |= {each.node for name, each in triggers(later).items() if each.is_join and name not in channels}
         if later is not None and SAGA_KEY not in later.metadata and (origin := await self.thread.origin()) is not None:
             before = await self._graph.aget_state(origin.config)
             waiting = Counter(task.name for task in before.tasks if task.result is None)
@@ -158,20 +173,22 @@ class Invocation:
             return False
         return origin.checkpoint["id"] >= own.checkpoint["id"]
 
-    async def invoke(self, handlers: list[BaseCallbackHandler], metadata: dict[str, str]) -> None:
+    async def invoke(self, tasks: Tasks, metadata: dict[str, str]) -> None:
         """Run the graph until it pauses or ends."""
+
+        def on_question() -> object:
+            with suppress(IndexError):
+                return self._plain_answer.pop()
+            tasks.on_question()
+            return None
+
         if not self.stays_paused:
-            ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": handlers}
-            config = merge_configs(self._config, ours)
+            ours: RunnableConfig = {"metadata": {**metadata, SAGA_KEY: self._saga_id}, "callbacks": tasks.handlers}
+            config = merge_configs({"configurable": hooks(on_question, tasks.on_call)}, self._config, ours)
             config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
             given = self._options.get("durability")  # a step waits for its checkpoint, which "exit" would not store
             options = {**self._options, "durability": "async" if given in (None, "exit") else given}
             await cast("Any", self._graph).ainvoke(self._input, config, **options)
-
-    async def note_breakpoint(self, checkpoint_id: str) -> None:
-        """Record a stop at a breakpoint, because `get_subgraphs` does not find every subgraph that has one."""
-        if checkpoint_id:
-            await self.thread.note(BREAKPOINT_NOTE, checkpoint_id, checkpoint_id)
 
     async def refuse_invalid_answer(self, error: Exception) -> None:
         """Refuse the call if its answer has failed a `response_schema`, and let the interrupt take another answer."""
@@ -187,35 +204,42 @@ class Invocation:
             return await self._graph.aget_state(own.config)
         return await self._graph.aget_state(self.thread.at())
 
-    def cached_nodes(self) -> set[str]:
-        graphs = self._graphs()
+    def cached_nodes(self) -> set[str] | None:
+        """Return the names of the nodes with a cache policy, or None if the graph has no cache."""
+        graphs: list[Any] = [
+            self._graph,
+            *dict[str, Any](cast("Any", self._graph).get_subgraphs(recurse=True)).values(),
+        ]
         if all(getattr(graph, "cache", None) is None for graph in graphs):
-            return set()
+            return None
         nodes = ((graph, *each) for graph in graphs for each in getattr(graph, "nodes", {}).items())
         return {name for graph, name, node in nodes if node.cache_policy or graph.cache_policy}
 
-    def _leftover_triggers(self, latest: CheckpointTuple) -> list[str]:
-        """Return the triggers that are set but not ready. A new input discards only the ready ones."""
-        kinds, names = (NamedBarrierValue, NamedBarrierValueAfterFinish, LastValueAfterFinish), list[str]()
-        for name, value in latest.checkpoint["channel_values"].items():
-            empty = cast("Any", self._graph).channels.get(name)
-            if issubclass(type(cast("object", empty)), kinds):
-                channel = empty.from_checkpoint(value)
-                if not channel.is_available() and channel.checkpoint() != empty.checkpoint():
-                    names.append(name)
-        return names
-
-    def _graphs(self) -> list[Any]:
-        return [self._graph, *dict[str, Any](cast("Any", self._graph).get_subgraphs(recurse=True)).values()]
+    async def _leftovers(self, owner: str) -> list[str]:
+        """Return the nodes whose triggers are set but not ready. A new input discards only the ready ones."""
+        heads = await self.thread.heads(owner)
+        # A namespace without a task id is that of the root graph or of a subgraph with `checkpointer=True`.
+        kept = [await self.thread.get(namespace) for namespace in {"", *heads} if ":" not in namespace]
+        return sorted({each.node for head in kept for each in triggers(head).values() if not each.is_ready})
 
     async def _repeat(self, state: StateSnapshot) -> None:
-        """A repeated start or answer continues a crashed run, but is no approval: None would pass a breakpoint."""
+        """A repeated call continues a crashed run, but is no approval: None would pass a breakpoint."""
         before, after = (
-            self._options.get(option) or any(getattr(graph, f"{option}_nodes", None) for graph in self._graphs())
+            self._options.get(option) or getattr(self._graph, f"{option}_nodes", None)
             for option in ("interrupt_before", "interrupt_after")
         )
-        noted = self._own is not None and self._own.checkpoint["id"] in await self.thread.notes(BREAKPOINT_NOTE)
-        self._input, self.stays_paused = None, bool(state.interrupts or noted or after or (state.tasks and before))
+        waits = state.interrupts or after or (state.tasks and before)
+        self._input, self.stays_paused = None, bool(waits or await self._subgraph_waits(checkpoint_of(state.config)))
+
+    async def _subgraph_waits(self, checkpoint_id: str | None) -> bool:
+        """Whether a subgraph has not gone past its latest checkpoint, where it may have a breakpoint."""
+        passed = await self.thread.notes(PASSED_NOTE)
+        return any(
+            head.metadata.get("parents", {}).get("") == checkpoint_id
+            and head.metadata.get("source") != "input"
+            and [namespace, next_superstep(head)] not in passed
+            for namespace, head in (await self.thread.heads(self._saga_id)).items()
+        )
 
     async def _claim_answers(self, state: StateSnapshot, command: Command[Any]) -> None:
         """Let the first answer to an interrupt win, and refuse a new answer that no interrupt would get.
@@ -223,15 +247,7 @@ class Invocation:
         LangGraph would run both of two answers, and would drop a spare answer or keep it for the next question.
         """
         pending, resume = [each.id for each in state.interrupts], cast("object", command.resume)
-        answers = cast("dict[str, object]", resume)
-        if not (issubclass(type(resume), dict) and all(INTERRUPT_ID.fullmatch(str(key)) for key in answers)):
-            if len(pending) > 1:
-                raise GraphRunError(
-                    "several interrupts are pending; answer them by id, with Command(resume={id: answer})"
-                )
-            answers = {next(iter(pending), ""): resume}
-        elif not answers:
-            raise GraphRunError("LangGraph takes an empty dict as no answer; use Command(resume={id: {}})")
+        answers = _answers_by_id(resume, pending)
         digests = {key: self.thread.digest(answer) for key, answer in answers.items()}
         invalid = await self.thread.notes(INVALID_NOTE)
         given = await self._first_answers(invalid)
@@ -245,6 +261,12 @@ class Invocation:
         if not (fresh := {key: answers[key] for key in pending if key in answers}):
             await self._repeat(state)
             return
+        typed = [each.id for each in state.interrupts if each.response_schema is not None and each.id in fresh]
+        if typed and (command.update or command.goto):
+            raise GraphRunError(
+                "LangGraph would keep the update and goto of an answer that fails its response_schema; "
+                "send them in their own Command, and then answer"
+            )
         # A note cannot be replaced, so each invalid answer moves its interrupt to a new slot.
         slots = {key: key + "+" * len({slot for slot in invalid if slot.startswith(key)}) for key in fresh}
         for key, slot in slots.items():
@@ -253,10 +275,14 @@ class Invocation:
             raise GraphRunError("another run has given this interrupt a different answer; repeat that one, or abort")
         if (command.update or command.goto) and await self._is_applied(state, command, sorted(answers)):
             command = replace(command, update=None, goto=())
-        typed = (each.id for each in state.interrupts if each.response_schema is not None)
-        self._typed_answers = {key: slots[key] for key in typed if key in slots}
-        # LangGraph stores a plain answer before it validates it, and would give an invalid one to the next question.
-        self._input = replace(command, resume=fresh) if answers is resume or self._typed_answers else command
+        self._typed_answers = {key: slots[key] for key in typed}
+        if answers is resume:
+            self._input = replace(command, resume=fresh)
+        else:
+            # LangGraph would store a plain answer and give it to the next question too. An id does not work for
+            # a subgraph with `checkpointer=False`, whose ids change with each run.
+            self._plain_answer = [resume]
+            self._input = replace(command, resume=None) if command.update or command.goto else None
 
     async def _first_answers(self, invalid: list[str]) -> dict[str, str]:
         """Return the digest of each interrupt's first answer, without the answers in the `invalid` slots."""
@@ -264,18 +290,37 @@ class Invocation:
 
     async def _is_applied(self, state: StateSnapshot, command: Command[Any], interrupts: list[str]) -> bool:
         """Whether an earlier run has stored the command's `update` and `goto`. LangGraph would apply both copies."""
-        checkpoint_id = checkpoint_of(state.config)
-        key, run = self.thread.digest([checkpoint_id, interrupts, command.update, command.goto]), uuid4().hex
-        await self.thread.note(UPDATE_NOTE, key, [key, run, await self._count_command_writes(checkpoint_id)])
-        first, before = next(rest for noted, *rest in await self.thread.notes(UPDATE_NOTE) if noted == key)
-        if first != run:
+        thread, checkpoint_id, run = self.thread, checkpoint_of(state.config), uuid4().hex
+        # Without an answer, nothing ties the command to a checkpoint, and it may have moved the graph past one.
+        key = thread.digest([checkpoint_id if interrupts else "", interrupts, command.update, command.goto])
+        others = sum(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE) + await thread.notes(ANSWER_NOTE))
+        await thread.note(UPDATE_NOTE, key, [key, run, checkpoint_id, await self._count_updates(checkpoint_id), others])
+        first, place, before, earlier = next(rest for noted, *rest in await thread.notes(UPDATE_NOTE) if noted == key)
+        if first == run:
+            return False
+        if interrupts or others == earlier:
             for _ in range(int(UPDATE_WAIT_S / STORE_POLL_S)):
-                if await self._count_command_writes(checkpoint_id) > before:
+                if await self._count_updates(place) > before:
                     return True
                 await asyncio.sleep(STORE_POLL_S)
-        return False
+            if place == checkpoint_id:
+                return False
+        raise GraphRunError(
+            "the saga already got this update, and has continued since; to apply it again, send it with an answer "
+            "or use update_state"
+        )
 
-    async def _count_command_writes(self, checkpoint_id: str | None) -> int:
-        found = await self.thread.get("", checkpoint_id)
-        writes = (found.pending_writes if found else None) or ()
-        return sum(task == COMMAND_TASK and channel != RESUME_CHANNEL for task, channel, _ in writes)
+    async def _count_updates(self, checkpoint_id: str | None) -> int:
+        return len(command_writes(await self.thread.get("", checkpoint_id)))
+
+
+def _answers_by_id(resume: object, pending: list[str]) -> dict[str, object]:
+    """Return `resume` itself if it has answers by id. A plain answer gets the id "" if no interrupt is pending."""
+    answers = cast("dict[str, object]", resume)
+    if issubclass(type(resume), dict) and all(INTERRUPT_ID.fullmatch(str(key)) for key in answers):
+        if not answers:
+            raise GraphRunError("LangGraph takes an empty dict as no answer; use Command(resume={id: {}})")
+        return answers
+    if len(pending) > 1:
+        raise GraphRunError("several interrupts are pending; answer them by id, with Command(resume={id: answer})")
+    return {next(iter(pending), ""): resume}

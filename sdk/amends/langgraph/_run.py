@@ -110,8 +110,7 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         **options: Passed to `graph.ainvoke`, for example `context`. `durability="exit"` counts as "async".
 
     Raises:
-        GraphRunError: The call does not fit the thread or the saga. Neither has changed, except that
-            LangGraph keeps the update of an answer that fails its `response_schema`.
+        GraphRunError: The call does not fit the thread or the saga. Neither has changed.
         CoordinatorUnavailableError: The saga's state is unknown. Call again.
     """
     if CURRENT.get() is not None:
@@ -168,10 +167,11 @@ async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Ex
     if saga.outcome is not None:
         return None
     await invocation.prepare()
-    saga.tasks.cached, token = invocation.cached_nodes(), CURRENT.set(saga)
+    cached, token = invocation.cached_nodes(), CURRENT.set(saga)
+    saga.tasks.cached, saga.tasks.has_cache = cached or set(), cached is not None
     try:
         with suppress(GraphDrained):
-            await invocation.invoke(saga.tasks.handlers, remembered)
+            await invocation.invoke(saga.tasks, remembered)
     except Exception as error:
         if not saga.tasks.started:
             raise  # LangGraph refused the call, for example an ambiguous answer. That must not cost the saga.
@@ -198,16 +198,15 @@ async def _roll_back(saga: GraphSaga, error: Exception) -> None:
 
 async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
     """Return the reason to roll back, if there is one."""
-    await invocation.note_breakpoint(saga.tasks.breakpoint)
     if not await invocation.owns_thread():
         return GraphRunError("another run has taken over the thread")
     state = await invocation.state()
     if saga.tasks.lost:
         return dropped_error(saga.tasks.lost)
-    paused = state.tasks or saga.tasks.breakpoint or invocation.stays_paused  # no task follows the last node
+    paused = state.tasks or saga.tasks.at_breakpoint or invocation.stays_paused  # no task follows the last node
     if not paused:
         await invocation.check_tasks(state)
-        if error := await saga.tasks.unanswered() or await saga.check_claims(checkpoint_of(state.config) or ""):
+        if error := await saga.tasks.unfinished() or await saga.check_claims(checkpoint_of(state.config) or ""):
             return error
     found = await saga.read()
     if not is_open(found):

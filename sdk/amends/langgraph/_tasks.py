@@ -1,22 +1,12 @@
-"""Follows a graph's tasks, to find the steps whose results its state does not descend from.
-
-LangGraph starts a node from the top after an interrupt, a retry or a kill, and a duplicate run forks the thread. If a
-model then chooses differently, the saga holds effects that the final state knows nothing about. One rule finds them:
-
-* An attempt of a task claims the steps whose results it got, and the claims of the tasks that ran inside it.
-* An attempt that resumes a subgraph also has the claims of the checkpoint that the subgraph resumed from.
-* A task has the claims of its last attempt. If concurrent runs both ran it, it has the claims that they share.
-* A checkpoint has the claims of the tasks that ran from it or from its ancestors.
-
-The saga commits only if the final checkpoint claims every step that a node requested. A node that ends without a step
-of its earlier attempts fails at once, so that the nodes after it do not act.
-"""
+"""Follows the tasks of one run through LangChain's callbacks, and stores a `Record` for each attempt."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+import math
+from contextvars import ContextVar
 from dataclasses import dataclass, field
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID
 
@@ -25,17 +15,23 @@ from langgraph.callbacks import GraphCallbackHandler
 from langgraph.config import get_config
 from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
 
-from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes
+from amends.langgraph._internals import TASK_KEY, is_call, triggers
+from amends.langgraph._records import Record, Records, node_of
+from amends.langgraph._thread import GraphRunError, Thread, lost_node_error, lost_nodes, next_superstep
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import AsyncIterator, Callable, Iterable
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.callbacks import GraphInterruptEvent, GraphResumeEvent
 
-TASK_KEY = "langgraph_checkpoint_ns"
-STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE = "amends_step", "amends_claim", "amends_commit"
-UNANSWERED_NOTE = "amends_unanswered"
+STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
+UNANSWERED = "the graph continued past an unanswered interrupt in {}; let GraphInterrupt propagate"
+CUT_OFF = "the graph continued after a handoff, an error or a timeout had cut off {}; join a parallel branch first"
+LIBRARIES = ("langgraph", "langchain_core", "asyncio", "concurrent")
+
+ASKED: ContextVar[Attempt | None] = ContextVar("amends_langgraph_asked", default=None)
+"""Set when `interrupt()` raises. Later code of the same function sees it, and parallel code does not."""
 
 
 class Position(NamedTuple):
@@ -52,24 +48,53 @@ def _are_parallel(first: list[Position], second: list[Position]) -> bool:
     return next((one[:2] == other[:2] for one, other in partings), False)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Attempt:
-    """One run of a task, which is named by its namespace.
+    """One run of a task, which is named by its namespace. `Record` describes the attributes that it shares.
 
     Attributes:
-        interrupted: The tasks, this one or those inside it, in which a runnable has raised `GraphInterrupt`.
+        children: The last attempt of each task that ran directly inside this one.
+        unfinished: For each task, this one or one inside it, the reason why the graph must not continue.
+        left: The namespace and the last superstep of each subgraph that a handoff or an error has ended.
+        tools: The tools that are running.
         error: What the attempt raised. A `Command` for the parent graph is raised as `ParentCommand`.
+        frames: The frames that `error` had passed when the attempt ended.
     """
 
     task: str
-    superstep: object
+    superstep: int
     run_id: UUID
+    parent_run_id: UUID | None
     parent: Attempt | None
+    arguments: str | None
     steps: set[str] = field(default_factory=set[str])
-    children: set[str] = field(default_factory=set[str])
+    calls: dict[str, str] = field(default_factory=dict[str, str])
+    children: dict[str, Attempt] = field(default_factory=dict[str, Any])
     resumed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
-    interrupted: set[str] = field(default_factory=set[str])
-    error: Exception | None = None
+    unfinished: dict[str, str] = field(default_factory=dict[str, str])
+    left: set[tuple[str, int]] = field(default_factory=set[tuple[str, int]])
+    tools: set[UUID] = field(default_factory=set[UUID])
+    error: BaseException | None = None
+    frames: int = 0
+    number: int = 0
+
+    @property
+    def graph(self) -> str:
+        """The namespace of the graph that runs the task."""
+        return self.task.rpartition("|")[0]
+
+    @property
+    def is_caught(self) -> bool:
+        """Whether `error` has since been raised in the user's code. LangGraph drops it if nobody awaits the task."""
+        frames = [frame for frame, _ in walk_tb(self.error and self.error.__traceback__)]
+        later = frames[: max(len(frames) - self.frames, 0)]
+        return any(frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES for frame in later)
+
+    def last_superstep(self, run_id: UUID) -> list[Attempt]:
+        """Return the latest tasks of the subgraph that has this run id."""
+        nodes = [each for each in self.children.values() if each.parent_run_id == run_id and each.arguments is None]
+        last = max((each.superstep for each in nodes), default=0)
+        return [each for each in nodes if each.superstep == last]
 
     @property
     def nesting(self) -> list[Attempt]:
@@ -82,51 +107,76 @@ class Tasks(GraphCallbackHandler):
 
     Attributes:
         started: Whether any node has started.
-        breakpoint: The root checkpoint at which a static breakpoint has stopped this run, or "".
+        at_breakpoint: Whether a static breakpoint has stopped this run.
+        has_cache: Whether the graph has a cache, from which a `@task` may get its result.
         cached: The names of the nodes with a cache policy.
         lost: The steps that the graph must request again, because their checkpoints are gone.
-        errors: For each task whose end has failed, the reason. A retry gets it again.
+        errors: For each task whose end has failed, the reason. A retry gets it again. "" is for all tasks.
     """
 
     run_inline = raise_error = True
 
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
         self.started, self.cached, self.lost = False, set[str](), set[str]()
-        self.breakpoint = ""
+        self.at_breakpoint = self.has_cache = False
         self.errors: dict[str, GraphRunError] = {}
         self.loop, self._thread, self._check_running = asyncio.get_running_loop(), thread, check_running
         self._runs: dict[UUID | None, Attempt] = {}
         self._tool_calls: dict[UUID | None, str] = {}
+        self._callers: dict[str, Attempt] = {}
         self._ended: list[Attempt] = []
+        self._passed: dict[tuple[str, int], bool] = {}
+        self._superstep = -1
         self._storing = asyncio.Lock()
         self._paths: dict[str, list[Position]] = {}
         self._requesters: dict[str, set[str]] = {}
         self._unsent = set[str]()
-        self._claims = defaultdict[str, list[tuple[int, list[str]]]](list)
+        self._records = Records()
 
     @property
     def handlers(self) -> list[BaseCallbackHandler]:
         return [self, _Store(self)]
 
     def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **details: Any) -> None:
-        metadata = cast("dict[str, Any]", details.get("metadata") or {})
-        task, attempt = metadata.get(TASK_KEY), self._runs.get(details.get("parent_run_id"))
+        if run_id in self._runs:
+            return
+        metadata, parent = cast("dict[str, Any]", details.get("metadata") or {}), details.get("parent_run_id")
+        task, attempt = metadata.get(TASK_KEY), self._runs.get(parent)
         if task is not None and (attempt is None or attempt.task != task):  # otherwise it is a runnable in the node
-            self.started, attempt = True, Attempt(task, metadata.get("langgraph_step"), run_id, attempt)
-            if task in self.errors:
-                raise self.errors[task]
-            self._check_running()
-            for each in attempt.nesting:
-                each.interrupted.discard(task)
-        self._enter(run_id, attempt, self._tool_calls.get(details.get("parent_run_id")))
+            attempt = Attempt(task, metadata["langgraph_step"], run_id, parent, self._callers.get(task, attempt), None)
+            if attempt.parent is not None and is_call(metadata):
+                attempt.arguments = attempt.parent.calls.setdefault(task, "")
+            self._begin(attempt)
+        self._enter(run_id, attempt, self._tool_calls.get(parent))
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
         parent = details.get("parent_run_id")
-        self._enter(run_id, self._runs.get(parent), details.get("tool_call_id") or self._tool_calls.get(parent))
+        if (attempt := self._runs.get(parent)) is not None:
+            attempt.tools.add(run_id)
+        self._enter(run_id, attempt, details.get("tool_call_id") or self._tool_calls.get(parent))
+
+    def on_tool_end(self, output: Any, *, run_id: UUID, **details: Any) -> None:
+        if (attempt := self._runs.get(run_id)) is not None:
+            attempt.tools.discard(run_id)
+
+    def on_question(self) -> None:
+        """Note that `interrupt()` is about to raise."""
+        if (attempt := self._runs.get(_run_id(get_config()))) is not None:
+            self._check_not_asked()
+            self._interrupted(attempt)
+            ASKED.set(attempt)
+
+    def on_call(self, task: str, arguments: object) -> None:
+        """Note a `@task` call. LangGraph reports no start if it has the result from before a restart."""
+        if (caller := self._runs.get(_run_id(get_config()))) is not None:
+            self._callers[task] = caller
+            try:
+                caller.calls[task] = self._thread.digest(arguments)
+            except Exception:  # noqa: BLE001 - LangGraph does not store arguments, so they can be any object
+                caller.calls[task] = ""
 
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
-        if not event.interrupts and event.run_id not in self._runs:
-            self.breakpoint = event.checkpoint_id
+        self.at_breakpoint |= not event.interrupts and event.run_id not in self._runs
 
     def on_resume(self, event: GraphResumeEvent) -> None:
         if (attempt := self._runs.get(event.run_id)) is not None:
@@ -138,13 +188,12 @@ class Tasks(GraphCallbackHandler):
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **details: Any) -> None:
         """A failed attempt keeps its claims until a retry, because the graph may handle the error."""
         self.on_tool_error(error, run_id=run_id)
-        if isinstance(error, Exception) and not isinstance(error, GraphInterrupt | GraphDrained):
-            self._end(run_id, error)
+        self._end(run_id, error)
 
     def on_tool_error(self, error: BaseException, *, run_id: UUID, **details: Any) -> None:
+        self.on_tool_end(None, run_id=run_id)
         if isinstance(error, GraphInterrupt) and (attempt := self._runs.get(run_id)) is not None:
-            for each in attempt.nesting:
-                each.interrupted.add(attempt.task)
+            self._interrupted(attempt)
 
     async def recall(self, effects: set[str]) -> None:
         """Read what earlier runs requested and claimed."""
@@ -157,11 +206,12 @@ class Tasks(GraphCallbackHandler):
     async def request(self, step: str) -> Attempt:
         """Record that the current task is about to request a step."""
         attempt, path = self._locate(step, get_config())
+        self._check_not_asked()
         other, self._paths[step] = self._paths.get(step, path), path
         if _are_parallel(path, other):
             raise GraphRunError(f"parallel tasks both call step {step!r}, which would run once; give each its own name")
-        # A `@task` shares its caller's checkpoint and replaces it here, because its result outlives a restart.
-        places = {each.checkpoint_id: each.task for each in path}
+        # A `@task` shares its caller's checkpoint, and the caller stands for it here.
+        places = {each.checkpoint_id: each.task for each in reversed(path)}
         self._requesters[step] = set(places.values())
         self.lost.discard(step)
         await self._thread.wait_for(path[0].checkpoint_id)
@@ -185,19 +235,54 @@ class Tasks(GraphCallbackHandler):
         steps = {step for step, _ in await self._read()} - claimed
         return steps, steps - self._unsent
 
-    async def unanswered(self) -> GraphRunError | None:
-        """Return an error if a task's last attempt has failed beside an interrupt, and the graph has handled that."""
+    async def unfinished(self) -> GraphRunError | None:
+        """Return an error if the graph has ended although a task left work unfinished."""
         await self._read()
-        for task, number, interrupted in await self._thread.notes(UNANSWERED_NOTE):
-            if all(other <= number for other, _ in self._claims[task]):
-                return _unanswered_error(interrupted)
-        return None
+        return self._unfinished(math.inf)
 
     async def store(self) -> None:
-        """Store the claims of the attempts that have ended, before LangGraph stores their results."""
+        """Store the records of the attempts that have ended, before LangGraph stores their results."""
+        await self.store_passed()
         async with self._storing:
             while self._ended:
                 await self._store(self._ended.pop(0))
+
+    async def store_passed(self) -> None:
+        """Store the supersteps that subgraphs have entered. A crash at any other may have come at a breakpoint."""
+        for place in [place for place, stored in self._passed.copy().items() if not stored]:
+            await self._thread.note(PASSED_NOTE, str(place), list(place))
+            self._passed[place] = True
+
+    def _begin(self, attempt: Attempt) -> None:
+        self.started = True
+        if attempt.parent is None and attempt.superstep > self._superstep:  # no earlier task can be retried now
+            self._superstep = attempt.superstep
+            if error := self._unfinished(attempt.superstep):
+                self.errors[""] = error
+        if error := self.errors.get(attempt.task, self.errors.get("")):
+            raise error
+        self._check_running()
+        for each in attempt.nesting:
+            each.unfinished.pop(attempt.task, None)
+        if attempt.parent is not None:
+            attempt.parent.children[attempt.task] = attempt
+            if attempt.arguments is None:
+                self._pass(attempt.graph, attempt.superstep)
+
+    def _unfinished(self, before: float) -> GraphRunError | None:
+        return next(map(GraphRunError, self._records.unfinished(before)), None)
+
+    def _interrupted(self, attempt: Attempt) -> None:
+        for each in attempt.nesting:
+            each.unfinished[attempt.task] = UNANSWERED.format(node_of(attempt.task))
+
+    def _check_not_asked(self) -> None:
+        if (asked := ASKED.get()) is not None:
+            raise self.errors.setdefault(asked.task, GraphRunError(UNANSWERED.format(node_of(asked.task))))
+
+    def _pass(self, graph: str, superstep: int) -> None:
+        if not self._passed.setdefault((graph, superstep), False):
+            self._store_from_thread()
 
     def _enter(self, run_id: UUID, attempt: Attempt | None, tool_call: str | None) -> None:
         if attempt is not None:
@@ -205,21 +290,42 @@ class Tasks(GraphCallbackHandler):
             if tool_call and attempt.run_id != run_id:
                 self._tool_calls[run_id] = tool_call
 
-    def _end(self, run_id: UUID, error: Exception | None) -> None:
-        if (attempt := self._runs.get(run_id)) is None or attempt.run_id != run_id:
+    def _end(self, run_id: UUID, error: BaseException | None) -> None:
+        if (attempt := self._runs.get(run_id)) is None:
             return
-        del self._runs[run_id]
-        attempt.error = error
-        self._ended.append(attempt)
-        if attempt.parent is not None:
-            attempt.parent.children.add(attempt.task)
+        if attempt.run_id != run_id:
+            if not isinstance(error, GraphInterrupt):
+                self._end_subgraph(attempt, attempt.last_superstep(run_id), error)
+            return
+        # LangGraph restarts a node that was paused or cancelled. It restarts a `@task` only with its caller.
+        restarts = isinstance(error, GraphInterrupt | GraphDrained) or not isinstance(error, Exception | None)
+        if attempt.arguments is not None or not restarts:
+            del self._runs[run_id]
+            if error is not None:
+                attempt.error, attempt.frames = error, len(list(walk_tb(error.__traceback__)))
+                if attempt.tools:
+                    attempt.unfinished.setdefault(attempt.task, CUT_OFF.format(node_of(attempt.task)))
+            self._ended.append(attempt)
+            self._store_from_thread()
+
+    def _end_subgraph(self, attempt: Attempt, last: list[Attempt], error: BaseException | None) -> None:
+        """A handoff or an error cancels the other tasks of its superstep, or drops their results and successors."""
+        if last and isinstance(error, GraphDrained | None):
+            self._pass(last[0].graph, last[0].superstep + 1)
+        elif any(each.error is not None or each.run_id in self._runs for each in last):
+            for each in last:
+                if each.error is not error and isinstance(each.error, ParentCommand | None):
+                    attempt.unfinished.setdefault(each.task, CUT_OFF.format(node_of(each.task)))
+            attempt.left.add((last[0].graph, last[0].superstep))
+
+    def _store_from_thread(self) -> None:
         try:
             asyncio.get_running_loop()
         except RuntimeError:  # a sync node has invoked a subgraph
             asyncio.run_coroutine_threadsafe(self.store(), self.loop).result()
 
     def _locate(self, step: str, config: RunnableConfig) -> tuple[Attempt, list[Position]]:
-        run_id, address = getattr(config.get("callbacks"), "parent_run_id", None), config.get("configurable", {})
+        run_id, address = _run_id(config), config.get("configurable", {})
         if (attempt := self._runs.get(run_id)) is None or str(address.get("thread_id")) != self._thread.id:
             raise GraphRunError(
                 f"step {step!r} is called outside this thread's running nodes, so run_graph cannot follow it; "
@@ -230,61 +336,97 @@ class Tasks(GraphCallbackHandler):
                 f"a cached node calls step {step!r}, which a cache hit would skip; remove its cache_policy"
             )
         checkpoints: dict[str, str] = address["checkpoint_map"]
-        nesting = {each.task.rpartition("|")[0]: each for each in attempt.nesting}
-        path = [Position(checkpoints[graph], each.superstep, each.task) for graph, each in nesting.items()]
+        # A retried caller gives its `@task` calls new ids. Those are not parallel to the calls of its earlier attempt.
+        path = [
+            Position(checkpoints[each.graph], each.superstep if each.arguments is None else each.parent, each.task)
+            for each in attempt.nesting
+        ]
         if run_id in self._tool_calls:  # the tool calls of one message share a task
             path.append(Position("", attempt.run_id, self._tool_calls[run_id]))
         return attempt, path
 
     async def _store(self, attempt: Attempt) -> None:
-        claimed = attempt.steps.union(*map(self._claimed_by, attempt.children))
+        children = {task: each.number for task, each in attempt.children.items() if task not in attempt.calls}
+        steps = attempt.steps.union(*map(self._records.claimed_by, children))
         for namespace, checkpoint_id in attempt.resumed:
-            claimed |= await self._claims_of(namespace, checkpoint_id)
-        number = 1 + max((number for number, _ in self._claims[attempt.task]), default=0)
-        self._claims[attempt.task].append((number, sorted(claimed)))
-        await self._thread.note(CLAIM_NOTE, str(attempt.run_id), [attempt.task, number, sorted(claimed)])
-        if attempt.interrupted:
-            await self._thread.note(
-                UNANSWERED_NOTE, str(attempt.run_id), [attempt.task, number, sorted(attempt.interrupted)]
-            )
-        if error := await self._fault(attempt, claimed):
+            steps |= await self._claims_of(namespace, checkpoint_id)
+        attempt.number = 1 + max((each.number for each in self._records.last(attempt.task)), default=0)
+        inherited = (
+            reason for task in children for each in self._records.last(task) for reason in self._records.reasons(each)
+        )
+        record = Record(
+            attempt.task,
+            attempt.number,
+            sorted(steps),
+            [attempt.nesting[0].superstep, attempt.superstep],
+            attempt.arguments,
+            not isinstance(attempt.error, ParentCommand | None),
+            attempt.calls,
+            [task for task in attempt.calls if task in attempt.children or not self.has_cache],
+            [task for task in attempt.calls if task in attempt.children and attempt.children[task].is_caught],
+            children,
+            [*attempt.unfinished.values(), *inherited, *[each async for each in self._skipped_nodes(attempt)]],
+        )
+        self._records.add(record)
+        await self._thread.note(CLAIM_NOTE, str(attempt.run_id), list(record))
+        if not record.failed and (error := self._fault(attempt, record)):
             self.errors[attempt.task] = error
             raise error
 
-    async def _fault(self, attempt: Attempt, claimed: set[str]) -> GraphRunError | None:
-        if attempt.interrupted and isinstance(attempt.error, ParentCommand | None):
-            return _unanswered_error(attempt.interrupted)
-        if attempt.error is not None:
+    def _fault(self, attempt: Attempt, record: Record) -> GraphRunError | None:
+        if record.unfinished:
+            return GraphRunError(record.unfinished[0])
+        calls_have_ended = all(map(self._records.last, attempt.calls))
+        if attempt.error is not None or not calls_have_ended:
             return None
-        for address in attempt.resumed:
-            ended = (task.rpartition("|")[2].partition(":") for task, claims in self._claims.items() if claims)
-            if lost := lost_nodes(await self._thread.get(*address), {key: name for name, _, key in ended}):
-                return lost_node_error(lost)
-        dropped = {step for step, tasks in self._requesters.items() if attempt.task in tasks} - claimed
+        requested = {step for step, tasks in self._requesters.items() if attempt.task in tasks}
+        dropped = requested - self._records.claims(record)
         return dropped_error(dropped) if dropped else None
 
-    def _claimed_by(self, task: str) -> set[str]:
-        last, steps = max(self._claims[task], default=(0, list[str]()))
-        return set(steps).intersection(*(each for number, each in self._claims[task] if number == last))
+    async def _skipped_nodes(self, attempt: Attempt) -> AsyncIterator[str]:
+        """Yield a reason for each resumed subgraph that has ended without a node that it was waiting for."""
+        for namespace, checkpoint_id in attempt.resumed:
+            if (resumed := await self._thread.get(namespace, checkpoint_id)) is None:
+                continue
+            ran = self._records.ran_after(namespace, next_superstep(resumed))
+            if (namespace, next_superstep(resumed)) in attempt.left:  # a branch may have ended before the pause
+                for key in ran.keys() - {task.rpartition(":")[2] for task in attempt.children}:
+                    yield CUT_OFF.format(ran[key])
+            elif attempt.error is None and all(graph != namespace for graph, _ in attempt.left):
+                lost = lost_nodes(resumed, ran) | await self._lost_joins(namespace)
+                if lost := lost - self.cached:
+                    yield str(lost_node_error(lost))
+
+    async def _lost_joins(self, namespace: str) -> set[str]:
+        """Return the nodes behind the joins that never fired, unless that is one join that is still waiting.
+
+        A branch that is not taken leaves its join waiting. A renamed join disappears, or waits beside its successor.
+        """
+        lineage = [each async for each in self._thread.lineage(namespace)]
+        joins = {
+            channel: trigger.node
+            for each in lineage
+            for channel, trigger in triggers(each).items()
+            if trigger.is_join and trigger.node not in self._records.ran_after(namespace, next_superstep(each)).values()
+        }
+        return set() if len(joins) == 1 and joins.keys() <= triggers(lineage[0]).keys() else set(joins.values())
 
     async def _claims_of(self, namespace: str, checkpoint_id: str) -> set[str]:
         lineage = {each.checkpoint["id"] async for each in self._thread.lineage(namespace, checkpoint_id)}
         tasks = {task for _, path in await self._read() for checkpoint, task in path.items() if checkpoint in lineage}
-        return set[str]().union(*map(self._claimed_by, tasks))
+        return set[str]().union(*map(self._records.claimed_by, tasks))
 
     async def _read(self) -> list[tuple[str, dict[str, str]]]:
-        """Refresh the claims. Return each requested step with the checkpoints and tasks that lead to it."""
-        claims = defaultdict[str, list[tuple[int, list[str]]]](list)
-        for task, number, steps in await self._thread.notes(CLAIM_NOTE):
-            claims[task].append((number, steps))
-        self._claims = claims
+        """Refresh the records. Return each requested step with the checkpoints and tasks that lead to it."""
+        for record in map(Record._make, await self._thread.notes(CLAIM_NOTE)):
+            self._records.add(record)
         return await self._thread.notes(STEP_NOTE)
 
 
 class _Store(BaseCallbackHandler):
     """Makes a task wait for `Tasks.store`. `Tasks` is sync, because a sync subgraph reports to it too.
 
-    LangChain calls handlers in any order, so this one reports the end itself. `Tasks` ignores the second report.
+    LangChain calls handlers in any order, so this one reports each event itself. `Tasks` ignores the second report.
     """
 
     run_inline = raise_error = True
@@ -292,20 +434,25 @@ class _Store(BaseCallbackHandler):
     def __init__(self, tasks: Tasks) -> None:
         self._tasks = tasks
 
+    async def on_chain_start(self, serialized: Any, inputs: Any, **details: Any) -> None:
+        if asyncio.get_running_loop() is self._tasks.loop:
+            self._tasks.on_chain_start(serialized, inputs, **details)
+            await self._tasks.store_passed()
+
     async def on_chain_end(self, outputs: Any, **details: Any) -> None:
         if asyncio.get_running_loop() is self._tasks.loop:
             self._tasks.on_chain_end(outputs, **details)
             await self._tasks.store()
 
     async def on_chain_error(self, error: BaseException, **details: Any) -> None:
-        if isinstance(error, Exception) and asyncio.get_running_loop() is self._tasks.loop:
+        if asyncio.get_running_loop() is self._tasks.loop:
             self._tasks.on_chain_error(error, **details)
             await self._tasks.store()
 
 
-def _unanswered_error(tasks: Iterable[str]) -> GraphRunError:
-    nodes = ", ".join(sorted({task.rpartition("|")[2].partition(":")[0] for task in tasks}))
-    return GraphRunError(f"the graph continued past an unanswered interrupt in {nodes}; let GraphInterrupt propagate")
+def _run_id(config: RunnableConfig) -> UUID | None:
+    """Return the id of the runnable that has this config."""
+    return getattr(config.get("callbacks"), "parent_run_id", None)
 
 
 def dropped_error(steps: Iterable[str]) -> GraphRunError:

@@ -17,6 +17,7 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from pydantic import BaseModel
 
 from amends.errors import AmendsError
+from amends.langgraph._internals import asking_tasks, triggers
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
     from langgraph.checkpoint.base import CheckpointTuple
 
 SAGA_KEY = "amends_saga_id"
-TRIGGER_PREFIX, SENDS_CHANNEL, INTERRUPT_CHANNEL = "branch:to:", "__pregel_tasks", "__interrupt__"
 STORE_POLL_S, STORE_TIMEOUT_S = 0.01, 60.0
 
 
@@ -74,6 +74,14 @@ class Thread:
         found = [each async for each in self._saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
         return found[0] if found else None
 
+    async def heads(self, saga_id: str) -> dict[str, CheckpointTuple]:
+        """Return the latest checkpoint of the graph and of each subgraph, by namespace. "" stands for any saga."""
+        thread: RunnableConfig = {"configurable": {"thread_id": self.id}}
+        heads: dict[str, CheckpointTuple] = {}
+        async for each in self._saver.alist(thread, filter={SAGA_KEY: saga_id} if saga_id else None):
+            heads.setdefault(each.config.get("configurable", {})["checkpoint_ns"], each)
+        return heads
+
     async def lineage(self, namespace: str = "", checkpoint_id: str | None = None) -> AsyncIterator[CheckpointTuple]:
         """Yield a checkpoint and its ancestors, back to the input that started the graph."""
         current: RunnableConfig | None = self.at(checkpoint_id, namespace)
@@ -121,10 +129,8 @@ def lost_nodes(checkpoint: CheckpointTuple | None, tasks: Mapping[str, str]) -> 
     """Return the work that a checkpoint waits for and that `tasks`, a map from ids to node names, does not have."""
     if checkpoint is None:
         return set()
-    values = checkpoint.checkpoint["channel_values"]
-    nodes = {key.removeprefix(TRIGGER_PREFIX) for key in values if key.startswith(TRIGGER_PREFIX)}
-    nodes |= {send.node for send in values.get(SENDS_CHANNEL, ())}
-    asking = {task for task, channel, _ in checkpoint.pending_writes or () if channel == INTERRUPT_CHANNEL}
+    nodes = {each.node for each in triggers(checkpoint).values() if each.is_ready or not each.is_join}
+    asking = asking_tasks(checkpoint)
     return nodes - set(tasks.values()) or (set() if asking & set(tasks) else asking)
 
 
@@ -138,6 +144,11 @@ def lost_node_error(nodes: Iterable[str]) -> GraphRunError:
 def recorded(checkpoint: CheckpointTuple | None, key: str) -> str:
     """Return one of the adapter's metadata values, or ""."""
     return "" if checkpoint is None else str(checkpoint.metadata.get(key, ""))
+
+
+def next_superstep(checkpoint: CheckpointTuple) -> int:
+    """Return the superstep whose tasks run from a checkpoint."""
+    return checkpoint.metadata.get("step", -1) + 1
 
 
 def checkpoint_of(config: RunnableConfig) -> str | None:

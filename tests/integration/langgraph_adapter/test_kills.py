@@ -37,7 +37,7 @@ async def test_claim_is_stored_before_the_next_node_in_any_handler_order(shop, m
     monkeypatch.setattr(Tasks, "handlers", property(lambda tasks: handlers(tasks)[::order]))
 
     async def reads_claims(state):
-        claimed.extend(steps for _, _, steps in await Thread(shop.saver, shop.config, "s").notes(CLAIM_NOTE))
+        claimed.extend(steps for _, _, steps, *_ in await Thread(shop.saver, shop.config, "s").notes(CLAIM_NOTE))
 
     assert (await shop.start(shop.chain(buys("cup"), reads_claims))).status == "committed"
     assert claimed == [["cup"]]

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
+from langgraph.errors import GraphInterrupt
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, RetryPolicy, interrupt
 
@@ -62,14 +63,13 @@ async def test_unanswered_interrupt_rolls_back_before_the_next_node(shop, how):
     assert "unanswered interrupt" in str(run.error)
 
 
-async def test_error_handler_beside_an_interrupt_rolls_back_after_a_later_pause(shop):
+async def test_error_handler_beside_an_interrupt_rolls_back_before_the_next_node(shop):
     def handler(state):
         return Command(goto="later")
 
     builder = StateGraph(State).add_node("sub", beside_a_question(lambda: 1 / 0), error_handler=handler)
     graph = builder.add_node("later", asks).add_edge(START, "sub").compile(shop.saver)
     run = await shop.start(graph)
-    run = await shop.run(graph, Command(resume={each.id: True for each in run.interrupts}))
     assert run.status == "compensated"
     assert "unanswered interrupt in question" in str(run.error)
 
@@ -168,3 +168,78 @@ async def test_answer_given_twice_at_once_applies_its_update_once(shop):
     runs = await asyncio.gather(shop.run(graph, answer), shop.run(graph, answer))
     assert "committed" in {run.status for run in runs}
     assert all(notes == ["tip"] for notes in seen)
+
+
+async def test_refused_command_changes_nothing(shop):
+    await shop.start(graph := shop.chain(lambda _: {"notes": [interrupt("how many?", response_schema=int)]}))
+    for message, command in (
+        ("response_schema", Command(update={"notes": ["tip"]}, resume="many")),
+        ("response_schema", Command(goto="n0", resume="many")),
+        ("is empty", Command()),
+        ("is empty", Command(update={}, resume=None)),
+    ):
+        with pytest.raises(GraphRunError, match=message):
+            await shop.run(graph, command)
+    run = await shop.run(graph, Command(resume=3))
+    assert (run.status, run.values["notes"]) == ("committed", [3])
+
+
+@pytest.mark.parametrize("static", [False, True])
+async def test_repeated_update_applies_once_and_passes_no_breakpoint(shop, static):
+    nodes = [buys("tea"), buys("cup"), buys("pot")] if static else [asks]
+    await shop.start(graph := shop.chain(*nodes, interrupt_before="*" if static else None))
+    tip, gift = (Command(update={"notes": [note]}) for note in ("tip", "gift"))
+    for _ in range(2):
+        run = await shop.run(graph, tip)
+        assert (run.status, run.values["notes"]) == ("paused", ["tip", *["tea"] * static])
+    await shop.run(graph, gift)
+    with pytest.raises(GraphRunError, match="already got this update"):
+        await shop.run(graph, tip)
+    run = await shop.run(graph, None if static else YES)
+    assert (run.status, run.values["notes"].count("tip"), run.values["notes"].count("gift")) == ("committed", 1, 1)
+
+
+@pytest.mark.parametrize(
+    "option", [{"interrupt_before": ["n1"]}, {"interrupt_after": ["n0"]}, {"interrupt_after": ["n1"]}]
+)
+async def test_answer_repeated_after_a_crash_stays_at_the_breakpoint_of_a_subgraph(shop, option):
+    subgraphs, stopped = [shop.chain(buys("tea"), lambda _: None, subgraph=True, **option)], asyncio.Event()
+
+    async def hangs_at_the_breakpoint(state):
+        try:
+            await subgraphs[0].ainvoke(state)
+        except GraphInterrupt:
+            stopped.set()
+            await asyncio.Event().wait()
+
+    await shop.start(graph := shop.chain(asks, hangs_at_the_breakpoint, buys("cup")))
+    await crash(shop.run(graph, YES), stopped)
+    assert ((await shop.run(graph, YES)).status, shop.log) == ("paused", ["tea"])
+    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea", "cup"])
+
+
+@pytest.mark.parametrize("checkpointer", [None, True])
+@pytest.mark.parametrize("inside", [False, True])
+async def test_start_repeated_after_a_crash_continues_a_subgraph(shop, inside, checkpointer):
+    began = asyncio.Event()
+
+    async def hangs_once(state):
+        if not began.is_set():
+            began.set()
+            await asyncio.Event().wait()
+
+    subgraphs = [shop.chain(buys("tea"), *[hangs_once] * inside, checkpointer=checkpointer)]
+
+    async def node(state):
+        await subgraphs[0].ainvoke(state)
+        await hangs_once(state)
+
+    await crash(shop.start(graph := shop.chain(node)), began)
+    assert ((await shop.start(graph)).status, shop.log) == ("committed", ["tea"])
+
+
+async def crash(run, event):
+    crashed = asyncio.create_task(run)
+    await event.wait()
+    crashed.cancel()
+    await asyncio.wait([crashed])

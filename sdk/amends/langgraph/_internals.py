@@ -1,0 +1,145 @@
+"""Every name and format that the adapter uses and LangGraph does not document.
+
+The public API does not report an `interrupt()` whose exception is caught, a `@task` call that gets a stored result, or
+the nodes that a checkpoint waits for. `is_supported` tests these names on a real graph, so that a LangGraph release
+that changes one is refused before it can commit a saga wrongly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from contextvars import Context
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from uuid import UUID
+
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.config import get_config
+from langgraph.func import task
+from langgraph.graph import START, StateGraph
+from langgraph.pregel.protocol import StreamProtocol
+from langgraph.runtime import Runtime
+from langgraph.types import Command, Send, interrupt
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from langgraph.checkpoint.base import CheckpointTuple
+
+TASK_KEY = "langgraph_checkpoint_ns"
+TRIGGER_PREFIX, JOIN_PREFIX, SENDS_CHANNEL = "branch:to:", "join:", "__pregel_tasks"
+INTERRUPT_CHANNEL, RESUME_CHANNEL = "__interrupt__", "__resume__"
+COMMAND_TASK = str(UUID(int=0))
+"""A checkpoint holds the writes of a `Command` input under this task id."""
+
+
+def hooks(on_question: Callable[[], object], on_call: Callable[[str, object], None]) -> dict[str, object]:
+    """Return the `configurable` entries that make LangGraph call two functions, in the context of a running task.
+
+    Args:
+        on_question: Called by an `interrupt()` that has no answer. It returns one, or None to raise `GraphInterrupt`.
+        on_call: Called with the namespace and the arguments of each `@task` call.
+    """
+
+    def get_null_resume(_consume: bool = False) -> object:
+        return on_question()
+
+    def on_event(event: tuple[tuple[str, ...], str, Any]) -> None:
+        graph, _, payload = event
+        try:
+            caller: str = get_config().get("metadata", {})[TASK_KEY]
+        except (RuntimeError, KeyError):  # the root graph schedules a node
+            return
+        if (not graph or caller.startswith("|".join(graph) + "|")) and "input" in payload:
+            on_call(f"{caller}|{payload['name']}:{payload['id']}", payload["input"])
+
+    return {
+        "__pregel_scratchpad": SimpleNamespace(get_null_resume=get_null_resume),
+        "__pregel_stream": StreamProtocol(on_event, {"tasks"}),
+        "__pregel_runtime": Runtime(),  # LangGraph reads it wherever it finds a stream
+    }
+
+
+def is_call(metadata: Mapping[str, Any]) -> bool:
+    """Whether a task is a `@task` call and not a node."""
+    return metadata["langgraph_path"][-1] is True
+
+
+class Trigger(NamedTuple):
+    """A node that a checkpoint waits for. A half-filled join and a deferred node are not ready."""
+
+    node: str
+    is_join: bool
+    is_ready: bool
+
+
+def triggers(checkpoint: CheckpointTuple | None) -> dict[str, Trigger]:
+    """Return the triggers that are set, by channel."""
+    found: dict[str, Trigger] = {}
+    values = checkpoint.checkpoint["channel_values"] if checkpoint else {}
+    for channel, stored in values.items():
+        if channel.startswith((TRIGGER_PREFIX, JOIN_PREFIX)):
+            value, due = cast("tuple[Any, bool]", stored if isinstance(stored, list | tuple) else (stored, True))
+            sources, _, node = channel.removeprefix(JOIN_PREFIX).rpartition(":")
+            if channel.startswith(TRIGGER_PREFIX):
+                found[channel] = Trigger(node, is_join=False, is_ready=due)
+            elif value:
+                found[channel] = Trigger(node, is_join=True, is_ready=due and len("+".join(value)) == len(sources))
+    sends = (send.node for send in values.get(SENDS_CHANNEL, ()))
+    return found | {f"{SENDS_CHANNEL}:{node}": Trigger(node, is_join=False, is_ready=True) for node in sends}
+
+
+def asking_tasks(checkpoint: CheckpointTuple) -> set[str]:
+    """Return the ids of the tasks that an `interrupt()` has paused."""
+    return {task_id for task_id, channel, _ in checkpoint.pending_writes or () if channel == INTERRUPT_CHANNEL}
+
+
+def command_writes(checkpoint: CheckpointTuple | None) -> list[str]:
+    """Return the channels to which `Command` inputs have written."""
+    writes = (checkpoint.pending_writes if checkpoint else None) or ()
+    return [channel for task_id, channel, _ in writes if task_id == COMMAND_TASK]
+
+
+_supported = False
+
+
+async def is_supported() -> bool:
+    """Whether the installed LangGraph behaves as this module expects. A success is remembered."""
+    global _supported  # noqa: PLW0603 - `functools.cache` cannot cache a coroutine
+    if not _supported:
+        with suppress(Exception):
+            _supported = await asyncio.create_task(_probe(), context=Context())  # without the caller's callbacks
+    return _supported
+
+
+async def _probe() -> bool:
+    answers, calls, seen = ["yes", None], list[object](), list[object]()
+
+    async def called(_: int) -> None:
+        seen.append(is_call(get_config().get("metadata", {})))
+
+    async def first(_: object) -> None:
+        await cast("Any", task(called)(1))
+
+    async def second(_: object) -> None:
+        seen.append(interrupt(""))
+        interrupt("")
+
+    async def last(_: object) -> None:
+        """Wait behind a join and a `Send`."""
+
+    def route(_: object) -> list[object]:
+        return ["second", Send("last", {})]
+
+    builder: Any = StateGraph(cast("Any", dict))
+    builder.add_node(first).add_node(second).add_node(last).add_edge(START, "first")
+    builder.add_conditional_edges("first", route).add_edge(["first", "second"], "last")
+    graph = builder.compile(saver := InMemorySaver(), interrupt_after=["first"])
+    config: Any = {"configurable": {"thread_id": "1", **hooks(lambda: answers.pop(0), lambda _, a: calls.append(a))}}
+    await graph.ainvoke({}, config)
+    await graph.ainvoke(Command(goto="second"), config)
+    head = cast("CheckpointTuple", await saver.aget_tuple(config))
+    waiting = [("last", False, True), ("last", True, False), ("second", False, True)]
+    found = calls, seen, answers, sorted(triggers(head).values()), len(asking_tasks(head)), len(command_writes(head))
+    return found == ([((1,), {})], [True, "yes"], [], waiting, 1, 1)

@@ -1,0 +1,101 @@
+"""The rule that finds the work which a graph's final state does not account for.
+
+LangGraph starts a node from the top after an interrupt, a retry or a kill, and a duplicate run forks the thread. It
+also lets a graph continue past a caught interrupt, a failed `@task` and a branch that was cut off. So each attempt of a
+task stores a record of the steps that it claims and of the work that it leaves unfinished:
+
+* An attempt claims the steps whose results it got. It takes over the records of the subgraph tasks that ran inside it.
+* An attempt that resumes a subgraph also has the claims of the checkpoint that the subgraph resumed from.
+* A `@task` counts only through a caller that calls it with the same arguments. It may end after that caller.
+* A task has the record of its last attempt. If concurrent runs both ran it, it has the claims that they share.
+* A checkpoint has the claims of the tasks that ran from it or from its ancestors.
+
+The saga commits only if the final checkpoint claims every step that a node requested, and nothing is unfinished. A node
+that ends in breach of this fails at once, so that the nodes after it do not act.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+FAILED = "@task {} failed or did not end, and its caller did not catch an error; await it, or catch the error in it"
+
+
+class Record(NamedTuple):
+    """What an attempt stores at its end.
+
+    Attributes:
+        number: The attempt's number among those of its task, in all runs.
+        supersteps: The superstep of the root graph, and that of the task's own graph.
+        arguments: The digest of the arguments of a `@task`, or None for a node.
+        calls: The digest for each `@task` that the attempt called.
+        begun: The calls that must store a record. A cache hit stores none.
+        caught: The calls whose errors the attempt has caught.
+        children: The subgraph tasks whose records this one takes over, with their attempt numbers.
+        unfinished: The reasons why the graph must not continue from this attempt.
+    """
+
+    task: str
+    number: int
+    steps: list[str]
+    supersteps: list[int]
+    arguments: str | None
+    failed: bool
+    calls: dict[str, str]
+    begun: list[str]
+    caught: list[str]
+    children: dict[str, int]
+    unfinished: list[str]
+
+
+class Records:
+    """The records of all runs of one saga."""
+
+    def __init__(self) -> None:
+        self._records: dict[str, list[Record]] = {}
+
+    def add(self, record: Record) -> None:
+        if record not in (known := self._records.setdefault(record.task, [])):
+            known.append(record)
+
+    def ran_after(self, namespace: str, superstep: int) -> dict[str, str]:
+        """Return the names of a subgraph's nodes that have ended in this superstep or a later one, by task id."""
+        records = (each for records in self._records.copy().values() for each in records)
+        later = (each.task.rpartition("|") for each in records if each.supersteps[1] >= superstep)
+        return {task.partition(":")[2]: node_of(task) for graph, _, task in later if graph == namespace}
+
+    def last(self, task: str) -> list[Record]:
+        """Return the record of a task's last attempt. Concurrent runs may each have one."""
+        last = max((each.number for each in self._records.get(task, ())), default=0)
+        return [each for each in self._records.get(task, ()) if each.number == last]
+
+    def unfinished(self, before: float) -> Iterator[str]:
+        """Yield the reasons in the records that no other has taken over, up to a superstep of the root graph."""
+        records = self._records.copy()
+        taken = {child for each in records.values() for record in each for child in record.children.items()}
+        for record in (each for task in records for each in self.last(task)):
+            if record.arguments is None and record.supersteps[0] < before and (record.task, record.number) not in taken:
+                yield from self.reasons(record)
+
+    def reasons(self, record: Record) -> Iterator[str]:
+        yield from record.unfinished
+        yield from (FAILED.format(node_of(task)) for task in record.begun if not self.last(task))
+        for call in (each for task in record.calls for each in self.last(task)):
+            yield from self.reasons(call)
+            if call.failed and call.task not in record.caught:
+                yield FAILED.format(node_of(call.task))
+
+    def claims(self, record: Record) -> set[str]:
+        return set(record.steps).union(*(self.claimed_by(*call) for call in record.calls.items()))
+
+    def claimed_by(self, task: str, arguments: str | None = None) -> set[str]:
+        claims = [self.claims(each) if each.arguments == arguments else set[str]() for each in self.last(task)]
+        return claims[0].intersection(*claims) if claims else set()
+
+
+def node_of(task: str) -> str:
+    """Return the name of the node or function in a task's namespace."""
+    return task.rpartition("|")[2].partition(":")[0]
