@@ -100,7 +100,7 @@ async def test_answer_repeated_after_a_crash_applies_its_update_once(shop, earli
     crashed = asyncio.create_task(shop.run(graph, answer))
     await answered.wait()
     while "tip" not in (await graph.aget_state(shop.config)).values["notes"]:
-        await pause(0.01)
+        await pause()
     crashed.cancel()
     await asyncio.wait([crashed])
     run = await shop.run(graph, answer)

@@ -313,14 +313,14 @@ async def test_paused_subgraph_may_leave_a_join_waiting(shop):
 
 @pytest.mark.parametrize("cache", [None, InMemoryCache()], ids=["no_cache", "cache"])
 @pytest.mark.parametrize("stop", ["interrupt", "crash"])
-async def test_task_that_outlives_its_caller_and_is_never_resumed_rolls_back(shop, forgotten, stop, cache):
+async def test_task_that_outlives_its_caller_and_is_never_resumed_does_not_commit(shop, forgotten, stop, cache):
     began, stored = asyncio.Event(), asyncio.Event()
 
     @task
     async def approval():
         began.set()
         while not (await graph.aget_state(shop.config)).values["notes"]:
-            await pause(0.01)
+            await pause()
         stored.set()
         await (asks({}) if stop == "interrupt" else asyncio.Event().wait())
 
@@ -332,8 +332,12 @@ async def test_task_that_outlives_its_caller_and_is_never_resumed_rolls_back(sho
 
     first = shop.start(graph := shop.chain(forgets, buys("cup"), cache=cache))
     await (first if stop == "interrupt" else crash(first, stored))
-    run = await shop.run(graph, None)
-    assert (run.status, "approval" in str(run.error), shop.log) == ("compensated", True, [])
+    if stop == "interrupt":
+        with pytest.raises(GraphRunError, match="was waiting for"):
+            await shop.run(graph, None)
+    else:
+        assert "@task approval failed or did not end" in str((await shop.run(graph, None)).error)
+    assert shop.log == []
 
 
 async def test_task_with_a_cached_result_commits(shop):
