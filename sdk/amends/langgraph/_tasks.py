@@ -86,7 +86,7 @@ class Attempt:
     @property
     def is_caught(self) -> bool:
         """Whether `error` has since been raised in the user's code. LangGraph drops it if nobody awaits the task."""
-        frames = [frame for frame, _ in walk_tb(self.error and self.error.__traceback__)]
+        frames = [frame for frame, _ in walk_tb(None if self.error is None else self.error.__traceback__)]
         later = frames[: max(len(frames) - self.frames, 0)]
         return any(frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES for frame in later)
 
