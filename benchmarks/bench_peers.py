@@ -16,6 +16,7 @@ import socket
 import subprocess
 import sys
 
+from benchmarks.load import client_driven
 from benchmarks.measuring import Figures, Load, Measured, Rounds, progress, publish
 from benchmarks.testbed import Testbed, has_postgres, running
 from tests.support.processes import CHECKOUT, free_port, spawn_async
@@ -24,6 +25,7 @@ ENVIRONMENT = CHECKOUT / ".venv-bench"
 PYTHON = ENVIRONMENT / "bin" / "python"
 RESTATE_GLOB = ".tools/restate/node_modules/@restatedev/restate-server-*/bin/restate-server"
 REPLY_TIMEOUT_S = 60
+COMPARED = {"client_driven_": "postgres_client_driven", "unary_": "postgres_unary", "": "postgres_stream"}
 
 # The user is not root inside the namespace, because PostgreSQL refuses to run as root.
 ISOLATE = (
@@ -99,6 +101,7 @@ async def measure(*, in_flight: int, seconds: float, rounds: int) -> Figures:
                 ledger = {"LEDGER_URL": testbed.database()} if database == "postgres" else {}
                 node = await testbed.node(CALL_STREAMS=str(transport == "stream"), **ledger)
                 loads[f"{database}_{transport}"] = node.load()
+            loads[f"{database}_client_driven"] = node.load(client_driven)
         for name, start in (("restate", restate), ("dbos", dbos)):
             try:
                 loads[name], figures[f"{name}_version"] = await start(testbed)
@@ -110,12 +113,16 @@ async def measure(*, in_flight: int, seconds: float, rounds: int) -> Figures:
 
 
 def report(busy: Rounds, alone: Rounds, in_flight: int) -> Figures:
-    """`ratio_vs_PEER` compares amends on PostgreSQL with streams, and `ratio_unary_vs_PEER` without."""
+    """`ratio_vs_PEER` compares amends on PostgreSQL with streams, and `ratio_unary_vs_PEER` without.
+
+    `ratio_client_driven_vs_PEER` compares the style that the peers have: steps that ordinary code chooses.
+    """
     figures: Figures = {}
     for name in busy:
         figures |= {f"{name}_per_s_{in_flight}": busy.median(name), f"{name}_p50_ms_1": alone.median(name, "p50_ms")}
     for peer in ("dbos", "restate"):
-        for key, ours in ((f"ratio_unary_vs_{peer}", "postgres_unary"), (f"ratio_vs_{peer}", "postgres_stream")):
+        for style, ours in COMPARED.items():
+            key = f"ratio_{style}vs_{peer}"
             figures[key] = busy.ratio(ours, peer) if peer in busy and ours in busy else "missing"
     return figures
 

@@ -17,6 +17,8 @@ SYSTEMS = {
     "sqlite_unary": "amends, SQLite, unary calls",
     "postgres_stream": "amends, PostgreSQL, call streams",
     "postgres_unary": "amends, PostgreSQL, unary calls",
+    "sqlite_client_driven": "amends, SQLite, client-driven, call streams",
+    "postgres_client_driven": "amends, PostgreSQL, client-driven, call streams",
     "restate": "Restate {restate_version}, unary calls",
     "dbos": "DBOS {dbos_version}, PostgreSQL, unary calls",
 }
