@@ -10,12 +10,14 @@ from __future__ import annotations
 import copy
 import re
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 from msgspec.structs import replace
 
+from amends._payload_rules import form_of
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import (
@@ -167,6 +169,14 @@ def _field_numbers(data: bytes) -> bytes:
     return repr(sorted({fields[index].field_number for index in range(len(fields))})).encode()
 
 
+def _is_whole_request(template: CompiledDefinition, step: StepName, literals: bytes) -> bool:
+    """Whether building an action's request would return its canonical literals unchanged."""
+    if template.request_template(step, ACTION).bindings:
+        return False
+    kind = template.schema.message(template.request_type(step, ACTION))
+    return not form_of(kind) and message_class(kind).FromString(literals).IsInitialized()
+
+
 class ClientDefinition(CompiledDefinition):
     """The definition of client-driven sagas. `for_saga` returns a view that knows one saga's steps."""
 
@@ -180,13 +190,16 @@ class ClientDefinition(CompiledDefinition):
     ) -> None:
         super().__init__(pb.SagaDefinition.FromString(stored.content), schema, ledger_name=ledger_name)
         self._compile = compile_template
+        self._templates: WeakValueDictionary[str, CompiledDefinition] = (
+            WeakValueDictionary()
+        )  # saves the catalog's lock
         self._client_plan = ClientPlan(self.name, self.version, (), self.plan.timeout_us, self.plan.failure_policy)
         self.plan = self._client_plan
 
     def for_saga(self, saga: Saga) -> CompiledDefinition:
         assert isinstance(saga.plan, ClientPlan)
-        view = copy.copy(self)
-        view.plan = view._client_plan = saga.plan  # noqa: SLF001 - a copy of this object
+        view = object.__new__(ClientDefinition)  # every decision makes a view, and `copy.copy` takes five times as long
+        vars(view).update(vars(self), plan=saga.plan, _client_plan=saga.plan)
         return view
 
     def bind(self, saga: Saga, step: StepName, direction: Direction) -> bytes:
@@ -194,6 +207,8 @@ class ClientDefinition(CompiledDefinition):
         if action is not None and action.by_client and action.response is not None:
             return action.response
         template, name = self._template(step)
+        if direction is ACTION and _is_whole_request(template, name, added.request):
+            return added.request
         request = copy.deepcopy(template.request_template(name, direction))
         request.literals.value = getattr(added, _LITERALS[direction])
         rename_sources(request, name, step)
@@ -216,9 +231,14 @@ class ClientDefinition(CompiledDefinition):
         return template.response_type(name, direction)
 
     def parser(self, step: StepName, direction: Direction) -> Callable[[bytes], bool]:
-        return self._template(step)[0].parser_of(self.response_type(step, direction))
+        template, name = self._template(step)
+        if direction is ACTION and self._client_plan.added[step].role is StepRole.EFFECT:
+            return template.parser_of(self.response_type(step, direction))
+        return template.parser(name, direction)
 
     def _template(self, step: StepName) -> tuple[CompiledDefinition, StepName]:
         added = self._client_plan.added[step]
-        assert added.template.source is not None
-        return self._compile(added.template.source), added.template_step
+        if (template := self._templates.get(added.template.version)) is None:
+            assert added.template.source is not None
+            template = self._templates[added.template.version] = self._compile(added.template.source)
+        return template, added.template_step

@@ -123,7 +123,7 @@ class ClientRunner:
         with self._watch_hub.subscribe(saga_id, until) as subscription:
             stored = await self.submit(saga_id, request)
             subscription.offer(stored)
-            if not self._supervisor.stopping:
+            if not (self._supervisor.stopping or until(stored.saga)):
                 with suppress(TimeoutError, StoppingError):
                     async with asyncio.timeout(timeout_s):
                         await subscription.newer_than(0)

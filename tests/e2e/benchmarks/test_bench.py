@@ -31,11 +31,15 @@ async def test_restate_never_runs_outside_a_network_namespace():
 
 
 def test_missing_peer_is_reported_as_missing():
-    rounds = Rounds(postgres_stream=[Measured(6, 6, 1)], dbos=[Measured(2, 2, 3)])
+    rounds = Rounds(
+        postgres_stream=[Measured(6, 6, 1)], postgres_client_driven=[Measured(4, 4, 2)], dbos=[Measured(2, 2, 3)]
+    )
     figures = bench_peers.report(rounds, rounds, 64)
     assert (figures["ratio_vs_dbos"], figures["ratio_vs_restate"]) == (3, "missing")
+    assert figures["ratio_client_driven_vs_dbos"] == 2
     saved = report.parse("".join(f"{key}={value}\n" for key, value in figures.items()))
     page = report.render(report.PAGE.read_text(), saved, saved, saved)
     assert "| amends, PostgreSQL, call streams | 6 | 1 |" in page
+    assert "| amends, PostgreSQL, client-driven, call streams | 4 | 2 |" in page
     assert "| Restate (missing), unary calls | (missing) | (missing) |" in page
     assert report.render(page, saved, saved, saved) == page

@@ -326,7 +326,7 @@ async def test_two_nodes_behind_nginx_share_sagas(traffic, steps, tmp_path, post
         embedded_coordinator(tmp_path, ledger_url=postgres_ledger) as second,
         serving(steps, first),
     ):
-        group = f"upstream nodes {{ server {first.address}; server {second.address}; }}"
+        group = f"upstream nodes {{ server {first.address} max_fails=0; server {second.address} max_fails=0; }}"
         with nginx("nodes", http=group, location="grpc_read_timeout 1s;") as proxy:
             async with SagaClient(proxy.address) as client:
                 for turn in (0, 4):

@@ -248,7 +248,8 @@ class Driver:
                 self._emit_attempt(event)
             if self._saga.state is not before:
                 self._submissions.stop_lingering()
-            self._submissions.count(decision.records.intents, decision.records.steps)
+            if decision.records.steps:
+                self._submissions.count(decision.records.steps)
             self._wake_time = None
             self._on_write(self.stored)
         for effect in decision.effects:
@@ -425,7 +426,7 @@ class Driver:
 
     async def _resume(self) -> None:
         await self._decide_all()
-        self._begin_calls()
+        await self._call_loop(self._take_call(asyncio.current_task()))
 
     def _spawn(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
         """Start a child task. `run` raises its exception, if any."""
