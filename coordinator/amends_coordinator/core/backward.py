@@ -7,40 +7,35 @@ starts while an action is in flight, or a lookup that is not stalled (S5).
 
 from __future__ import annotations
 
-from collections import Counter
-from enum import Enum
+from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.flow import stop_flow
-from amends_coordinator.core.forward import deadline_of, retry_due_calls
+from amends_coordinator.core.forward import deadline_of, forward_calls_in_flight, retry_due_calls
+from amends_coordinator.core.index.outages import Target, is_stalled, targets_of
+from amends_coordinator.core.index.rollback import Calls
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.effects import CancelCall, Finish
-from amends_coordinator.core.model.ids import Instant, declared_name
+from amends_coordinator.core.model.ids import Instant, item_name
+from amends_coordinator.core.model.plan import TOP_LEVEL, ForEachPlan
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState, StepKind
-from amends_coordinator.core.outages import RollbackOutages, Target, is_stalled
+from amends_coordinator.core.model.step_sets import StepSet, descending
+from amends_coordinator.core.outages import RollbackOutages, may_reach
 from amends_coordinator.core.settle import new_intent, settle_action, settle_lookup, settle_unknown
 from amends_coordinator.core.transitions import IntentMove, SagaMove
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import Failure, Intent
 
-SETTLED = frozenset({IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO, IntentState.RESOLVED})
+_CANCELLABLE = frozenset({Calls.SENT_ACTIONS, Calls.SENT_LOOKUPS})
 CANCELLED = "cancelled because the saga is rolling back"
-
-
-class UndoStatus(Enum):
-    """The progress of one step's rollback."""
-
-    DONE = "nothing is owed"
-    OWED = "the compensation waits for those of dependent steps"
-    IN_PROGRESS = "a call is in flight or in backoff"
-    STALLED = "an outage has lasted for the call's whole budget, and it is still retried"
-    PARKED = "an operator must decide"
 
 
 def roll_back(draft: Draft, failure: Failure) -> None:
@@ -59,67 +54,110 @@ def advance_rollback(draft: Draft) -> None:
     """Announce the compensations that are ready, and end the saga if none is left to run."""
     _cancel_after_grace(draft)
     retry_due_calls(draft)
-    owed = _undo_client_steps(draft, draft.plan) if isinstance(draft.plan, ClientPlan) else _undo_declared_steps(draft)
+    rollback = draft.rollback
+    owed = rollback.left_count
+    if rollback.steps.owed & ~rollback.full and _may_compensate(draft):
+        (_undo_client_steps if isinstance(draft.plan, ClientPlan) else _undo_declared_steps)(draft)
     draft.change(compensations_owed=owed)
     if owed == 0:
         draft.change(unproven=draft.saga.unproven or _rests_on_assumption(draft))
         draft.move_saga(SagaMove.EVERYTHING_UNDONE)
         draft.effect(Finish(SagaState.COMPENSATED))
-    elif not draft.pending:
+    elif not draft.has_pending:
         draft.move_saga(SagaMove.BLOCKED)
         draft.effect(Finish(SagaState.COMPENSATION_FAILED))
 
 
 def _may_compensate(draft: Draft) -> bool:
     """The retries of several stalled lookups can overlap without end, so the rollback does not wait for them."""
-    return guards.no_forward_call_in_flight(call for call in draft.pending if not is_stalled(draft.saga, call))
+    calls = forward_calls_in_flight(draft)
+    return guards.no_forward_call_in_flight(call for call in calls if not is_stalled(draft.plan, call))
 
 
-def _undo_declared_steps(draft: Draft) -> int:
-    """Announce the compensations that are ready, and return the number of steps left to undo."""
-    statuses = undo_statuses(draft)
-    if _may_compensate(draft):
-        _announce_compensations(draft, statuses)
-    return sum(state is not UndoStatus.DONE for state in statuses.values())
+def _undo_declared_steps(draft: Draft) -> None:
+    """Announce the compensations that are ready, newest first. A step that is not yet compensated blocks its ancestors.
 
-
-def _undo_client_steps(draft: Draft, plan: ClientPlan) -> int:
-    """Like `_undo_declared_steps`, but visit only the newest blocking step and those that ran in parallel with it."""
-    owed = draft.owed_steps(lambda name: _undo_status(draft, plan.by_name[name]) is not UndoStatus.DONE)
-    if not _may_compensate(draft):
-        return len(owed)
-    halted = guards.parked_blocks_older(plan.failure_policy) and any(
-        _undo_status(draft, plan.by_name[letter.step]) is UndoStatus.PARKED
-        for letter in draft.dead_letters
-        if letter.step is not None
-    )
-    blocker: StepName | None = None
-    outages, stuck = RollbackOutages(draft), dict[Target, int]()  # the position of the newest step stuck at a target
-    for name in reversed(owed):
-        if blocker is not None:
-            if plan.added[name].position < plan.oldest_parallel[blocker]:
-                break
-            if plan.first_dependent.get(name, len(plan.added)) <= plan.added[blocker].position:
-                continue
-        step = plan.by_name[name]
-        state = _undo_status(draft, step)
-        first_dependent = plan.first_dependent.get(name, len(plan.added))
-        if stuck and any(first_dependent <= at and outages.may_reach(step, target) for target, at in stuck.items()):
+    A step whose target is down blocks only steps with the same target, which keep their order when it returns.
+    """
+    plan, rollback = draft.plan, draft.rollback
+    blocked = {target: plan.ancestors_of(steps) for target, steps in _blocking_steps(draft).items()}
+    for position in descending(rollback.steps.owed & ~rollback.full & ~blocked.pop(None, 0)):
+        if _is_halted(draft, position):
             continue
-        if state is UndoStatus.OWED and not (halted and not _passes_halt(draft, step)):
-            undo = Direction.COMPENSATION
-            draft.announce(new_intent(draft, step, undo), deadline_of(draft, step, undo))
-        if blocker is None and not _unblocks_older(draft, state):
-            if (target := outages.target_down(step)) is None:
-                blocker = name
-            else:
-                stuck.setdefault(target, plan.added[name].position)
-    return len(owed)
+        step = plan.step_at(position)
+        stuck = [target for target, steps in blocked.items() if target is not None and steps >> position & 1]
+        if isinstance(step.form, ForEachPlan):
+            _undo_items(draft, step.name, step.form, stuck)
+        elif not (stuck and _reaching(draft, TOP_LEVEL, stuck) >> position & 1):
+            _compensate(draft, step)
 
 
-def undo_statuses(draft: Draft) -> dict[StepName, UndoStatus]:
-    """Return the rollback progress of every step."""
-    return {step.name: _undo_status(draft, step) for step in draft.plan.steps}
+def _blocking_steps(draft: Draft) -> dict[Target | None, StepSet]:
+    """Group the steps that block their ancestors by the target that they block. None blocks every target."""
+    plan, rollback = draft.plan, draft.rollback
+    blocking = rollback.steps.blocking(plan)
+    if not rollback.steps.stuck or not (outages := RollbackOutages(draft)).down:
+        return {None: blocking}
+    found = defaultdict[Target | None, StepSet](int)
+    for name, items in rollback.items.items():
+        fan_out = 1 << plan.position(name)
+        blocking &= ~fan_out
+        if (blocking_items := items.blocking(plan)) and not outages.covers_fan_out(name):
+            for targets, members in draft.outages.by_targets[name].items():
+                found[outages.target_down(targets)] |= fan_out if members & blocking_items else 0
+    for targets, members in draft.outages.by_targets[TOP_LEVEL].items():
+        found[outages.target_down(targets)] |= members & blocking
+    return found
+
+
+def _reaching(draft: Draft, level: StepName, stuck: Sequence[Target]) -> StepSet:
+    """Return the steps or items whose compensation may go to one of these targets."""
+    groups = draft.outages.by_targets[level].items()
+    return sum(members for targets, members in groups if any(may_reach(targets, target) for target in stuck))
+
+
+def _undo_items(draft: Draft, name: StepName, for_each: ForEachPlan, stuck: Sequence[Target]) -> None:
+    items = draft.rollback.items[name]
+    ready = items.owed & ~_reaching(draft, name, stuck) if stuck else items.owed
+    for running, index in enumerate(descending(ready), start=items.in_progress.bit_count()):
+        if not guards.has_free_slot(for_each, running):
+            return
+        _compensate(draft, draft.plan.by_name[item_name(name, index)])
+
+
+def _undo_client_steps(draft: Draft) -> None:
+    """Like `_undo_declared_steps`, except that a step which waits behind a target that is down blocks no other."""
+    plan, rollback = draft.plan, draft.rollback
+    outages, owed, left = RollbackOutages(draft), rollback.steps.owed, rollback.steps.blocking(plan)
+    has_blocker = False
+    while left & owed:
+        position = left.bit_length() - 1
+        step, member = plan.step_at(position), 1 << position
+        left ^= member
+        if owed & member and not _is_halted(draft, position):
+            _compensate(draft, step)
+        if has_blocker:
+            continue
+        targets = targets_of(step, draft.intent(step.name, Direction.ACTION)) if outages.down else ()
+        if (target := outages.target_down(targets)) is None:
+            has_blocker = True  # its ancestors include those of every older step
+            left &= owed & ~plan.ancestors_of(member)
+        else:
+            left &= ~(plan.ancestors_of(member) & _reaching(draft, TOP_LEVEL, [target]))
+            left &= owed | ~draft.outages.by_targets[TOP_LEVEL][targets]
+
+
+def _compensate(draft: Draft, step: StepPlan) -> None:
+    draft.announce(new_intent(draft, step, Direction.COMPENSATION), deadline_of(draft, step, Direction.COMPENSATION))
+
+
+def grace_ends(draft: Draft) -> list[Instant]:
+    """Return the earliest `grace_end` of the actions, and that of the lookups."""
+    calls = draft.rollback.calls
+    if _CANCELLABLE.isdisjoint(calls.lists):
+        return []
+    oldest = draft.rows(*(calls.entries(name)[:1] for name in _CANCELLABLE))
+    return [time for call in oldest if (time := grace_end(draft, call)) is not None]
 
 
 def grace_end(draft: Draft, intent: Intent) -> Instant | None:
@@ -133,30 +171,6 @@ def grace_end(draft: Draft, intent: Intent) -> Instant | None:
         return None
     # An action may have started after the abort was requested and before the abort was written.
     return Instant(max(failure.time, intent.attempt_start_time) + draft.at.abort_grace_us)
-
-
-def _undo_status(draft: Draft, step: StepPlan) -> UndoStatus:
-    action = draft.intent(step.name, Direction.ACTION)
-    if action is None or step.kind is StepKind.READ_ONLY:
-        return UndoStatus.DONE
-    if action.state is IntentState.PARKED:
-        return UndoStatus.PARKED
-    lookup = draft.intent(step.name, Direction.LOOKUP)
-    for call in (action, lookup):
-        if call is not None and call.state is IntentState.PENDING:
-            return _pending_status(draft, call)
-    if not guards.needs_compensation(action) or step.compensation is None:
-        return UndoStatus.DONE
-    compensation = draft.intent(step.name, Direction.COMPENSATION)
-    if compensation is None:
-        return UndoStatus.OWED
-    if compensation.state is IntentState.PENDING:
-        return _pending_status(draft, compensation)
-    return UndoStatus.DONE if compensation.state in SETTLED else UndoStatus.PARKED
-
-
-def _pending_status(draft: Draft, call: Intent) -> UndoStatus:
-    return UndoStatus.STALLED if is_stalled(draft.saga, call) else UndoStatus.IN_PROGRESS
 
 
 def _stop_pending(draft: Draft, intent: Intent) -> None:
@@ -174,7 +188,11 @@ def _stop_pending(draft: Draft, intent: Intent) -> None:
 
 def _cancel_after_grace(draft: Draft) -> None:
     """Cancel calls whose grace period has ended. Their outcome is unknown."""
-    for intent in draft.pending:
+    if not (times := grace_ends(draft)) or min(times) > draft.at.now:
+        return
+    calls, start_time = draft.rollback.calls, draft.at.now - draft.at.abort_grace_us
+    started = calls.until(Calls.SENT_ACTIONS, start_time) + calls.until(Calls.SENT_LOOKUPS, start_time)
+    for intent in draft.in_order(started):
         end_time = grace_end(draft, intent)
         if end_time is None or end_time > draft.at.now:
             continue
@@ -186,48 +204,16 @@ def _cancel_after_grace(draft: Draft) -> None:
         settle(draft, step, closed, answer)
 
 
-def _announce_compensations(draft: Draft, statuses: dict[StepName, UndoStatus]) -> None:
-    """Walk the steps in reverse. A step that is not yet compensated blocks the steps it depends on.
+def _is_halted(draft: Draft, position: int) -> bool:
+    """Under `HALT`, a parked call stops a step, unless that step's branch has begun its rollback.
 
-    A step whose target is down blocks only steps with the same target, which keep their order when it returns.
-    """
-    outages = RollbackOutages(draft)
-    blocks: dict[StepName, set[Target | None]] = {}  # None blocks every target
-    running = Counter(declared_name(name) for name, state in statuses.items() if state is UndoStatus.IN_PROGRESS)
-    halted = guards.parked_blocks_older(draft.plan.failure_policy) and UndoStatus.PARKED in statuses.values()
-    for step in reversed(draft.plan.steps):
-        state = statuses[step.name]
-        blocked = blocks[step.name] = {each for name in draft.plan.dependents[step.name] for each in blocks[name]}
-        is_blocked = any(target is None or outages.may_reach(step, target) for target in blocked)
-        is_ready = state is UndoStatus.OWED and not is_blocked and not (halted and not _passes_halt(draft, step))
-        if is_ready and (step.item_of is None or guards.has_free_slot(step.item_of, running[declared_name(step.name)])):
-            running[declared_name(step.name)] += 1
-            draft.announce(
-                new_intent(draft, step, Direction.COMPENSATION), deadline_of(draft, step, Direction.COMPENSATION)
-            )
-        if not _unblocks_older(draft, state) and not outages.covers_fan_out(step):
-            blocked.add(outages.target_down(step))
-
-
-def _unblocks_older(draft: Draft, state: UndoStatus) -> bool:
-    if state is UndoStatus.PARKED:
-        return not guards.parked_blocks_older(draft.plan.failure_policy)
-    return state in (UndoStatus.DONE, UndoStatus.STALLED)
-
-
-def _passes_halt(draft: Draft, step: StepPlan) -> bool:
-    """Whether a step's branch has begun its rollback, or a parked compensation cannot be retried before this one.
-
+    Nor does it stop a step whose ancestor has a parked compensation, which cannot be retried before this one.
     Terminating a saga parks older compensations before newer ones have run. Each would otherwise wait for the other.
     """
-    plan = draft.plan
-    if any(draft.intent(name, Direction.COMPENSATION) is not None for name in plan.descendants_of(step.name)):
-        return True
-    return any(
-        letter.step is not None and step.name in plan.descendants_of(letter.step)
-        for letter in draft.dead_letters
-        if letter.direction is Direction.COMPENSATION and guards.letter_is_open(letter)
-    )
+    plan, member = draft.plan, 1 << position
+    if not guards.parked_blocks_older(plan.failure_policy) or not (steps := draft.rollback.steps).parked:
+        return False
+    return not (plan.ancestors_of(steps.begun) & member or plan.ancestors_of(member) & steps.reported)
 
 
 def _rests_on_assumption(draft: Draft) -> bool:

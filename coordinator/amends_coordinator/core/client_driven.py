@@ -13,6 +13,7 @@ Every request is idempotent, so the engine may submit one again when it cannot t
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from amends_coordinator.core import guards
 from amends_coordinator.core.backward import roll_back
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.forward import deadline_of
+from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.client import (
     MAX_STEPS,
@@ -48,6 +50,8 @@ from amends_coordinator.core.settle import action_of, new_intent, settle_unknown
 from amends_coordinator.core.transitions import IllegalTransitionError, IntentMove, SagaMove
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.client import AddedStep, ClientRequest, ClientSession
     from amends_coordinator.core.model.ids import StepName
@@ -139,10 +143,21 @@ def apply_timeouts(draft: Draft) -> None:
     if is_idle(draft):
         message = f"the client sent no request for {_session(draft).idle_timeout_us / 1e6:g} s"
         roll_back(draft, Failure(step=None, reason=IDLE_TIMEOUT, status_code="", message=message, time=draft.at.now))
-    for intent in draft.pending:
-        if intent.by_client and draft.at.now >= give_up_time(draft, intent):
+    overdue = takewhile(lambda effect: not _runs_beyond(draft, effect, draft.at.now), _pending_effects(draft))
+    for intent in draft.in_order([effect.key for effect in overdue]):
+        if draft.at.now >= give_up_time(draft, intent):
             late = "the client did not report the effect within its timeout"
             _give_up_effect(draft, intent, intent.last_error if is_abandoned(intent) else late)
+
+
+def _pending_effects(draft: Draft) -> Iterator[Intent]:
+    """Yield the effects whose attempt is closed, and then the others by their deadline."""
+    return draft.rows(draft.index.timers.entries(Timer.EFFECT))
+
+
+def _runs_beyond(draft: Draft, effect: Intent, time: int) -> bool:
+    """Whether an effect's `give_up_time` is later than `time`, and so is that of the `_pending_effects` after it."""
+    return effect.attempts[-1].end_time is None and effect_deadline(draft.saga, effect) > time
 
 
 def is_idle(draft: Draft) -> bool:
@@ -154,7 +169,11 @@ def is_idle(draft: Draft) -> bool:
 
 def timeout_times(draft: Draft) -> list[Instant]:
     """Return when `apply_timeouts` has something to check."""
-    times = [give_up_time(draft, intent) for intent in draft.pending if intent.by_client]
+    times: list[Instant] = []
+    for effect in _pending_effects(draft):
+        if times and _runs_beyond(draft, effect, times[0] - 1):
+            break
+        times = [min([*times, give_up_time(draft, effect)])]
     idle_time = idle_due_time(draft)
     return times if idle_time is None else [*times, idle_time]
 
@@ -198,7 +217,10 @@ def is_abandoned(action: Intent) -> bool:
 
 
 def _idle_deadline(draft: Draft) -> Instant | None:
-    if not guards.abort_applies(draft.saga) or guards.client_awaits_call(draft.pending):
+    if not guards.abort_applies(draft.saga):
+        return None
+    timers = draft.index.timers
+    if guards.client_awaits_call(draft.rows(timers.entries(Timer.DEADLINE), timers.entries(Timer.RETRY))):
         return None
     session, uptime = _session(draft), draft.at.ledger_uptime
     since = session.active_time if uptime is None else max(session.active_time, uptime.since)
@@ -233,7 +255,7 @@ def _add_step(draft: Draft, request: AddStep) -> None:
 
 def _append(draft: Draft, step: AddedStep) -> None:
     plan, session = _plan(draft), _session(draft)
-    settled = tuple(name for name in plan.frontier if guards.has_outcome(draft.intent(name, ACTION)))
+    settled = plan.names(plan.frontier & draft.index.settled)
     draft.add_step(plan, replace(step, position=len(plan.added), settled=settled))
     draft.change(client=replace(session, step_count=len(draft.plan.steps)))
 
@@ -254,7 +276,7 @@ def _commit(draft: Draft, steps: tuple[AddedStep, ...]) -> None:
     if _session(draft).committing and accepted == [_identity(step) for step in steps]:
         return
     _require_open(draft)
-    if unsettled := [name for name in plan.frontier if not guards.has_outcome(draft.intent(name, ACTION))]:
+    if unsettled := plan.names(plan.frontier & ~draft.index.settled):
         raise CommandRefusedError(
             Refusal.STEPS_OPEN,
             f"saga {draft.saga.id} cannot commit until these steps have an outcome: {', '.join(unsettled)}",
@@ -326,7 +348,7 @@ def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
             action = draft.close_attempt(action, answer)
         move = IntentMove.ANSWERED_OK if happened else IntentMove.REJECT
         draft.move(action, move, response=report.compensation_request, unsettled=False, last_error=report.message)
-        if happened and any(letter.reason is DeadLetterReason.TERMINATED for letter in draft.dead_letters):
+        if happened and DeadLetterReason.TERMINATED in draft.dead_letters.reasons:
             undo = new_intent(draft, draft.plan.by_name[report.step], Direction.COMPENSATION)
             draft.park(undo, DeadLetterReason.TERMINATED)  # only an operator restarts a terminated saga
         if draft.saga.state is SagaState.COMPENSATION_FAILED:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.backward import UndoStatus, advance_rollback, roll_back, undo_statuses
+from amends_coordinator.core.backward import advance_rollback, roll_back
 from amends_coordinator.core.client_driven import restart_idle_timeout
 from amends_coordinator.core.commands import (
     Command,
@@ -25,9 +25,10 @@ from amends_coordinator.core.commands import (
 )
 from amends_coordinator.core.draft import INFORMATIONAL, Draft
 from amends_coordinator.core.flow import record_signal, stop_flow
-from amends_coordinator.core.forward import is_done
 from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.plan import SignalPlan
+from amends_coordinator.core.model.rows import IndexedDeadLetters
 from amends_coordinator.core.model.saga import Failure, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -38,6 +39,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
     StepKind,
 )
+from amends_coordinator.core.model.step_sets import descending
 from amends_coordinator.core.restore import reports_missing_client
 from amends_coordinator.core.settle import new_intent, schedule_lookup
 from amends_coordinator.core.transitions import IntentMove, SagaMove
@@ -54,7 +56,7 @@ COORDINATOR_FAULTS = frozenset({DeadLetterReason.UNREADABLE, DeadLetterReason.DR
 
 def needs_lookup_first(saga: Saga, letter_id: DeadLetterId) -> bool:
     """Whether a lookup could settle this dead letter and must run before an operator resolves it."""
-    letter = next((each for each in saga.dead_letters if each.id == letter_id), None)
+    letter = IndexedDeadLetters.of(saga.dead_letters).by_key.find(letter_id)
     if letter is None or letter.step is None or letter.direction is not Direction.ACTION:
         return False
     if not guards.letter_is_open(letter) or letter.reason in INFORMATIONAL:
@@ -93,7 +95,7 @@ def decide_command(saga: Saga, command: Command) -> Decision:
 
 
 def _open_letter(draft: Draft, letter_id: DeadLetterId) -> DeadLetter:
-    letter = next((each for each in draft.dead_letters if each.id == letter_id), None)
+    letter = draft.dead_letters.by_key.find(letter_id)
     if letter is None:
         raise CommandRefusedError(Refusal.LETTER_NOT_FOUND, f"saga {draft.saga.id} has no dead letter {letter_id}")
     if not guards.letter_is_open(letter):
@@ -125,8 +127,8 @@ def _retry(draft: Draft, letter: DeadLetter, *, forced: bool) -> None:
 
 
 def _retry_compensation(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool) -> None:
-    undone = [name for name, state in undo_statuses(draft).items() if state is UndoStatus.DONE]
-    if not guards.may_retry_compensation(undone, draft.plan.descendants_of(step.name)):
+    member = 1 << draft.plan.position(declared_name(step.name))
+    if not guards.may_retry_compensation(member, draft.plan.ancestors_of(draft.rollback.steps.left)):
         raise CommandRefusedError(
             Refusal.OUT_OF_ORDER,
             f"steps that depend on {step.name} are not compensated; settle their dead letters first, newest first",
@@ -163,9 +165,10 @@ def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool)
 
 def _require_predecessors(draft: Draft, step: StepPlan) -> None:
     """Check all ancestors, because an operator may have resolved the direct predecessors out of order."""
-    for name, descendants in draft.plan.descendants.items():
-        action = draft.intent(name, Direction.ACTION)
-        if step.name in descendants and (action is None or not is_done(draft.plan, action)):
+    position, graph = draft.plan.position(declared_name(step.name)), draft.plan.graph
+    for at in descending(graph.members & ~draft.index.done & (1 << position) - 1):
+        if graph.nodes[at].later >> position & 1:
+            name = graph.nodes[at].step.name
             raise CommandRefusedError(Refusal.OUT_OF_ORDER, f"{step.name} comes after {name}; settle that one first")
 
 
@@ -287,7 +290,7 @@ def _terminate(draft: Draft, command: Terminate) -> None:
     if draft.saga.state.ended:
         raise CommandRefusedError(Refusal.SAGA_ENDED, f"saga {draft.saga.id} is already {draft.saga.state}")
     if draft.saga.state is SagaState.RUNNING and draft.saga.point_of_no_return_passed:
-        for step in draft.plan.steps:
+        for step in draft.steps_and_items():
             _terminate_forward(draft, step)
         return
     if draft.saga.state is SagaState.RUNNING:
@@ -295,7 +298,7 @@ def _terminate(draft: Draft, command: Terminate) -> None:
         draft.change(failure=draft.saga.failure or failure)
         draft.move_saga(SagaMove.ROLL_BACK)
         stop_flow(draft)
-    for step in draft.plan.steps:
+    for step in draft.steps_and_items():
         _terminate_backward(draft, step)
     _resume_rollback(draft)
     advance_rollback(draft)

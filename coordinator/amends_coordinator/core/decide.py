@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core import client_driven, guards, restore
 from amends_coordinator.core.abort import abort_failure
-from amends_coordinator.core.backward import advance_rollback, grace_end, roll_back
+from amends_coordinator.core.backward import advance_rollback, grace_ends, roll_back
 from amends_coordinator.core.barrier import mark_barrier_missing
 from amends_coordinator.core.draft import Draft
-from amends_coordinator.core.flow import advance_flow, signal_deadlines
+from amends_coordinator.core.flow import advance_flow
 from amends_coordinator.core.forward import advance_forward, advance_on_compensated, waits_for_calls
 from amends_coordinator.core.future_times import clamp_future_times
+from amends_coordinator.core.index.progress import DEADLINE, KEY_EXPIRY, RETRY, SIGNAL
 from amends_coordinator.core.model.answer import Answer, reclassify
 from amends_coordinator.core.model.effects import IgnoreLateAnswer, WakeAt
 from amends_coordinator.core.model.events import (
@@ -157,7 +158,7 @@ def _fail_binding(draft: Draft, event: BindingFailed) -> None:
     else:
         draft.park(unsent, DeadLetterReason.REFUSED)
     if failure is None and draft.plan.has_flow and draft.saga.state is RUNNING:
-        failure = advance_flow(draft, draft.saga.plan.steps)  # a best-effort step may have unblocked one that fails
+        failure = advance_flow(draft, draft.plan.graph)  # a best-effort step may have unblocked one that fails
     if failure is not None and _starts_rollback(draft, failure):
         _withdraw_attempts(draft, event.siblings)
         roll_back(draft, failure)
@@ -194,8 +195,7 @@ def _is_late(draft: Draft) -> bool:
 
 
 def _timeout_reported(draft: Draft) -> bool:
-    letters = draft.dead_letters
-    return bool(letters) and any(letter.reason is DeadLetterReason.TIMED_OUT for letter in letters)
+    return DeadLetterReason.TIMED_OUT in draft.dead_letters.reasons
 
 
 def _report_failure(draft: Draft, event: DriverFailed) -> None:
@@ -206,9 +206,7 @@ def _report_failure(draft: Draft, event: DriverFailed) -> None:
 
 def _give_up_expired(draft: Draft) -> None:
     """Stop retrying calls whose idempotency key expired during their backoff."""
-    for found in draft.pending:
-        if found.next_attempt_time is None or found.direction is Direction.LOOKUP:
-            continue
+    for found in draft.in_order(draft.index.timers.until(KEY_EXPIRY, draft.at.now)):
         intent = draft.intent(found.step, found.direction)
         if intent is None or not intent.waiting:
             continue  # an earlier iteration started the rollback, which settled this call
@@ -248,7 +246,7 @@ def _advance(draft: Draft) -> None:
         _apply_abort(draft)
     if draft.at.now >= draft.saga.deadline_time:
         _apply_timeout(draft)
-    if draft.plan.has_idempotency_window:
+    if KEY_EXPIRY in draft.index.timers.lists:
         _give_up_expired(draft)
     if restore.awaits_client(draft.saga):
         restore.report_missing_client(draft)
@@ -256,7 +254,7 @@ def _advance(draft: Draft) -> None:
         restore.stop_awaiting_client(draft)
         client_driven.apply_timeouts(draft)
     if draft.plan.has_flow and draft.saga.state is RUNNING:
-        _roll_back_for(draft, advance_flow(draft, draft.saga.plan.steps))
+        _roll_back_for(draft, advance_flow(draft, draft.plan.graph))
     state = draft.saga.state
     if state is RUNNING:
         advance_forward(draft)
@@ -264,7 +262,7 @@ def _advance(draft: Draft) -> None:
     if state is SagaState.COMPENSATING:
         advance_rollback(draft)
     if draft.saga.state is SagaState.COMPENSATED:
-        advance_flow(draft, draft.plan.on_compensated)
+        advance_flow(draft, draft.plan.on_compensated_graph)
         advance_on_compensated(draft)
 
 
@@ -278,9 +276,10 @@ def _with_wake_up(draft: Draft) -> Decision:
 def _due_time(draft: Draft) -> Instant | None:
     saga = draft.saga
     state = saga.state
-    times = signal_deadlines(draft) if draft.plan.has_flow else []
     if state is not RUNNING and (state is SagaState.COMMITTED or state is SagaState.COMPENSATION_FAILED):
         return None
+    timers = draft.index.timers.lists
+    times = [Instant(timers[SIGNAL][0][0])] if SIGNAL in timers else []
     if restore.awaits_client(saga):
         times += restore.missing_client_times(draft)
     else:
@@ -288,20 +287,12 @@ def _due_time(draft: Draft) -> Instant | None:
             times.append(saga.deadline_time)
         if saga.client is not None:
             times += client_driven.timeout_times(draft)
-    for intent in draft.pending:
-        if intent.by_client:
-            continue
-        if intent.next_attempt_time is None:
-            times.append(_overdue_time(draft, intent))
-            grace_time = grace_end(draft, intent) if state is not RUNNING else None
-            if grace_time is not None:
-                times.append(grace_time)
-        elif not waits_for_calls(draft, intent):
+    if DEADLINE in timers:  # an overdue call is checked again after a delay, which avoids a busy loop
+        times.append(Instant(max(draft.at.now, timers[DEADLINE][0][0]) + OVERDUE_US))
+        if state is SagaState.COMPENSATING:
+            times += grace_ends(draft)
+    for intent in draft.rows(timers[RETRY]) if RETRY in timers else ():
+        if intent.next_attempt_time is not None and not intent.by_client and not waits_for_calls(draft, intent):
             times.append(intent.next_attempt_time)
-    return min(times, default=None)
-
-
-def _overdue_time(draft: Draft, intent: Intent) -> Instant:
-    """An overdue call is checked again after a delay, which avoids a busy loop."""
-    timeout_us = draft.plan.by_name[intent.step].call(intent.direction).timeout_us
-    return Instant(max(draft.at.now, intent.attempt_start_time + timeout_us) + OVERDUE_US)
+            break
+    return min(times) if times else None

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import chain
 from types import MappingProxyType
 from typing import TYPE_CHECKING, TypedDict, Unpack
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.decision import Decision, Records
 from amends_coordinator.core.model.effects import CALL_OF, Effect, Park
-from amends_coordinator.core.model.ids import DeadLetterId, Instant, Metadata, StepName
-from amends_coordinator.core.model.plan import Payloads
+from amends_coordinator.core.model.ids import DeadLetterId, Instant, Metadata, StepName, item_name
+from amends_coordinator.core.model.plan import ForEachPlan, Payloads, StepPlan
 from amends_coordinator.core.model.saga import (
     FIRST_ATTEMPTS_KEPT,
     LAST_ATTEMPTS_KEPT,
     Attempt,
     DeadLetter,
     Failure,
-    IndexedIntents,
     Intent,
     Saga,
 )
@@ -35,11 +36,12 @@ from amends_coordinator.core.model.states import (
 from amends_coordinator.core.transitions import IntentMove, SagaMove, move_intent, move_saga
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Iterator, Mapping
 
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.client import AddedStep, ClientPlan, ClientSession
     from amends_coordinator.core.model.events import EventContext
+    from amends_coordinator.core.model.rows import IntentKey
 
 
 INFORMATIONAL = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT, DeadLetterReason.LATE_REPORT})
@@ -81,75 +83,46 @@ class SagaChanges(TypedDict, total=False):
     client: ClientSession
 
 
-class Draft:
+class Draft(SagaView):
     """A decision in progress. All changes go through the draft, so the records cannot miss one.
 
-    Rows are immutable. Methods that change an intent return the new row, which the caller must use from then on.
+    Rows are immutable. Methods that change an intent return the new row, which the caller must use from then on. The
+    intents and dead letters of `saga` are stale until `finished`; use those of the draft instead.
     """
 
     def __init__(self, saga: Saga, at: EventContext) -> None:
-        self.plan = saga.plan
+        SagaView.__init__(self, saga)
         self.at = at
-        self.saga = saga
-        """The saga row. Its `intents` are stale until `finished`; use `intent` instead."""
         self._before = saga
-        self._index = None if saga.client is None else IndexedIntents.of(saga.intents)
-        if self._index is None:
-            self._intents = {(intent.step, intent.direction): intent for intent in saga.intents}
-        else:
-            self._intents = dict(self._index.by_key)
-        self._owed: dict[StepName, None] | None = None
         self._steps: tuple[AddedStep, ...] = ()
-        self._changed: dict[tuple[StepName, Direction], Intent] = {}
-        self._announced: dict[tuple[StepName, Direction], None] = {}
-        self._letters = {letter.id: letter for letter in saga.dead_letters} if saga.dead_letters else {}
-        self._letters_changed: dict[DeadLetterId, None] = {}
+        self._announced: dict[IntentKey, None] = {}
+        self._letters_changed: dict[DeadLetterId, DeadLetter] = {}
         self._effects: list[Effect] = []
         self._progressed = False
-        if self.plan.fan_outs:
-            self.expand_plan()
-
-    def expand_plan(self) -> None:
-        """Add the items of started fan-outs to `plan`. The saga keeps its declared plan."""
-        groups = (self.intent(name, ACTION) for name in self.saga.plan.fan_outs)
-        self.plan = self.saga.plan.expanded(tuple(0 if group is None else group.item_count for group in groups))
 
     @property
     def payloads(self) -> Payloads:
-        return Payloads(self.saga.input, {action.step: action for action in self.actions})
-
-    @property
-    def intents(self) -> tuple[Intent, ...]:
-        return tuple(self._intents.values())
+        return Payloads(self.saga.input, self.intent)
 
     @property
     def actions(self) -> list[Intent]:
-        return [intent for intent in self._intents.values() if intent.direction is ACTION]
+        return [intent for intent in self.intents if intent.direction is ACTION]
 
     @property
     def pending(self) -> list[Intent]:
-        if self._index is not None:
-            return self._index.pending_after(self._changed)
-        return [intent for intent in self._intents.values() if intent.state is PENDING]
+        """All pending intents. A rule that runs for every event uses `index` instead."""
+        return [intent for intent in self.in_order([*self._stored.pending | self._changed]) if intent.state is PENDING]
 
     @property
-    def dead_letters(self) -> Collection[DeadLetter]:
-        return self._letters.values()
+    def has_pending(self) -> bool:
+        return any(self._row(key).state is PENDING for key in chain(self._changed, self._stored.pending))
 
-    def intent(self, step: StepName, direction: Direction) -> Intent | None:
-        return self._intents.get((step, direction))
-
-    def owed_steps(self, is_owed: Callable[[StepName], bool]) -> dict[StepName, None]:
-        """Return the steps that a rollback has yet to undo. Unchanged steps keep the result of the last decision."""
-        known = None if self._index is None else self._index.owed
-        if known is None:
-            self._owed = {step.name: None for step in self.plan.steps if is_owed(step.name)}
-        else:
-            self._owed = dict(known)
-            for name, _ in self._changed:
-                if not is_owed(name):
-                    self._owed.pop(name, None)
-        return self._owed
+    def steps_and_items(self) -> Iterator[StepPlan]:
+        """Yield the plan's steps. The items of a fan-out that has started come before it."""
+        for step in self.plan.steps:
+            if isinstance(step.form, ForEachPlan) and (group := self.intent(step.name, ACTION)) is not None:
+                yield from (self.plan.by_name[item_name(step.name, index)] for index in range(group.item_count))
+            yield step
 
     def add_step(self, plan: ClientPlan, step: AddedStep) -> None:
         """Extend the saga's plan."""
@@ -159,13 +132,15 @@ class Draft:
 
     def put(self, intent: Intent, **changes: Unpack[IntentChanges]) -> Intent:
         """Add or update an intent and return the new row."""
-        key = intent.key
-        row = self._changed[key] = self._intents[key] = replace(intent, updated_time=self.at.now, **changes)
+        key = intent.step, intent.direction
+        if key not in self._unindexed:
+            self._unindexed[key] = self._changed.get(key) or self._find(key)
+        row = self._changed[key] = replace(intent, updated_time=self.at.now, **changes)
         return row
 
     def move(self, intent: Intent, move: IntentMove, **changes: Unpack[IntentChanges]) -> Intent:
         """Apply a state transition, clear the backoff, and close the dead letters of a parked intent."""
-        if intent.state is IntentState.PARKED:
+        if self.dead_letters.open_count and intent.state is IntentState.PARKED:
             for letter in self.open_letters(intent.step, intent.direction):
                 self.close_dead_letter(letter)
         self._progressed = True
@@ -189,7 +164,7 @@ class Draft:
 
     def close_attempt(self, intent: Intent, answer: Answer) -> Intent:
         """Record the outcome of the latest attempt."""
-        *before, last = intent.attempts
+        before, last = intent.attempts[:-1], intent.attempts[-1]
         if answer.reason and self.saga.client is not None:
             last = replace(last, reason=answer.reason)
         if last.barrier_missing and answer.outcome is Outcome.UNKNOWN:
@@ -225,7 +200,7 @@ class Draft:
         *,
         report: bytes | None = None,
     ) -> None:
-        number = len(self._letters) + 1
+        number = len(self.dead_letters) + 1
         where = f"{step or '-'}/{direction.value.lower() if direction else '-'}"
         letter = DeadLetter(
             id=DeadLetterId(f"{self.saga.id}/{where}/{number}"),
@@ -236,24 +211,21 @@ class Draft:
             opened_time=self.at.now,
             report=report,
         )
-        self._letters[letter.id] = letter
-        self._letters_changed[letter.id] = None
+        self._put_dead_letter(letter)
         self.effect(Park(letter))
 
     def close_dead_letter(self, letter: DeadLetter) -> None:
-        self._letters[letter.id] = replace(letter, closed_time=self.at.now)
-        self._letters_changed[letter.id] = None
+        self._put_dead_letter(replace(letter, closed_time=self.at.now))
+
+    def _put_dead_letter(self, letter: DeadLetter) -> None:
+        self.dead_letters = self.dead_letters.updated([letter])
+        self._letters_changed[letter.id] = letter
+        if letter.step and letter.direction and (call := self.intent(letter.step, letter.direction)) is not None:
+            self._unindexed.setdefault(call.key, call)
 
     def open_letters(self, step: StepName, direction: Direction) -> tuple[DeadLetter, ...]:
         """Return the open dead letters that block a call."""
-        return tuple(
-            letter
-            for letter in self._letters.values()
-            if letter.closed_time is None
-            and letter.step == step
-            and letter.direction is direction
-            and letter.reason not in INFORMATIONAL
-        )
+        return tuple(each for each in self.dead_letters.open_for(step, direction) if each.reason not in INFORMATIONAL)
 
     def park(self, intent: Intent, reason: DeadLetterReason) -> None:
         """Suspend a call until an operator decides."""
@@ -275,19 +247,13 @@ class Draft:
         rows_changed = self._changed or self._letters_changed or self._steps or saga != before
         if not rows_changed and due_time == before.due_time:
             return Decision(before, Records(), tuple(self._effects), changed=False)
-        intents, letters_changed = self._intents, self._letters_changed
-        records = Records(
-            intents=tuple(self._changed.values()),
-            dead_letters=tuple([self._letters[key] for key in letters_changed]) if letters_changed else (),
-            announced=tuple([intents[key] for key in self._announced]) if self._announced else (),
-            steps=self._steps,
-        )
+        changed, letters_changed = self._changed, self._letters_changed
+        announced = tuple(map(changed.__getitem__, self._announced))
+        records = Records(tuple(changed.values()), tuple(letters_changed.values()), announced, self._steps)
         decided = replace(
             saga,
-            intents=tuple(intents.values())
-            if self._index is None
-            else self._index.updated(records.intents, owed=self._owed),
-            dead_letters=tuple(self._letters.values()) if letters_changed else saga.dead_letters,
+            intents=self._stored.updated(changed, self._index, self._unindexed),
+            dead_letters=self.dead_letters,
             due_time=due_time,
             updated_time=now,
             progress_time=now if self._progressed else saga.progress_time,

@@ -4,7 +4,7 @@ These rules make no call. They run before a decision announces anything and only
 can roll the saga back without withdrawing a call.
 
 Each such step has an action intent, even if it has no method. A signal is that intent's response. A fan-out's intent
-stores the item count, from which `Draft` derives one ordinary step per item.
+stores the item count, and the plan derives one ordinary step per item.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, assert_never
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
-from amends_coordinator.core.forward import is_done, pass_point_of_no_return
+from amends_coordinator.core.forward import pass_point_of_no_return
+from amends_coordinator.core.index.progress import NO_ITEMS
 from amends_coordinator.core.model.ids import Instant, item_name
 from amends_coordinator.core.model.plan import (
     MAX_ITEMS,
@@ -25,42 +26,53 @@ from amends_coordinator.core.model.plan import (
     UnreadableResponseError,
 )
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
-from amends_coordinator.core.model.states import ACTION, PENDING, RUNNING, DeadLetterReason, IntentState
+from amends_coordinator.core.model.states import ACTION, RUNNING, DeadLetterReason, IntentState
+from amends_coordinator.core.model.step_sets import ascending
 from amends_coordinator.core.outages import items_meet_an_outage
 from amends_coordinator.core.settle import fail_step, new_intent
 from amends_coordinator.core.transitions import IntentMove
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from amends_coordinator.core.commands import Signal
     from amends_coordinator.core.draft import Draft
-    from amends_coordinator.core.model.ids import StepName
-    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.plan import StepGraph, StepPlan
     from amends_coordinator.core.model.saga import Failure, Intent
 
 QUEUED, WAITING = IntentState.QUEUED, IntentState.WAITING
 
 
-def advance_flow(draft: Draft, steps: tuple[StepPlan, ...]) -> Failure | None:
+def advance_flow(draft: Draft, graph: StepGraph) -> Failure | None:
     """Start, skip or finish the declared steps that need these rules. A failure asks the caller to roll back."""
-    for step in steps:
-        if not step.has_flow or not all(_is_done(draft, name) for name in step.after):
-            continue
-        queued = _queued(draft, step)
-        failure = None if queued is None else _start(draft, step, queued)
-        action = draft.intent(step.name, ACTION)
-        if action is not None and action.state is WAITING:
-            match step.form:
-                case SignalPlan():
-                    failure = _advance_wait(draft, step, step.form, action)
-                case ForEachPlan():
-                    _advance_items(draft, step.form, action)
-                case SingleCallPlan() | PollPlan() | UndoOnlyPlan():
-                    pass  # these never wait
-                case _:
-                    assert_never(step.form)
-        if failure is not None:
-            return failure
+    active = graph.flow and graph.flow & ~draft.index.idle
+    while active:
+        first, index = active & -active, draft.index
+        step, after, later = graph.nodes[first.bit_length() - 1]
+        active ^= first
+        if index.done & after == after:
+            if (failure := _advance_step(draft, step)) is not None:
+                return failure
+        elif not index.created & first:
+            active &= ~later
     return None
+
+
+def _advance_step(draft: Draft, step: StepPlan) -> Failure | None:
+    queued = _queued(draft, step)
+    failure = None if queued is None else _start(draft, step, queued)
+    action = draft.intent(step.name, ACTION)
+    if action is not None and action.state is WAITING:
+        match step.form:
+            case SignalPlan():
+                return _advance_wait(draft, step, step.form, action)
+            case ForEachPlan():
+                _advance_items(draft, step.form, action)
+            case SingleCallPlan() | PollPlan() | UndoOnlyPlan():
+                pass  # these never wait
+            case _:
+                assert_never(step.form)
+    return failure
 
 
 def stop_flow(draft: Draft) -> None:
@@ -98,17 +110,6 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
     return True
 
 
-def signal_deadlines(draft: Draft) -> list[Instant]:
-    """Return when each current wait times out."""
-    times = (action.next_attempt_time for action in draft.actions if action.state is WAITING)
-    return [time for time in times if time is not None]
-
-
-def _is_done(draft: Draft, name: StepName) -> bool:
-    action = draft.intent(name, ACTION)
-    return action is not None and is_done(draft.plan, action)
-
-
 def _queued(draft: Draft, step: StepPlan) -> Intent | None:
     """Return the stored or new intent of a step that has not started."""
     action = draft.intent(step.name, ACTION) or new_intent(draft, step, ACTION, QUEUED)
@@ -137,7 +138,6 @@ def _start(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
                 message = f"the list has {count} items; the limit is {MAX_ITEMS}"
                 return fail_step(draft, step, action, "TOO_MANY_ITEMS", message)
             draft.move(action, IntentMove.WAIT, request=b"%d" % count)
-            draft.expand_plan()
         case _:
             assert_never(step.form)
     return None
@@ -162,27 +162,23 @@ def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Inte
     return None
 
 
-def _fail_queued_items(draft: Draft, for_each: ForEachPlan, names: list[StepName]) -> None:
-    """During an outage, each further batch of best-effort items would delay the saga by another budget."""
-    if items_meet_an_outage(for_each, [item for name in names if (item := draft.intent(name, ACTION)) is not None]):
-        for step in (draft.plan.by_name[name] for name in names):
-            if (queued := _queued(draft, step)) is not None:
-                fail_step(
-                    draft, step, queued, "UNAVAILABLE", "not sent: earlier items got no answer for a whole budget"
-                )
+def _queued_items(draft: Draft, group: Intent) -> Iterator[tuple[StepPlan, Intent]]:
+    for index in ascending(draft.index.items.get(group.step, NO_ITEMS).queued(group.item_count)):
+        item = draft.plan.by_name[item_name(group.step, index)]
+        if (queued := _queued(draft, item)) is not None:
+            yield item, queued
 
 
 def _advance_items(draft: Draft, for_each: ForEachPlan, group: Intent) -> None:
-    names = [item_name(group.step, index) for index in range(group.item_count)]
-    if for_each.item.best_effort:
-        _fail_queued_items(draft, for_each, names)
-    left = {name: draft.intent(name, ACTION) for name in names if not _is_done(draft, name)}
-    if not left:
+    items = draft.index.items.get(group.step, NO_ITEMS)
+    if items.silent and items_meet_an_outage(for_each, items):
+        # Each further batch of best-effort items would delay the saga by another budget.
+        for item, queued in _queued_items(draft, group):
+            fail_step(draft, item, queued, "UNAVAILABLE", "not sent: earlier items got no answer for a whole budget")
+        items = draft.index.items[group.step]
+    if items.done.bit_count() == group.item_count:
         draft.move(group, IntentMove.COMPLETE)
-    running = sum(action is not None and action.state in (PENDING, IntentState.UNKNOWN) for action in left.values())
-    for name in left:
-        if not guards.has_free_slot(for_each, running):
-            return
-        if (queued := _queued(draft, draft.plan.by_name[name])) is not None:
-            _schedule(draft, queued)
-            running += 1
+    running, queue = items.running.bit_count(), _queued_items(draft, group)
+    while guards.has_free_slot(for_each, running) and (found := next(queue, None)) is not None:
+        _schedule(draft, found[1])
+        running += 1

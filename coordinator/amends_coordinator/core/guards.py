@@ -26,9 +26,10 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.client import AddStep, ClientSession, Report
     from amends_coordinator.core.model.events import AttemptEnded, EventContext
-    from amends_coordinator.core.model.ids import Instant, StepName
+    from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.plan import CallPlan, ForEachPlan, Plan, StepPlan
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
+    from amends_coordinator.core.model.step_sets import StepSet
 
 ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED})
 REFUSALS = frozenset({Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT})
@@ -101,7 +102,7 @@ def seal_counts(lookup: Intent, action: Intent) -> bool:
 
 def may_be_rejected(plan: Plan, step: StepPlan) -> bool:
     """Whether a refusal can be final. Steps after the point of no return are never rejected."""
-    return step.name not in plan.forward_only
+    return not plan.is_forward_only(step.name)
 
 
 def may_be_guessed(step: StepPlan) -> bool:
@@ -156,7 +157,7 @@ def abort_applies(saga: Saga) -> bool:
 
 def soft_abort_applies(plan: Plan, step: StepPlan) -> bool:
     """Whether a successful step may still request a rollback."""
-    return step.kind is not StepKind.PIVOT and step.name not in plan.forward_only
+    return step.kind is not StepKind.PIVOT and not plan.is_forward_only(step.name)
 
 
 def no_forward_call_in_flight(intents: Iterable[Intent]) -> bool:
@@ -216,9 +217,9 @@ def letter_is_open(letter: DeadLetter) -> bool:
     return letter.closed_time is None
 
 
-def may_retry_compensation(undone: Iterable[StepName], dependents: Iterable[StepName]) -> bool:
+def may_retry_compensation(step: StepSet, ancestors_of_left: StepSet) -> bool:
     """Whether all dependent steps are compensated, which an operator's retry requires."""
-    return set(dependents) <= set(undone)
+    return not step & ancestors_of_left
 
 
 def may_waive_compensation(resolution: Resolution) -> bool:

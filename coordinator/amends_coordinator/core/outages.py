@@ -8,115 +8,62 @@ budget of their own, so they share the outage that earlier ones met.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.budget import stalled, time_left_us, unanswered
-from amends_coordinator.core.model.ids import declared_name
-from amends_coordinator.core.model.states import ACTION, DeadLetterReason, Direction, IntentState, SagaState
+from amends_coordinator.core.budget import time_left_us
+from amends_coordinator.core.index.outages import is_stalled
+from amends_coordinator.core.index.progress import Timer
+from amends_coordinator.core.index.rollback import Calls
+from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.rows import IndexedIntents
+from amends_coordinator.core.model.states import ACTION, SagaState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from amends_coordinator.core.draft import Draft
-    from amends_coordinator.core.model.plan import ForEachPlan, StepPlan
+    from amends_coordinator.core.index.outages import Scope, Target, Targets
+    from amends_coordinator.core.index.progress import ItemProgress
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.plan import ForEachPlan
     from amends_coordinator.core.model.saga import Intent, Saga
 
 MIN_SILENT_ITEMS = 2
 """One item that hangs says nothing about the others."""
 
-_ANSWERED = frozenset({IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO})
-
-
-class Target(NamedTuple):
-    """Where calls go: a participant, and one of its services or methods."""
-
-    participant: str
-    name: str
+_TIMEOUTS = frozenset({Timer.EFFECT, Timer.SIGNAL})
+_NEED_NO_ANSWER = _TIMEOUTS | {Timer.BEST_EFFORT}
 
 
 class RollbackOutages:
     """The targets and fan-outs at which a rollback's call went unanswered for a whole budget, while none succeeded."""
 
-    def __init__(self, draft: Draft) -> None:
-        self._draft = draft
-        self._down: set[Target | str] = set()
-        if not guards.stalled_is_skipped(draft.plan.failure_policy):
-            return
-        began: dict[Target | str, int] = {}
-        for call, scope in self._silent_calls():
-            began[scope] = max(call.created_time, began.get(scope, call.created_time))
-        if not began:
-            return
-        self._down = set(began)
-        for call in draft.intents:
-            if call.direction is Direction.COMPENSATION and call.state in _ANSWERED:
-                scopes = (declared_name(call.step), *self._targets(draft.plan.by_name[call.step]))
-                self._down -= {scope for scope in scopes if scope in began and call.updated_time > began[scope]}
+    def __init__(self, view: SagaView) -> None:
+        self.down: set[Scope] = set()
+        if view.rollback.steps.stuck and guards.stalled_is_skipped(view.plan.failure_policy):
+            index = view.outages
+            began = ((scope, calls[-1][0]) for scope, calls in index.silent.lists.items())
+            self.down = {scope for scope, time in began if index.answered_times.get(scope, time) <= time}
 
-    def covers_fan_out(self, step: StepPlan) -> bool:
-        """Whether a step is an item of a fan-out whose compensations are stuck."""
-        return step.item_of is not None and declared_name(step.name) in self._down
+    def covers_fan_out(self, name: StepName) -> bool:
+        """Whether the compensations of a fan-out's items are stuck."""
+        return name in self.down
 
-    def target_down(self, step: StepPlan) -> Target | None:
-        """Return the target whose outage a step's compensation will meet, if any."""
-        return next((target for target in self._targets(step) if target in self._down), None) if self._down else None
-
-    def may_reach(self, step: StepPlan, target: Target) -> bool:
-        """Whether a step's compensation may go to a target. An undo-only step has no participant until it is sent."""
-        return any(
-            own.name == target.name
-            and (own.participant == target.participant or not (own.participant and target.participant))
-            for own in self._targets(step)
-        )
-
-    def _targets(self, step: StepPlan) -> tuple[Target, ...]:
-        """Return the service and the method of a step's compensation."""
-        action = self._draft.intent(step.name, ACTION)
-        if action is None or step.compensation is None:
-            return ()
-        participant, method = action.participant or step.participant, step.compensation.method
-        return Target(participant, method.partition("/")[0]), Target(participant, method)
-
-    def _silent_calls(self) -> Iterator[tuple[Intent, Target | str]]:
-        """A call that cannot be sent speaks for its service. One that hangs speaks only for its method."""
-        draft = self._draft
-        silent = [call for call in draft.pending if is_stalled(draft.saga, call)]
-        for letter in draft.dead_letters:
-            if (
-                letter.step is not None
-                and letter.reason is DeadLetterReason.BUDGET_SPENT
-                and letter.closed_time is None
-            ):
-                call = draft.intent(letter.step, Direction.COMPENSATION)
-                if call is not None and call.state is IntentState.PARKED and unanswered(call):
-                    silent.append(call)
-        for call in silent:
-            if call.direction is Direction.COMPENSATION:
-                service, method = self._targets(draft.plan.by_name[call.step])
-                yield call, declared_name(call.step)
-                yield call, method if call.state is IntentState.PARKED else service
+    def target_down(self, targets: Targets) -> Target | None:
+        """Return the target whose outage a compensation will meet, if any."""
+        return next((target for target in targets if target in self.down), None)
 
 
-def is_stalled(saga: Saga, call: Intent) -> bool:
-    """Whether a rollback no longer waits for a pending compensation or lookup."""
-    if call.direction is ACTION or not call.unsent_us or not guards.stalled_is_skipped(saga.plan.failure_policy):
-        return False
-    return stalled(call, saga.plan.by_name[call.step].call(call.direction).retry)
+def may_reach(targets: Targets, target: Target) -> bool:
+    """Whether a compensation may go to a target. An undo-only step has no participant until it is sent."""
+    return any(
+        own.name == target.name
+        and (own.participant == target.participant or not (own.participant and target.participant))
+        for own in targets
+    )
 
 
-def items_meet_an_outage(for_each: ForEachPlan, items: Sequence[Intent]) -> bool:
+def items_meet_an_outage(for_each: ForEachPlan, items: ItemProgress) -> bool:
     """Whether a best-effort fan-out's items failed without any answer for a whole budget at full concurrency."""
-    failed = [item for item in items if item.state is IntentState.FAILED and unanswered(item)]
-    if len(failed) < MIN_SILENT_ITEMS:
-        return False
-    ended = (item for item in items if item.state in (IntentState.SUCCEEDED, IntentState.FAILED))
-    answers = [item for item in ended if item.state is IntentState.SUCCEEDED or (item.attempt and not unanswered(item))]
-    answered_time = max((item.updated_time for item in answers), default=None)
-    budget_us = for_each.item.action.retry.total_timeout_us
-    since = (item for item in failed if answered_time is None or item.updated_time > answered_time)
-    silent_us = sum(min(budget_us, item.spent_us + item.unsent_us) for item in since)
-    return silent_us >= max(MIN_SILENT_ITEMS, for_each.concurrency) * budget_us
+    return items.silent_us >= max(MIN_SILENT_ITEMS, for_each.concurrency) * for_each.item.action.retry.total_timeout_us
 
 
 def patience_us(saga: Saga, call: Intent) -> int | None:
@@ -124,7 +71,7 @@ def patience_us(saga: Saga, call: Intent) -> int | None:
     step = saga.plan.by_name[call.step]
     if not step.best_effort:
         rolls_back = saga.state is SagaState.COMPENSATING and guards.stalled_is_skipped(saga.plan.failure_policy)
-        if not rolls_back or call.direction is ACTION or is_stalled(saga, call):
+        if not rolls_back or call.direction is ACTION or is_stalled(saga.plan, call):
             return None
     return max(0, time_left_us(call, step.call(call.direction).retry))
 
@@ -141,29 +88,25 @@ def waits_only_for_calls(saga: Saga) -> bool:
         return not _delays_older_steps(saga)
     if saga.client is None and not saga.plan.has_timers:
         return True
-    return not (_has_running_timeout(saga) or any(saga.plan.by_name[call.step].best_effort for call in saga.pending))
+    return _NEED_NO_ANSWER.isdisjoint(SagaView(saga).index.timers.lists)
 
 
 def waits_while_participant_replies(saga: Saga) -> bool:
     """Whether only an outage lets a saga move on without an answer, so it can queue until there is one."""
-    return saga.begun and not _has_running_timeout(saga)
-
-
-def _has_running_timeout(saga: Saga) -> bool:
-    """Whether a saga waits for an effect or for a signal with a timeout."""
-    if saga.client is not None:
-        return any(call.by_client for call in saga.pending)
-    return any(intent.state is IntentState.WAITING and intent.next_attempt_time is not None for intent in saga.intents)
+    return saga.begun and _TIMEOUTS.isdisjoint(SagaView(saga).index.timers.lists)
 
 
 def _delays_older_steps(saga: Saga) -> bool:
-    pending = list(saga.pending)
-    if any(call.by_client for call in pending):
+    intents = IndexedIntents.of(saga.intents)
+    if not all(service for _, service, _ in intents.routes):
         return True  # an effect has a timeout
-    if saga.compensations_owed <= len(pending) or all(patience_us(saga, call) is None for call in pending):
+    if not 0 < len(intents.pending) < saga.compensations_owed:
         return False
-    if not saga.plan.fan_outs:
-        return True
-    started = {declared_name(call.step) for call in saga.intents if call.direction is Direction.COMPENSATION}
-    owed = (call for call in saga.intents if call.direction is ACTION and declared_name(call.step) not in started)
-    return any(guards.needs_compensation(call) and saga.plan.by_name[call.step].compensation for call in owed)
+    if not saga.plan.fan_outs and patience_us(saga, intents.by_key[next(reversed(intents.pending))]) is not None:
+        return True  # the usual case needs no index
+    view = SagaView(saga)
+    rollback = view.rollback
+    is_awaited = Calls.AWAITED in rollback.calls.lists and guards.stalled_is_skipped(saga.plan.failure_policy)
+    if not is_awaited and Timer.BEST_EFFORT not in view.index.timers.lists:
+        return False
+    return not saga.plan.fan_outs or bool(rollback.steps.undoable & ~rollback.steps.begun)

@@ -105,7 +105,7 @@ def fail_step(
 ) -> Failure | None:
     """End an action that had no effect, for a reason other than a participant's answer."""
     action = draft.put(action, last_error=message)
-    if step.best_effort or step.name in draft.plan.forward_only:
+    if step.best_effort or draft.plan.is_forward_only(step.name):
         _park_or_fail(draft, step, action, letter)
         return None
     draft.move(action, IntentMove.REJECT)

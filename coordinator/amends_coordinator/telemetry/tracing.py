@@ -11,6 +11,7 @@ what followed, and attempts omit the fields that a repair can overwrite.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import suppress
 from hashlib import blake2b
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
@@ -78,7 +79,7 @@ class SagaTraces:
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
         """Export an `on_compensated` call, which settles after its saga was exported."""
         if saga.state is SagaState.COMPENSATED and _runs_after_end(saga, intent.step):
-            self._export(saga, _attempt_spans(saga, intent))
+            self._export(saga, _call_spans(saga, [intent]))
 
     async def replay(self, ledger: Ledger, *, node: NodeId, peer: NodeId | None = None) -> None:
         """Export the sagas whose spans may have been queued when `peer`, or an earlier incarnation, was killed."""
@@ -140,12 +141,21 @@ class SagaTraces:
 
 def _all_spans(saga: Saga) -> Iterator[_SpanData]:
     yield from _saga_spans(saga)
-    for intent in saga.intents:
-        yield from _attempt_spans(saga, intent)
+    yield from _call_spans(saga, saga.intents)
+
+
+def _call_spans(saga: Saga, intents: Iterable[Intent]) -> Iterator[_SpanData]:
+    # An intent keeps only its latest participant and error. A dead letter keeps its error unchanged.
+    errors = defaultdict[tuple[object, object], dict[Instant, str]](dict)
+    for letter in saga.dead_letters:
+        errors[letter.step, letter.direction][letter.opened_time] = letter.last_error
+    was_blocked = _blocked_time(saga) is not None
+    for intent in intents:
+        yield from _attempt_spans(saga, intent, errors[intent.key], was_blocked=was_blocked)
 
 
 def _runs_after_end(saga: Saga, step: StepName | None) -> bool:
-    return any(each.name == step for each in saga.plan.on_compensated)
+    return step in saga.plan.on_compensated_names
 
 
 def _blocked_time(saga: Saga) -> Instant | None:
@@ -224,17 +234,13 @@ def _step_span(saga: Saga, action: Intent) -> _SpanData:
     return _SpanData(name, span_id, action.created_time, action.updated_time, attributes, [], error)
 
 
-def _attempt_spans(saga: Saga, intent: Intent) -> Iterator[_SpanData]:
+def _attempt_spans(saga: Saga, intent: Intent, errors: dict[Instant, str], *, was_blocked: bool) -> Iterator[_SpanData]:
     if intent.state is IntentState.PENDING and _runs_after_end(saga, intent.step):
         return
     step = saga.plan.by_name[intent.step]
     if intent.direction is Direction.ACTION and (intent.bypassed or not step.has_action):
         yield _step_span(saga, intent)
-    # An intent keeps only its latest participant and error. A dead letter keeps its error unchanged.
-    errors = {
-        each.opened_time: each.last_error for each in saga.dead_letters if (each.step, each.direction) == intent.key
-    }
-    may_change = bool(errors) or _blocked_time(saga) is not None
+    may_change = bool(errors) or was_blocked
     for attempt in intent.attempts[:-1] if intent.in_flight else intent.attempts:
         outcome = attempt.outcome or Outcome.UNKNOWN
         attributes: _Attributes = {

@@ -92,7 +92,7 @@ def test_protobuf_enum_is_tested_by_name():
     definition = saga.definition()
     when = plan_of(resolve(definition)).steps[0].when
     inputs = (Intent(state=state).SerializeToString() for state in (Intent.STATE_PARKED, Intent.STATE_PENDING, 999))
-    assert [when(Payloads(each, {})) for each in inputs] == [True, False, False]
+    assert [when(Payloads(each, lambda *_: None)) for each in inputs] == [True, False, False]
     definition.steps[0].when.values[0] = "STATE_PARKD"
     with pytest.raises(InvalidDefinitionError, match="did you mean 'STATE_PARKED'"):
         resolve(definition)

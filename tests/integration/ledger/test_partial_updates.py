@@ -72,7 +72,7 @@ def whole_row(value: Saga) -> dict[str, object]:
     return dict(zip(encode.INTENT_COLUMNS, row, strict=True))
 
 
-@pytest.mark.parametrize("name", Intent.__struct_fields__)
+@pytest.mark.parametrize("name", [name for name in Intent.__struct_fields__ if name not in encode.INTENT_KEY])
 def test_partial_intent_update_loses_no_change(name: str) -> None:
     """S1, S11: a partial update is used only if the other columns are unchanged."""
     before = saga("order-1")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, fields, replace
 
-from amends_coordinator.core.model.ids import DefinitionVersion, StepName
+from amends_coordinator.core.model.ids import DefinitionVersion, StepName, item_name
 from amends_coordinator.core.model.plan import (
     MAX_ITEMS,
     NO_CALL,
@@ -172,8 +172,12 @@ def unreadable(_payloads):
 
 def with_items(plan: Plan) -> Plan:
     """Return the plan with every item that its fan-outs can run."""
-    counts = [plan.by_name[name].form.count(None) for name in plan.fan_outs]
-    return plan.expanded(tuple(count if count <= MAX_ITEMS else 0 for count in counts)) if counts else plan
+    steps = []
+    for step in plan.steps:
+        count = step.form.count(None) if step.name in plan.fan_outs else 0
+        names = [item_name(step.name, index) for index in range(count if count <= MAX_ITEMS else 0)]
+        steps += (*(plan.by_name[name] for name in names), replace(step, after=(*step.after, *names)))
+    return replace(plan, steps=tuple(steps)) if plan.fan_outs else plan
 
 
 def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenario: Scenario) -> StepPlan:

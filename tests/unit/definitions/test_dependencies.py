@@ -128,12 +128,16 @@ def test_rejectable_steps_precede_the_point_of_no_return(data: st.DataObject) ->
     except InvalidDefinitionError:
         return
     plan = compile_definition(stored(resolved)).plan
+    descendants = {
+        node.step.name: {each.name for at, each in enumerate(plan.steps) if node.later >> at & 1}
+        for node in plan.graph.nodes.values()
+    }
     rejectable = {each.name for each in plan.steps if each.kind is not StepKind.PIVOT} - plan.forward_only
     pivots = {each.name for each in plan.steps if each.kind is StepKind.PIVOT}
     points = pivots or {each.name for each in plan.steps if each.kind is StepKind.RETRIABLE}
     assert len(pivots) <= 1
     for point in points:
-        assert rejectable <= {name for name in rejectable if point in plan.descendants[name]}
+        assert rejectable <= {name for name in rejectable if point in descendants[name]}
     for pivot in pivots:
-        assert plan.descendants[pivot] >= plan.forward_only
+        assert descendants[pivot] >= plan.forward_only
     assert not {each.name for each in plan.steps if each.kind is StepKind.COMPENSATABLE} & plan.forward_only

@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, TypeAlias
 from msgspec import Struct
 
 from amends_coordinator.core.model.ids import Instant, NodeId, StepName
-from amends_coordinator.core.model.plan import Plan, StepPlan
+from amends_coordinator.core.model.layered_map import LayeredMap
+from amends_coordinator.core.model.plan import Plan, StepGraph, StepPlan
 from amends_coordinator.core.model.states import FastStrEnum, Outcome, StepKind
+from amends_coordinator.core.model.step_sets import StepSet, ascending
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Set
+    from collections.abc import Iterable, Mapping
 
 CLIENT_PREFIX = "client:"
 """Starts the names of the definitions that the coordinator stores for client-driven sagas."""
@@ -108,25 +110,21 @@ class ClientPlan(Plan):
     """A plan that grows. Its indexes are extended, not rebuilt, so that adding a step does not visit earlier ones.
 
     Attributes:
-        frontier: The calls and effects that no step depends on yet, oldest first. It includes all unsettled ones.
-        first_dependent: For each other call or effect, the position from which all steps depend on it.
-        oldest_parallel: For each step, the position of the oldest step that it does not depend on.
+        frontier: The calls and effects that no step depends on yet. It includes all unsettled ones.
+        placed: By position, each step with the steps that it depends on. Those include the ones of every earlier step.
     """
 
-    added: Mapping[StepName, AddedStep] = field(default_factory=dict[StepName, AddedStep], hash=False)
+    added: LayeredMap[StepName, AddedStep] = field(default_factory=LayeredMap[StepName, AddedStep], hash=False)
     commit_steps: tuple[StepPlan, ...] = ()
-    frontier: tuple[StepName, ...] = ()
-    first_dependent: Mapping[StepName, int] = field(default_factory=dict[StepName, int], compare=False)
-    oldest_parallel: Mapping[StepName, int] = field(default_factory=dict[StepName, int], compare=False)
-    index: dict[StepName, StepPlan] = field(default_factory=dict[StepName, StepPlan], compare=False)
+    frontier: StepSet = 0
+    placed: LayeredMap[int, tuple[StepPlan, StepSet]] = field(
+        default_factory=LayeredMap[int, tuple[StepPlan, StepSet]], compare=False
+    )
+    index: LayeredMap[StepName, StepPlan] = field(default_factory=LayeredMap[StepName, StepPlan], compare=False)
 
     @cached_property
-    def by_name(self) -> dict[StepName, StepPlan]:
+    def by_name(self) -> Mapping[StepName, StepPlan]:
         return self.index
-
-    @cached_property
-    def has_idempotency_window(self) -> bool:
-        return True  # checking the pending calls is cheaper than checking every step
 
     @cached_property
     def has_flow(self) -> bool:
@@ -137,40 +135,51 @@ class ClientPlan(Plan):
         steps = (*self.commit_steps, *self.on_compensated)
         return frozenset(step.name for step in steps if step.kind is StepKind.RETRIABLE)
 
-    def descendants_of(self, name: StepName) -> Set[StepName]:
-        first = self.first_dependent.get(name, len(self.added))
-        return {step.name for step in self.steps if self.added[step.name].position >= first}
+    @cached_property
+    def graph(self) -> StepGraph:
+        return StepGraph.of(self.commit_steps, self.position)
+
+    def position(self, name: StepName) -> int:
+        return self.index.position(name)
+
+    def step_at(self, position: int) -> StepPlan:
+        return self.placed[position][0]
+
+    def ancestors_of(self, steps: StepSet) -> StepSet:
+        return self.placed[steps.bit_length() - 1][1] if steps else 0
+
+    def names(self, steps: StepSet) -> tuple[StepName, ...]:
+        return tuple(self.step_at(position).name for position in ascending(steps))
 
     def extended(self, new: Iterable[AddedStep]) -> ClientPlan:
         """Return the plan with more steps, given in the order of their positions."""
-        added, index, frontier = dict(self.added), dict(self.index), dict.fromkeys(self.frontier)
-        first_dependent, oldest_parallel = dict(self.first_dependent), dict(self.oldest_parallel)
-        on_compensated = list(self.on_compensated)
-        steps: list[StepPlan] = []
-        for each in new:
+        added, index = dict[StepName, AddedStep](), dict[StepName, StepPlan]()
+        placed: dict[int, tuple[StepPlan, StepSet]] = {}
+        frontier, ancestors = self.frontier, self.placed[len(self.placed) - 1][1] if self.placed else 0
+        steps, on_compensated = list[StepPlan](), self.on_compensated
+        for position, each in enumerate(new, start=len(self.placed)):
+            if each.position != position:
+                raise ValueError(f"step {each.name} has position {each.position} instead of {position}")
             step = each.to_plan()
             if each.role is StepRole.ON_COMPENSATED:
                 step = replace(step, after=tuple(last.name for last in on_compensated[-1:]))
-                on_compensated.append(step)
+                on_compensated += (step,)
             else:
                 steps.append(step)
-            added[each.name], index[each.name] = each, step
             for name in each.settled:
-                del frontier[name]
-                first_dependent[name] = each.position
-            oldest_parallel[each.name] = added[next(iter(frontier), each.name)].position
+                ancestors |= 1 << (added.get(name) or self.added[name]).position
+            added[each.name], index[each.name], placed[position] = each, step, (step, ancestors)
             if each.role in (StepRole.CALL, StepRole.EFFECT):
-                frontier[each.name] = None
+                frontier |= 1 << position
         return replace(
             self,
             steps=self.steps + tuple(steps),
             commit_steps=self.commit_steps + tuple(s for s in steps if added[s.name].role is StepRole.COMMIT),
-            on_compensated=tuple(on_compensated),
-            added=added,
-            frontier=tuple(frontier),
-            first_dependent=first_dependent,
-            oldest_parallel=oldest_parallel,
-            index=index,
+            on_compensated=on_compensated,
+            added=self.added.updated(added),
+            frontier=frontier & ~ancestors,
+            placed=self.placed.updated(placed),
+            index=self.index.updated(index),
         )
 
 

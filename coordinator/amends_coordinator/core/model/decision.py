@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.client import AddedStep
 from amends_coordinator.core.model.effects import DIRECTION_OF, CallAction, CallCompensation, CallLookup, Effect, WakeAt
 from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Intent, Saga
+from amends_coordinator.core.model.rows import IndexedIntents
+from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import Direction
 
 
@@ -37,18 +38,16 @@ class Decision(Struct, frozen=True):
 
     def with_announced(self, announced: Sequence[Intent]) -> Decision:
         """Return a copy whose announced intents are replaced, in both the saga and the records."""
-        rows = {intent.key: intent for intent in announced}
-        if isinstance(self.saga.intents, IndexedIntents):
-            saga = replace(self.saga, intents=self.saga.intents.updated(announced, owed=self.saga.intents.owed))
-        else:
-            saga = replace(self.saga, intents=tuple([rows.get(each.key, each) for each in self.saga.intents]))
-        changed = tuple([rows.get(each.key, each) for each in self.records.intents])
-        return replace(self, saga=saga, records=replace(self.records, intents=changed, announced=tuple(announced)))
+        rows, records = {(intent.step, intent.direction): intent for intent in announced}, self.records
+        saga = replace(self.saga, intents=IndexedIntents.of(self.saga.intents).updated(rows))
+        changed = tuple([rows.get((each.step, each.direction), each) for each in records.intents])
+        records = Records(changed, records.dead_letters, tuple(announced), records.steps)
+        return Decision(saga, records, self.effects, self.changed)
 
     def followed_by(self, second: Decision) -> Decision:
         """Merge in the decision that handled a binding failure of this one. `second` wins on conflicts."""
         keys = {intent.key: None for intent in (*self.records.intents, *second.records.intents)}
-        rows = {intent.key: intent for intent in second.saga.intents}
+        rows = IndexedIntents.of(second.saga.intents).by_key
         announced = {intent.key: None for intent in (*self.records.announced, *second.records.announced)}
         reannounced = {intent.key for intent in second.records.announced}
         kept = tuple(effect for effect in self.effects if not _is_overruled(effect, rows, reannounced))

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, assert_never
 
-from amends_coordinator.core.model.ids import DefinitionVersion, Instant, Metadata, StepName, declared_name, item_name
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, Metadata, StepName, declared_name
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
+from amends_coordinator.core.model.step_sets import StepSet
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Set
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
 REJECTED_CODES = frozenset({"FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE", "ALREADY_EXISTS"})
 """Codes that gRPC libraries never generate, so they are the participant's own refusal."""
@@ -21,7 +22,12 @@ MAX_REPLAYS = 3
 """The most attempts of a replay. They delay a rollback, which has a conditional compensation to fall back on."""
 
 MAX_ITEMS = 1_000
-"""The most items of one fan-out. Each decision visits all of them."""
+"""The most items of one fan-out."""
+
+TOP_LEVEL = StepName("")
+"""Stands in for a fan-out's name where a set holds the plan's own steps."""
+
+_CACHED_ITEMS = 8 * MAX_ITEMS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,10 +114,10 @@ class StoredCall(Protocol):
 
 
 class Payloads(NamedTuple):
-    """A saga's input, and its actions by step name."""
+    """A saga's input, and a function that finds an intent."""
 
     input: bytes
-    actions: Mapping[StepName, StoredCall]
+    intent: Callable[[StepName, Direction], StoredCall | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,13 +270,50 @@ class StepPlan:
 
 
 class _StepIndex(dict[StepName, StepPlan]):
-    """Also resolves the items of a fan-out, for readers of a plan that is not expanded."""
+    """Also resolves the items of a fan-out, which it does not list."""
+
+    def __init__(self, steps: Iterable[StepPlan]) -> None:
+        super().__init__((step.name, step) for step in steps)
+        self._items: dict[StepName, StepPlan] = {}
 
     def __missing__(self, name: StepName) -> StepPlan:
-        group = self.get(declared_name(name))
-        if group is None or not isinstance(group.form, ForEachPlan):
-            raise KeyError(name)
-        return replace(group.form.item, name=name, item_of=group.form)
+        item = self._items.get(name)
+        if item is None:
+            group = self.get(declared_name(name))
+            if group is None or not isinstance(group.form, ForEachPlan):
+                raise KeyError(name)
+            if len(self._items) >= _CACHED_ITEMS:
+                self._items.clear()
+            item = self._items[name] = replace(group.form.item, name=name, item_of=group.form)
+        return item
+
+
+class StepNode(NamedTuple):
+    """A step with its direct predecessors, and with all the steps that follow it."""
+
+    step: StepPlan
+    after: StepSet
+    later: StepSet
+
+
+class StepGraph(NamedTuple):
+    """Steps that run in dependency order, by position. `flow` holds those that `core.flow` starts."""
+
+    nodes: Mapping[int, StepNode]
+    members: StepSet
+    flow: StepSet
+
+    @classmethod
+    def of(cls, steps: tuple[StepPlan, ...], position: Callable[[StepName], int]) -> StepGraph:
+        nodes, later = dict[int, StepNode](), dict[StepName, StepSet]()
+        for step in reversed(steps):
+            at, own = position(step.name), later.get(step.name, 0)
+            for name in step.after:
+                later[name] = later.get(name, 0) | own | 1 << at
+            nodes[at] = StepNode(step, sum({1 << position(name) for name in step.after}), own)
+        return cls(
+            nodes, sum(1 << at for at in nodes), sum(1 << at for at, node in nodes.items() if node.step.has_flow)
+        )
 
 
 @dataclass(frozen=True)
@@ -290,14 +333,66 @@ class Plan:
         """Yield every call that a saga of this plan can send to a participant."""
         return (call for step in self.by_name.values() for _, call in step.calls())
 
-    def descendants_of(self, name: StepName) -> Set[StepName]:
-        """Return the steps that must be compensated before this one."""
-        return self.descendants[name]
+    def position(self, name: StepName) -> int:
+        """Return a step's bit in a `StepSet`. A step's position is higher than those of the steps it depends on."""
+        return self._positions[name]
+
+    def place(self, step: StepPlan) -> tuple[StepName, StepSet]:
+        """Return an item's fan-out and its bit among the items, or `TOP_LEVEL` and a step's bit."""
+        if step.item_of is None:
+            return TOP_LEVEL, 1 << self.position(step.name)
+        group, _, number = step.name.partition(".")
+        return StepName(group), 1 << int(number)
+
+    def step_at(self, position: int) -> StepPlan:
+        """Return one of `steps`."""
+        return self.steps[position]
+
+    def ancestors_of(self, steps: StepSet) -> StepSet:
+        """Return the steps that are compensated after any of these."""
+        found = 0
+        while steps:
+            ancestors, covered = self._ancestors[steps.bit_length() - 1]
+            found |= ancestors
+            steps &= ~covered
+        return found
+
+    def is_forward_only(self, name: StepName) -> bool:
+        """Whether a step, or the fan-out of an item, is in `forward_only`."""
+        return declared_name(name) in self.forward_only
 
     @cached_property
-    def by_name(self) -> dict[StepName, StepPlan]:
+    def by_name(self) -> Mapping[StepName, StepPlan]:
         """All steps by name, including `on_compensated`."""
-        return _StepIndex((step.name, step) for step in (*self.steps, *self.on_compensated))
+        return _StepIndex((*self.steps, *self.on_compensated))
+
+    @cached_property
+    def _positions(self) -> dict[StepName, int]:
+        return {name: position for position, name in enumerate(self.by_name)}
+
+    @cached_property
+    def _ancestors(self) -> list[tuple[StepSet, StepSet]]:
+        """By position: a step's ancestors, and the steps that have no other ancestors."""
+        found: list[StepSet] = []
+        for step in self.steps:
+            own = 0
+            for at in map(self.position, step.after):
+                own |= found[at] | 1 << at
+            found.append(own)
+        return [(own, sum(1 << at for at, other in enumerate(found) if not other & ~own)) for own in found]
+
+    @cached_property
+    def graph(self) -> StepGraph:
+        """The steps that the coordinator starts while the saga is running."""
+        return StepGraph.of(self.steps, self.position)
+
+    @cached_property
+    def on_compensated_names(self) -> frozenset[StepName]:
+        return frozenset(step.name for step in self.on_compensated)
+
+    @cached_property
+    def on_compensated_graph(self) -> StepGraph:
+        return StepGraph.of(self.on_compensated, self.position)
 
     @cached_property
     def has_flow(self) -> bool:
@@ -306,22 +401,6 @@ class Plan:
     @cached_property
     def fan_outs(self) -> tuple[StepName, ...]:
         return tuple(step.name for step in self.steps if isinstance(step.form, ForEachPlan)) if self.has_flow else ()
-
-    @cached_property
-    def expanded(self) -> Callable[[tuple[int, ...]], Plan]:
-        """Maps the item counts of `fan_outs` to a plan with one step per item. Each fan-out depends on its items."""
-        return lru_cache(maxsize=64)(self._expand)
-
-    def _expand(self, counts: tuple[int, ...]) -> Plan:
-        count_of, steps = dict(zip(self.fan_outs, counts, strict=True)), list[StepPlan]()
-        for step in self.steps:
-            names = [item_name(step.name, index) for index in range(count_of.get(step.name, 0))]
-            steps += (*(self.by_name[name] for name in names), replace(step, after=(*step.after, *names)))
-        return replace(self, steps=tuple(steps))
-
-    @cached_property
-    def has_idempotency_window(self) -> bool:
-        return any(call.idempotency_window_us > 0 for call in self.calls())
 
     @cached_property
     def has_timers(self) -> bool:
@@ -366,24 +445,6 @@ class Plan:
             if step.kind is StepKind.RETRIABLE or (step.kind is StepKind.READ_ONLY and follows):
                 behind.add(step.name)
         return frozenset(behind).union(step.name for step in self.on_compensated)
-
-    @cached_property
-    def dependents(self) -> dict[StepName, tuple[StepName, ...]]:
-        """For each step, the steps that directly depend on it."""
-        found: dict[StepName, list[StepName]] = {step.name: [] for step in self.steps}
-        for step in self.steps:
-            for name in step.after:
-                found[name].append(step.name)
-        return {name: tuple(names) for name, names in found.items()}
-
-    @cached_property
-    def descendants(self) -> dict[StepName, frozenset[StepName]]:
-        """For each step, all steps that depend on it, directly or through others."""
-        found: dict[StepName, frozenset[StepName]] = {}
-        for step in reversed(self.steps):
-            direct = self.dependents[step.name]
-            found[step.name] = frozenset(direct).union(*(found[name] for name in direct))
-        return found
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from amends_coordinator.core.model.ids import DeadLetterId, IdempotencyKey, Instant, Metadata, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import Payloads
+from amends_coordinator.core.model.rows import IndexedDeadLetters, IndexedIntents
 from amends_coordinator.core.model.states import (
     ACTION,
     PENDING,
@@ -22,7 +23,7 @@ from amends_coordinator.core.model.states import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from amends_coordinator.core.model.client import ClientSession
     from amends_coordinator.core.model.plan import Plan
@@ -156,43 +157,6 @@ class Intent(Struct, frozen=True, kw_only=True):
         return self.state is PENDING and self.next_attempt_time is not None
 
 
-class IndexedIntents(tuple[Intent, ...]):  # noqa: SLOT001 - a tuple subclass cannot have nonempty slots
-    """The intents of a long saga, with indexes that let a decision visit only the intents that it needs."""
-
-    by_key: Mapping[tuple[StepName, Direction], Intent] = MappingProxyType({})
-    positions: Mapping[tuple[StepName, Direction], int] = MappingProxyType({})
-    pending: tuple[Intent, ...] = ()
-    payload_bytes = 0
-    owed: Mapping[StepName, None] | None = None
-    """The steps that a rollback has yet to undo, in plan order, if the last decision computed them."""
-
-    @classmethod
-    def of(cls, intents: tuple[Intent, ...]) -> IndexedIntents:
-        return intents if isinstance(intents, IndexedIntents) else cls().updated(intents, owed=None)
-
-    def updated(self, changed: Iterable[Intent], *, owed: Mapping[StepName, None] | None) -> IndexedIntents:
-        """Return a copy with intents replaced or appended."""
-        rows = {intent.key: intent for intent in changed}
-        by_key = {**self.by_key, **rows}
-        new = {key: at for at, key in enumerate((key for key in rows if key not in self.by_key), start=len(self))}
-        result = IndexedIntents(by_key.values())
-        result.by_key, result.owed = by_key, owed
-        result.positions = {**self.positions, **new} if new else self.positions
-        result.pending = tuple(self.pending_after(rows))
-        replaced = [self.by_key[key] for key in rows if key not in new]
-        result.payload_bytes = self.payload_bytes + _payload_bytes(rows.values()) - _payload_bytes(replaced)
-        return result
-
-    def pending_after(self, changed: Mapping[tuple[StepName, Direction], Intent]) -> list[Intent]:
-        """Return the intents that are pending once `changed` is applied."""
-        candidates = {**{intent.key: intent for intent in self.pending}, **changed}
-        return [intent for intent in candidates.values() if intent.state is PENDING]
-
-
-def _payload_bytes(intents: Iterable[Intent]) -> int:
-    return sum(len(intent.request) + len(intent.response or b"") for intent in intents)
-
-
 class DeadLetter(Struct, frozen=True, kw_only=True):
     """A problem that needs an operator. `step` and `direction` are None if it concerns the whole saga."""
 
@@ -223,8 +187,8 @@ class Saga(Struct, frozen=True, kw_only=True):
     point_of_no_return_passed: bool = False
     abort_requested: bool = False
     unproven: bool = False
-    intents: tuple[Intent, ...] = ()
-    dead_letters: tuple[DeadLetter, ...] = ()
+    intents: Sequence[Intent] = ()
+    dead_letters: Sequence[DeadLetter] = ()
     compensations_owed: int = 0
     due_time: Instant | None = None
     created_time: Instant
@@ -239,8 +203,8 @@ class Saga(Struct, frozen=True, kw_only=True):
     client: ClientSession | None = None
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
-        if isinstance(self.intents, IndexedIntents):
-            return self.intents.by_key.get((step, direction))
+        if type(self.intents) is IndexedIntents:
+            return self.intents.by_key.find((step, direction))
         for intent in self.intents:
             if intent.step == step and intent.direction is direction:
                 return intent
@@ -248,18 +212,19 @@ class Saga(Struct, frozen=True, kw_only=True):
 
     @property
     def pending(self) -> Iterable[Intent]:
-        if isinstance(self.intents, IndexedIntents):
-            return self.intents.pending
+        if type(self.intents) is IndexedIntents:
+            pending, rows = self.intents.pending, self.intents.by_key
+            return (rows[key] for key in sorted(pending, key=pending.__getitem__))
         return [intent for intent in self.intents if intent.state is PENDING]
 
     @property
     def payloads(self) -> Payloads:
-        return Payloads(self.input, {intent.step: intent for intent in self.intents if intent.direction is ACTION})
+        return Payloads(self.input, self.intent)
 
     @property
     def begun(self) -> bool:
         """Whether the saga has had its first decision."""
-        return bool(self.intents) or self.state is not RUNNING
+        return self.state is not RUNNING or bool(self.intents)
 
     @property
     def steps_done(self) -> frozenset[StepName]:
@@ -270,4 +235,6 @@ class Saga(Struct, frozen=True, kw_only=True):
     @property
     def attention_required(self) -> bool:
         """Whether any dead letter is open."""
+        if type(self.dead_letters) is IndexedDeadLetters:
+            return self.dead_letters.open_count > 0
         return any(letter.closed_time is None for letter in self.dead_letters)

@@ -15,6 +15,7 @@ from amends._payload_rules import accepted_values, class_rules, field_name, fiel
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import StepName, item_name
 from amends_coordinator.core.model.plan import MAX_ITEMS, UnreadableResponseError
+from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.bindings.moves import ABSENT, Read, Value, reader
 from amends_coordinator.definitions.errors import DamagedPayloadError, PayloadError
 from amends_coordinator.definitions.protobuf.descriptors import message_class
@@ -102,10 +103,10 @@ class FlowReaders:
         request, response = self._type(step, "request"), self._type(step)
 
         def read(saga: Payloads) -> list[bytes]:
-            own = saga.actions.get(StepName(step))
+            own = saga.intent(StepName(step), ACTION)
             found = [own]
             if own is not None and step in self.fan_outs:
-                found = [saga.actions.get(item_name(StepName(step), index)) for index in range(own.item_count)]
+                found = [saga.intent(item_name(StepName(step), index), ACTION) for index in range(own.item_count)]
             answered = (each for each in found if each and each.response is not None and not each.bypassed)
             return [stored_part(each, part, request, response) or b"" for each in answered]
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.answer import Answer
+from amends_coordinator.core.model.rows import IndexedIntents
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.engine.execution.requests import service_of
@@ -84,6 +85,9 @@ class ActiveHolds:
     def queue_of(self, saga: Saga) -> WaitReason | None:
         """Return the queue of the hold that alone blocks a saga, or None if there is none."""
         queues: set[WaitReason] = set()
+        routes = IndexedIntents.of(saga.intents).routes
+        if not all(self.covering(saga.plan.name, participant) for participant, _, _ in routes):
+            return None  # most sagas are not held, and need no look at each intent
         for intent in saga.intents:
             if intent.in_flight or intent.next_attempt_time is not None:
                 hold = self.covering(saga.plan.name, intent.participant)

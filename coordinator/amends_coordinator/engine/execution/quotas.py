@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.budget import NO_ANSWER_CODES, unanswered
+from amends_coordinator.core.model.rows import IndexedIntents
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import waits_only_for_calls, waits_while_participant_replies
 from amends_coordinator.definitions.errors import PayloadError
@@ -295,7 +296,7 @@ def quota_names(saga: Saga, definition: CompiledDefinition, directory: Directory
 
 def pending_quota_names(saga: Saga) -> tuple[str, ...]:
     """Return the quota names of a saga's pending calls."""
-    names = [each.participant or service_of(each.method) for each in saga.pending if not each.by_client]
+    names = [participant or service for participant, service, _ in IndexedIntents.of(saga.intents).routes if service]
     return tuple(dict.fromkeys(names) if len(names) > 1 else names)
 
 

@@ -13,7 +13,8 @@ from amends_coordinator.core.guards import may_have_been_sent
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Intent, Saga
+from amends_coordinator.core.model.rows import IndexedDeadLetters, IndexedIntents
+from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.ledger import (
     AuditEntry,
@@ -33,7 +34,6 @@ from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from amends_coordinator.core.model.ids import DeadLetterId
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.ports.ledger import LettersOpened
 
@@ -196,8 +196,6 @@ def goes_first(saga: Saga) -> bool:
 def merged(old: Saga, write: Write) -> Saga:
     """Apply a write as a database would: only the listed intents and dead letters change."""
     new = write.saga
-    letters: dict[DeadLetterId, DeadLetter] = {letter.id: letter for letter in old.dead_letters}
-    letters.update((letter.id, letter) for letter in write.dead_letters)
     return replace(
         new,
         plan=old.plan.extended(write.steps) if write.steps and isinstance(old.plan, ClientPlan) else old.plan,
@@ -208,13 +206,6 @@ def merged(old: Saga, write: Write) -> Saga:
         tracestate=old.tracestate,
         baggage=old.baggage,
         metadata=old.metadata,
-        intents=_merged_intents(old, write),
-        dead_letters=tuple(letters[letter.id] for letter in new.dead_letters if letter.id in letters),
+        intents=IndexedIntents.of(old.intents).updated({intent.key: intent for intent in write.intents}),
+        dead_letters=IndexedDeadLetters.of(old.dead_letters).updated(write.dead_letters),
     )
-
-
-def _merged_intents(old: Saga, write: Write) -> tuple[Intent, ...]:
-    if old.client is not None:
-        return IndexedIntents.of(old.intents).updated(write.intents, owed=None)
-    intents = {intent.key: intent for intent in (*old.intents, *write.intents)}
-    return tuple(intents[intent.key] for intent in write.saga.intents if intent.key in intents)

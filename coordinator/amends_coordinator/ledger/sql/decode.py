@@ -29,7 +29,8 @@ from amends_coordinator.core.model.ids import (
     declared_name,
 )
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, IndexedIntents, Intent, Saga
+from amends_coordinator.core.model.rows import IndexedDeadLetters, IndexedIntents
+from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,
@@ -87,8 +88,8 @@ def stored_saga(
         point_of_no_return_passed=row["point_of_no_return_passed"],
         abort_requested=row["abort_requested"],
         unproven=row["unproven"],
-        intents=decoded if session is None else IndexedIntents.of(decoded),
-        dead_letters=tuple(map(dead_letter, dead_letters)),
+        intents=IndexedIntents.of(decoded),
+        dead_letters=IndexedDeadLetters.of(tuple(map(dead_letter, dead_letters))),
         compensations_owed=row["compensations_owed"],
         due_time=row["due_time"],
         created_time=row["created_time"],

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from amends_coordinator.core.model.saga import NONE_LEFT_OUT, Attempt, DeadLetter, IndexedIntents, Intent, Saga
+from amends_coordinator.core.model.rows import IndexedDeadLetters, IndexedIntents
+from amends_coordinator.core.model.saga import NONE_LEFT_OUT, Attempt, DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ledger.sql.schema import FORMAT
@@ -106,8 +107,8 @@ def saga_update(write: Write, written_by: str, instant: EncodeInstant) -> Row:
 
 
 _non_progress_fields = attrgetter(
-    "state", "point_of_no_return_passed", "abort_requested", "unproven", "dead_letters", "compensations_owed", "output",
-    "failure", "ended_time", "deadline_time", "client",
+    "state", "point_of_no_return_passed", "abort_requested", "unproven", "attention_required", "compensations_owed",
+    "output", "failure", "ended_time", "deadline_time", "client",
 )  # fmt: skip
 
 
@@ -198,27 +199,28 @@ def intents(
     saga: Saga, chosen: Sequence[Intent], instant: EncodeInstant, *, stored: Sequence[Intent] | None = None
 ) -> IntentRows:
     """Encode the `chosen` intents. If the `stored` intents are unknown, every row is written in full."""
+    position_of = IndexedIntents.of(saga.intents).by_key.position
     if stored is None:
-        return IntentRows([_intent(saga.id, _position(saga, intent), intent, instant) for intent in chosen])
+        return IntentRows([_intent(saga.id, position_of(intent.key), intent, instant) for intent in chosen])
     whole: list[Row] = []
     announced: list[Row] = []
     settled: list[Row] = []
+    find_stored = IndexedIntents.of(stored).by_key.find
     for intent in chosen:
-        position = _position(saga, intent)
-        before = stored[position] if position < len(stored) else None
+        key = intent.step, intent.direction
+        before = find_stored(key)
         if before is None and _outcome_fields(intent) == _INITIAL_OUTCOME:
-            announced.append(_announced(saga.id, position, intent, instant))
+            announced.append(_announced(saga.id, position_of(key), intent, instant))
         elif before is not None and _non_response_fields(before) == _non_response_fields(intent):
             settled.append(_settled(saga.id, intent, instant))
         else:
-            whole.append(_intent(saga.id, position, intent, instant))
+            whole.append(_intent(saga.id, position_of(key), intent, instant))
     return IntentRows(whole, announced, settled)
 
 
 _non_response_fields = attrgetter(
-    "step", "direction", "participant", "attempt", "attempts_left_out", "next_attempt_time", "unsettled", "refusals",
-    "unsent_us", "request", "last_error", "key_forced", "resolution", "resolved_by",
-    "error_metadata", "spent_attempts",
+    "participant", "attempt", "attempts_left_out", "next_attempt_time", "unsettled", "refusals", "unsent_us", "request",
+    "last_error", "key_forced", "resolution", "resolved_by", "error_metadata", "spent_attempts",
 )  # fmt: skip
 _outcome_fields = attrgetter(
     "state", "attempt", "attempts_left_out", "next_attempt_time", "unsettled", "refusals", "spent_us", "unsent_us",
@@ -228,15 +230,6 @@ _outcome_fields = attrgetter(
 _INITIAL_OUTCOME = (
     IntentState.PENDING, 1, NONE_LEFT_OUT, None, False, 0, 0, 0, None, "", "", False, None, "", (), 0,
 )  # fmt: skip
-
-
-def _position(saga: Saga, intent: Intent) -> int:
-    if isinstance(saga.intents, IndexedIntents):
-        return saga.intents.positions[intent.key]
-    for position, each in enumerate(saga.intents):
-        if each is intent or (each.step == intent.step and each.direction is intent.direction):
-            return position
-    raise KeyError(f"{intent.step} {intent.direction} is not an intent of the saga")
 
 
 def _announced(saga_id: SagaId, position: int, intent: Intent, instant: EncodeInstant) -> Row:
@@ -303,12 +296,12 @@ def dead_letters(saga: Saga, chosen: Sequence[DeadLetter], instant: EncodeInstan
     """Return a row of `DEAD_LETTER_COLUMNS` for each chosen dead letter."""
     if not chosen:
         return []
-    positions = {letter.id: position for position, letter in enumerate(saga.dead_letters)}
+    position_of = IndexedDeadLetters.of(saga.dead_letters).by_key.position
     return [
         (
             letter.id,
             saga.id,
-            positions[letter.id],
+            position_of(letter.id),
             letter.step,
             None if letter.direction is None else str(letter.direction),
             str(letter.reason),

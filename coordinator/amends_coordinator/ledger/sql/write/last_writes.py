@@ -10,7 +10,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.model.saga import IndexedIntents
+from amends_coordinator.core.model.rows import IndexedIntents
 from amends_coordinator.ports.ledger import Write
 
 if TYPE_CHECKING:
@@ -47,7 +47,9 @@ class LastWrites:
         """Record a write that passed the guard but is not committed yet."""
         saga = content.saga
         self._forget(saga.id)
-        last = self._of[saga.id] = _Last(content, batch, _payload_bytes(saga))
+        last = self._of[saga.id] = _Last(
+            content, batch, len(saga.input) + IndexedIntents.of(saga.intents).payload_bytes
+        )
         self._payload_bytes += last.payload_bytes
         while len(self._of) > self._limit or (self._payload_bytes > REMEMBERED_BYTES and len(self._of) > 1):
             self._forget(next(iter(self._of)))
@@ -78,14 +80,3 @@ class LastWrites:
         """Return whether an equal write was sent in `batch`."""
         last = self._of.get(write.saga.id)
         return last is not None and last.batch == batch and (last.content is write or last.content == write)
-
-
-def _payload_bytes(saga: Saga) -> int:
-    total = len(saga.input)
-    if isinstance(saga.intents, IndexedIntents):
-        return total + saga.intents.payload_bytes
-    for intent in saga.intents:
-        total += len(intent.request)
-        if intent.response is not None:
-            total += len(intent.response)
-    return total

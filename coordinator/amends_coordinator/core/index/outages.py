@@ -1,0 +1,96 @@
+"""Where the compensations of a rollback go, and which of those targets have stopped answering."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.budget import stalled, unanswered
+from amends_coordinator.core.index.timelines import Timelines
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.index.view import SagaView
+    from amends_coordinator.core.model.plan import Plan, StepPlan
+    from amends_coordinator.core.model.saga import Intent
+    from amends_coordinator.core.model.step_sets import StepSet
+
+_ANSWERED = frozenset({IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO})
+
+
+class Target(NamedTuple):
+    """Where calls go: a participant, and one of its services or methods."""
+
+    participant: str
+    name: str
+
+
+Targets: TypeAlias = tuple[Target, ...]
+"""The service and the method of a step's compensation, or nothing if it has none."""
+
+Scope: TypeAlias = Target | StepName
+"""What an outage can cover: a target or a fan-out."""
+
+
+class OutageIndex:
+    """The part of a `RollbackIndex` that only a rollback with a stalled or parked call needs.
+
+    Attributes:
+        by_targets: For the top level and each fan-out, the steps whose compensations go to the same targets.
+        silent: For each scope, the compensations that got no answer for a whole budget, by their creation time.
+        answered_times: For each scope, when a compensation last succeeded.
+    """
+
+    __slots__ = ("answered_times", "by_targets", "silent")
+
+    def __init__(self, original: OutageIndex | None = None) -> None:
+        self.by_targets: dict[StepName, dict[Targets, StepSet]] = {} if original is None else original.by_targets
+        self.answered_times: dict[Scope, int] = {} if original is None else original.answered_times.copy()
+        self.silent: Timelines[Scope] = Timelines(None if original is None else original.silent)
+
+    def update(self, view: SagaView, step: StepPlan, old: Intent | None, new: Intent) -> None:
+        """Replace what the index knows of `old`."""
+        group, member = view.plan.place(step)
+        if new.direction is Direction.COMPENSATION:
+            self._update_compensation(view, step, (group,) if group else (), new)
+        elif new.direction is ACTION and (old is None or old.participant != new.participant):
+            moved = {each: rest for each, steps in self.by_targets.get(group, {}).items() if (rest := steps & ~member)}
+            targets = targets_of(step, new)
+            moved[targets] = moved.get(targets, 0) | member
+            self.by_targets = {**self.by_targets, group: moved}
+
+    def _update_compensation(self, view: SagaView, step: StepPlan, fan_out: tuple[Scope, ...], call: Intent) -> None:
+        """A call that cannot be sent speaks for its service. One that hangs speaks only for its method."""
+        targets, entry = targets_of(step, view.intent(step.name, ACTION)), (call.created_time, call.key)
+        for scope in (*fan_out, *targets):
+            self.silent.discard(scope, entry)
+            if call.state in _ANSWERED:  # such a row never changes again
+                self.answered_times[scope] = max(call.updated_time, self.answered_times.get(scope, call.updated_time))
+        if call.state is PENDING and is_stalled(view.plan, call):
+            silent = (*fan_out, *targets[:1])
+        elif call.state is IntentState.PARKED and unanswered(call) and _spent_its_budget(view, call):
+            silent = (*fan_out, *targets[1:])
+        else:
+            return
+        for scope in silent:
+            self.silent.add(scope, entry)
+
+
+def targets_of(step: StepPlan, action: Intent | None) -> Targets:
+    """Return the service and the method of a step's compensation."""
+    if action is None or step.compensation is None:
+        return ()
+    participant, method = action.participant or step.participant, step.compensation.method
+    return Target(participant, method.partition("/")[0]), Target(participant, method)
+
+
+def is_stalled(plan: Plan, call: Intent) -> bool:
+    """Whether a rollback no longer waits for a pending compensation or lookup."""
+    if call.direction is ACTION or not call.unsent_us or not guards.stalled_is_skipped(plan.failure_policy):
+        return False
+    return stalled(call, plan.by_name[call.step].call(call.direction).retry)
+
+
+def _spent_its_budget(view: SagaView, call: Intent) -> bool:
+    return any(letter.reason is DeadLetterReason.BUDGET_SPENT for letter in view.dead_letters.open_for(*call.key))

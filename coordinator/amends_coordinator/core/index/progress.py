@@ -1,0 +1,185 @@
+"""Which steps and items have started or are done, and when each pending call needs a look."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.budget import unanswered
+from amends_coordinator.core.index.rollback import RollbackIndex
+from amends_coordinator.core.index.timelines import Timelines
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.plan import ForEachPlan
+from amends_coordinator.core.model.states import ACTION, PENDING, Direction, FastStrEnum, IntentState, Resolution
+from amends_coordinator.core.model.step_sets import StepSet, with_member
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.index.view import SagaView
+    from amends_coordinator.core.model.plan import Plan, StepPlan
+    from amends_coordinator.core.model.rows import IntentKey
+    from amends_coordinator.core.model.saga import Intent
+
+_QUEUED, _WAITING, _SUCCEEDED = IntentState.QUEUED, IntentState.WAITING, IntentState.SUCCEEDED
+_BEFORE_ALL = -(1 << 63)
+
+
+class Timer(FastStrEnum):
+    """The lists of `SagaIndex.timers`."""
+
+    RETRY = "calls in backoff, by its end"
+    DEADLINE = "calls in flight, by their deadline"
+    KEY_EXPIRY = "unsettled calls in backoff, by the end of their idempotency window"
+    EFFECT = "pending effects: first those whose attempt is closed, then the others by their deadline"
+    SIGNAL = "waits for a signal, by their timeout"
+    BEST_EFFORT = "pending calls of best-effort steps"
+
+
+RETRY, DEADLINE, KEY_EXPIRY, SIGNAL = Timer.RETRY, Timer.DEADLINE, Timer.KEY_EXPIRY, Timer.SIGNAL
+
+
+class ItemProgress(Struct, frozen=True):
+    """The items of one fan-out.
+
+    Attributes:
+        started: Items that are no longer queued.
+        running: Items that use a slot.
+        responded: Items with a response that later steps may read.
+        answered_time: When the last best-effort item ended with an answer.
+        silent: For each item that has since failed without an answer: when, and how much of its budget it spent.
+        silent_us: The sum of those budgets.
+    """
+
+    started: StepSet = 0
+    running: StepSet = 0
+    done: StepSet = 0
+    responded: StepSet = 0
+    answered_time: int | None = None
+    silent: tuple[tuple[int, int], ...] = ()
+    silent_us: int = 0
+
+    def queued(self, count: int) -> StepSet:
+        return ((1 << count) - 1) & ~self.started
+
+
+NO_ITEMS = ItemProgress()
+
+
+class SagaIndex:
+    """Only the `SagaView` that made an index changes it. Other views make a copy.
+
+    Attributes:
+        created: Steps that have an action intent.
+        done: Steps that later ones no longer wait for.
+        settled: A client's steps that have an outcome.
+        idle: Steps for which `core.flow` has nothing to do until one of their intents changes.
+        items: The progress of each fan-out that has items.
+        rollback: Set once a rule of the rollback has asked for it.
+    """
+
+    __slots__ = ("created", "done", "idle", "items", "rollback", "settled", "timers")
+
+    def __init__(self, original: SagaIndex | None = None) -> None:
+        self.created: StepSet = 0 if original is None else original.created
+        self.done: StepSet = 0 if original is None else original.done
+        self.settled: StepSet = 0 if original is None else original.settled
+        self.idle: StepSet = 0 if original is None else original.idle
+        self.items: dict[StepName, ItemProgress] = {} if original is None else original.items
+        self.timers: Timelines[Timer] = Timelines(None if original is None else original.timers)
+        self.rollback: RollbackIndex | None = original and original.rollback and RollbackIndex(original.rollback)
+
+    def update(self, view: SagaView, key: IntentKey, old: Intent | None, new: Intent) -> None:
+        """Replace what the index knows of `old`."""
+        step = view.plan.by_name[new.step]
+        if old is not None and (old.state is PENDING or old.state is _WAITING):
+            for timer, time in _timers(step, old):
+                self.timers.discard(timer, (time, key))
+        if new.state is PENDING or new.state is _WAITING:
+            for timer, time in _timers(step, new):
+                self.timers.add(timer, (time, key))
+        if new.direction is ACTION and (old is None or old.state is not new.state):
+            if step.item_of is None:
+                self._update_step(view, step, new)
+            else:
+                self._update_item(view, step, new)
+        if self.rollback is not None:
+            self.rollback.update(view, step, old, new)
+
+    def _update_step(self, view: SagaView, step: StepPlan, action: Intent) -> None:
+        member = 1 << view.plan.position(step.name)
+        self.created |= member
+        if action.state is not PENDING and is_done(view.plan, action):  # no transition leaves such a state
+            self.done |= member
+        if view.saga.client is not None:
+            self.settled = with_member(self.settled, member, guards.has_outcome(action))
+        elif view.plan.has_flow:
+            self.idle = with_member(self.idle, member, self._is_idle(step, action))
+
+    def _update_item(self, view: SagaView, item: StepPlan, action: Intent) -> None:
+        name, member = view.plan.place(item)
+        group, state = view.plan.by_name[name], action.state
+        items = self.items.get(group.name, NO_ITEMS)
+        items = replace(
+            _with_ended_item(items, item, action) if item.best_effort else items,
+            started=with_member(items.started, member, state is not _QUEUED),
+            running=with_member(items.running, member, state is PENDING or state is IntentState.UNKNOWN),
+            done=with_member(items.done, member, is_done(view.plan, action)),
+            responded=with_member(items.responded, member, action.response is not None and not action.bypassed),
+        )
+        self.items = {**self.items, group.name: items}
+        if (whole := view.intent(group.name, ACTION)) is not None:
+            self._update_step(view, group, whole)
+
+    def _is_idle(self, step: StepPlan, action: Intent) -> bool:
+        if action.state is not _WAITING or not isinstance(step.form, ForEachPlan):
+            return action.state is not _QUEUED and action.state is not _WAITING
+        items, count = self.items.get(step.name, NO_ITEMS), action.item_count
+        if not items.queued(count):
+            return items.done.bit_count() < count
+        return not (items.silent or guards.has_free_slot(step.form, items.running.bit_count()))
+
+
+def is_done(plan: Plan, action: Intent) -> bool:
+    """Whether later steps may start: the action succeeded or was bypassed, or an operator confirmed or waived it."""
+    if action.state is _SUCCEEDED or action.bypassed:
+        return True
+    if action.state is not IntentState.RESOLVED:
+        return False
+    return action.resolution is Resolution.HAPPENED or plan.is_forward_only(action.step)
+
+
+def _timers(step: StepPlan, intent: Intent) -> list[tuple[Timer, int]]:
+    retry_time = intent.next_attempt_time
+    if intent.state is _WAITING:
+        return [] if retry_time is None else [(SIGNAL, retry_time)]
+    timers: list[tuple[Timer, int]] = [(Timer.BEST_EFFORT, 0)] if step.best_effort else []
+    call = step.action if intent.direction is ACTION else step.call(intent.direction)
+    if not intent.method:
+        is_closed = bool(intent.attempts) and intent.attempts[-1].end_time is not None
+        timers.append((Timer.EFFECT, _BEFORE_ALL if is_closed else intent.attempt_start_time + call.timeout_us))
+    elif retry_time is None:
+        timers.append((DEADLINE, intent.attempt_start_time + call.timeout_us))
+    if retry_time is not None:
+        timers.append((RETRY, retry_time))
+        can_expire = intent.unsettled and not intent.key_forced and intent.direction is not Direction.LOOKUP
+        if can_expire and call.idempotency_window_us > 0:
+            timers.append((KEY_EXPIRY, intent.created_time + call.idempotency_window_us))
+    return timers
+
+
+def _with_ended_item(items: ItemProgress, item: StepPlan, action: Intent) -> ItemProgress:
+    """An item ends once, and its row never changes afterwards."""
+    time = action.updated_time
+    if action.state not in (_SUCCEEDED, IntentState.FAILED) or (
+        items.answered_time is not None and time <= items.answered_time
+    ):
+        return items
+    if action.state is IntentState.FAILED and unanswered(action):
+        spent_us = min(item.action.retry.total_timeout_us, action.spent_us + action.unsent_us)
+        return replace(items, silent=(*items.silent, (time, spent_us)), silent_us=items.silent_us + spent_us)
+    if action.state is IntentState.FAILED and not action.attempt:
+        return items
+    silent = tuple(each for each in items.silent if each[0] > time)
+    return replace(items, answered_time=time, silent=silent, silent_us=sum(spent_us for _, spent_us in silent))

@@ -1,0 +1,186 @@
+"""How far the rollback of each step and item has come, and which of its calls are in flight."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.index.outages import OutageIndex, is_stalled
+from amends_coordinator.core.index.timelines import Timelines
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.states import (
+    ACTION,
+    PENDING,
+    Direction,
+    FastStrEnum,
+    IntentState,
+    StepKind,
+)
+from amends_coordinator.core.model.step_sets import StepSet, with_member
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.index.view import SagaView
+    from amends_coordinator.core.model.plan import Plan, StepPlan
+    from amends_coordinator.core.model.saga import Intent
+
+_COMPENSATION, _LOOKUP, _PARKED = Direction.COMPENSATION, Direction.LOOKUP, IntentState.PARKED
+_SETTLED = frozenset({IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO, IntentState.RESOLVED})
+
+
+class UndoStatus(Enum):
+    """The progress of one step's rollback."""
+
+    DONE = "nothing is owed"
+    OWED = "the compensation waits for those of dependent steps"
+    IN_PROGRESS = "a call is in flight or in backoff"
+    STALLED = "an outage has lasted for the call's whole budget, and it is still retried"
+    PARKED = "an operator must decide"
+
+
+_DONE, _OWED, _IN_PROGRESS, _STALLED, _BLOCKED = UndoStatus
+
+
+class Calls(FastStrEnum):
+    """The lists of `RollbackIndex.calls`."""
+
+    SENT_ACTIONS = "actions in flight, by their start"
+    SENT_LOOKUPS = "lookups in flight, by their start"
+    SENT_EFFECTS = "effects in flight, by their start"
+    FORWARD_RETRIES = "actions and lookups in backoff, by its end"
+    AWAITED = "pending compensations and lookups that are not stalled"
+
+
+class UndoSets(Struct, frozen=True):
+    """Steps or items by the state of their rollback. A fan-out is in each set that holds one of its items.
+
+    Attributes:
+        left: Those whose status is not `DONE`.
+        undoable: Those that have a compensation and whose action may have happened.
+        begun: Those that have a compensation intent.
+        stuck: Those that are stalled or parked.
+        reported: Those whose compensation has an open dead letter.
+    """
+
+    left: StepSet = 0
+    owed: StepSet = 0
+    in_progress: StepSet = 0
+    parked: StepSet = 0
+    stuck: StepSet = 0
+    undoable: StepSet = 0
+    begun: StepSet = 0
+    reported: StepSet = 0
+
+    def with_member(self, member: StepSet, source: UndoSets) -> UndoSets:
+        """Put a member into exactly those sets that are not empty in `source`."""
+        others = ~member
+        return UndoSets(
+            self.left | member if source.left else self.left & others,
+            self.owed | member if source.owed else self.owed & others,
+            self.in_progress | member if source.in_progress else self.in_progress & others,
+            self.parked | member if source.parked else self.parked & others,
+            self.stuck | member if source.stuck else self.stuck & others,
+            self.undoable | member if source.undoable else self.undoable & others,
+            self.begun | member if source.begun else self.begun & others,
+            self.reported | member if source.reported else self.reported & others,
+        )
+
+    def blocking(self, plan: Plan) -> StepSet:
+        """Return those that the compensations of older steps wait for."""
+        return self.owed | self.in_progress | (self.parked if guards.parked_blocks_older(plan.failure_policy) else 0)
+
+
+_NO_SETS = UndoSets()
+
+
+class RollbackIndex:
+    """The part of a `SagaIndex` that only a rollback needs.
+
+    Attributes:
+        steps: The plan's own steps.
+        items: The items of each fan-out that has any.
+        left_count: The steps and items that are left to undo.
+        full: Fan-outs that have no slot for another compensation.
+        outages: Set once a rule has asked for it.
+    """
+
+    __slots__ = ("calls", "full", "items", "left_count", "outages", "steps")
+
+    def __init__(self, original: RollbackIndex | None = None) -> None:
+        self.steps: UndoSets = _NO_SETS if original is None else original.steps
+        self.items: dict[StepName, UndoSets] = {} if original is None else original.items.copy()
+        self.left_count: int = 0 if original is None else original.left_count
+        self.full: StepSet = 0 if original is None else original.full
+        self.calls: Timelines[Calls] = Timelines(None if original is None else original.calls)
+        self.outages: OutageIndex | None = original and original.outages and OutageIndex(original.outages)
+
+    def update(self, view: SagaView, step: StepPlan, old: Intent | None, new: Intent) -> None:
+        """Replace what the index knows of `old`."""
+        plan = view.plan
+        if old is not None and old.state is PENDING:
+            for name, time in _lists(plan, old):
+                self.calls.discard(name, (time, old.key))
+        if new.state is PENDING:
+            for name, time in _lists(plan, new):
+                self.calls.add(name, (time, new.key))
+        if self.outages is not None:
+            self.outages.update(view, step, old, new)
+        if step.name in self.items or step.name in plan.on_compensated_names:
+            return  # a fan-out with items owes nothing itself
+        group, member = plan.place(step)
+        before = self.items.get(group, _NO_SETS) if group else self.steps
+        after = before.with_member(member, _sets_of(view, step))
+        self.left_count += bool(after.left & member) - bool(before.left & member)
+        if step.item_of is None:
+            self.steps = after
+            return
+        self.items[group], whole = after, 1 << plan.position(group)
+        self.steps = self.steps.with_member(whole, after)
+        self.full = with_member(self.full, whole, not guards.has_free_slot(step.item_of, after.in_progress.bit_count()))
+
+
+def _lists(plan: Plan, call: Intent) -> list[tuple[Calls, int]]:
+    """Return the lists that hold a pending call."""
+    lists = [] if call.direction is ACTION or is_stalled(plan, call) else [(Calls.AWAITED, 0)]
+    if call.direction is _COMPENSATION:
+        return lists
+    if call.next_attempt_time is not None:
+        return [*lists, (Calls.FORWARD_RETRIES, call.next_attempt_time)]
+    sent = Calls.SENT_EFFECTS if call.by_client else Calls.SENT_ACTIONS
+    return [*lists, (Calls.SENT_LOOKUPS if call.direction is _LOOKUP else sent, call.attempt_start_time)]
+
+
+def _sets_of(view: SagaView, step: StepPlan) -> UndoSets:
+    """Return the sets of one step."""
+    action, compensation = view.intent(step.name, ACTION), view.intent(step.name, _COMPENSATION)
+    undoable = action is not None and step.compensation is not None and guards.needs_compensation(action)
+    status = _undo_status(view, step, action, compensation, undoable=undoable)
+    return UndoSets(
+        status is not _DONE,
+        status is _OWED,
+        status is _IN_PROGRESS,
+        status is _BLOCKED,
+        status is _BLOCKED or status is _STALLED,
+        undoable,
+        compensation is not None,
+        view.dead_letters.open_count and len(view.dead_letters.open_for(step.name, _COMPENSATION)),
+    )
+
+
+def _undo_status(
+    view: SagaView, step: StepPlan, action: Intent | None, compensation: Intent | None, *, undoable: bool
+) -> UndoStatus:
+    if action is None or step.kind is StepKind.READ_ONLY:
+        return _DONE
+    if action.state is _PARKED:
+        return _BLOCKED
+    for call in (action, view.intent(step.name, _LOOKUP), compensation if undoable else None):
+        if call is not None and call.state is PENDING:
+            return _STALLED if is_stalled(view.plan, call) else _IN_PROGRESS
+    if not undoable:
+        return _DONE
+    if compensation is None:
+        return _OWED
+    return _DONE if compensation.state in _SETTLED else _BLOCKED

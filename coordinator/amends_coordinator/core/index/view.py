@@ -1,0 +1,97 @@
+"""Reads a saga's rows together with their index."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from amends_coordinator.core.index.outages import OutageIndex
+from amends_coordinator.core.index.progress import SagaIndex
+from amends_coordinator.core.index.rollback import RollbackIndex
+from amends_coordinator.core.model.rows import IndexedDeadLetters, IndexedIntents
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from amends_coordinator.core.index.timelines import Entry
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.core.model.rows import IntentKey
+    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.core.model.states import Direction
+
+
+class SagaView:
+    """One version of a saga. `Draft` adds the changes of a decision to it. The saga itself never changes."""
+
+    def __init__(self, saga: Saga) -> None:
+        self.plan: Plan = saga.plan
+        self.saga = saga
+        self.dead_letters = IndexedDeadLetters.of(saga.dead_letters)
+        stored = self._stored = IndexedIntents.of(saga.intents)
+        self._find = stored.by_key.find
+        self._changed: dict[IntentKey, Intent] = {}
+        self._index = cast("SagaIndex | None", stored.cached_index)
+        self._unindexed = stored.unindexed.copy()
+
+    def intent(self, step: StepName, direction: Direction) -> Intent | None:
+        key = step, direction
+        return self._changed.get(key) or self._find(key)
+
+    @property
+    def intents(self) -> tuple[Intent, ...]:
+        """All intents, for a rule that runs once per saga, adoption or command."""
+        return tuple(self._stored.by_key.with_changes(self._changed).values())
+
+    def in_order(self, keys: list[IntentKey]) -> list[Intent]:
+        """Return intents in the order of their creation."""
+        if len(keys) > 1:
+            stored = self._stored.by_key
+            new = {key: at for at, key in enumerate(self._changed, start=len(stored)) if key not in stored}
+            keys = sorted(keys, key=lambda key: new[key] if key in new else stored.position(key))
+        return [self._row(key) for key in keys]
+
+    def rows(self, *lists: Iterable[Entry]) -> Iterator[Intent]:
+        """Yield the intents of some of the index's lists. The caller must not change an intent meanwhile."""
+        return (self._row(key) for entries in lists for _, key in entries)
+
+    @property
+    def index(self) -> SagaIndex:
+        """The index of the current intents. Read this property again after a change."""
+        index = self._index
+        if index is None:
+            index, self._unindexed = SagaIndex(), dict.fromkeys([*self._stored.by_key, *self._changed])
+        elif not self._unindexed:
+            return index
+        elif index is self._stored.cached_index:
+            index = SagaIndex(index)
+        for key, old in self._unindexed.items():
+            index.update(self, key, old, self._changed.get(key) or self._stored.by_key[key])
+        self._index, self._unindexed = index, {}
+        return index
+
+    @property
+    def rollback(self) -> RollbackIndex:
+        """Like `index`, for the rules of a rollback."""
+        index = self.index
+        if index.rollback is not None:
+            return index.rollback
+        rollback = RollbackIndex()
+        for intent in self.intents:
+            rollback.update(self, self.plan.by_name[intent.step], None, intent)
+        self._index = SagaIndex(index)
+        self._index.rollback = rollback
+        return rollback
+
+    @property
+    def outages(self) -> OutageIndex:
+        """Like `index`, for a rollback that has a stalled or parked call."""
+        if (outages := self.rollback.outages) is None:
+            outages = OutageIndex()
+            for intent in self.intents:
+                outages.update(self, self.plan.by_name[intent.step], None, intent)
+            self._index = SagaIndex(self.index)
+            self.rollback.outages = outages
+        return outages
+
+    def _row(self, key: IntentKey) -> Intent:
+        return self._changed.get(key) or self._stored.by_key[key]
