@@ -14,12 +14,13 @@ from amends._payload_reading import is_python_field, read_path
 from amends._payload_rules import field_name, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.payload_marks_pb2 import PayloadMarks
-from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.ids import StepName, declared_name
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction
-from amends_coordinator.definitions.bindings.flow import stored_part
+from amends_coordinator.definitions.bindings.flow import stored_part, without_request
 from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.definitions.bindings.moves import Move, Write, clearer
+from amends_coordinator.definitions.bindings.parse_cache import with_cache
 from amends_coordinator.definitions.bindings.python_targets import (
     forwarded_binding,
     is_python_target,
@@ -41,10 +42,13 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Failure, Saga
     from amends_coordinator.definitions.bindings.flow import FlowReaders
 
-Root: TypeAlias = "Callable[[Saga], Message | None]"
-Put: TypeAlias = "Callable[[Saga, Message], None]"
+Root: TypeAlias = "Callable[[Saga, StepName], Message | None]"
+Put: TypeAlias = "Callable[[Saga, StepName, Message], None]"
 _Copies: TypeAlias = "tuple[tuple[Root, Sequence[Move], Sequence[Target]], ...]"
-SagaValue: TypeAlias = "Callable[[Saga], str]"
+SagaValue: TypeAlias = "Callable[[Saga, StepName], str]"
+"""These functions take the saga and the step, or the item, whose request is built."""
+
+_NO_STEP = StepName("")
 
 FAILURE_FIELDS: Mapping[pb.FailureField.ValueType, Callable[[Failure], str | None]] = {
     pb.FAILURE_FIELD_STEP: attrgetter("step"),
@@ -76,10 +80,10 @@ class BindingTarget:
     may_lack_response: frozenset[StepName] = frozenset()
     may_lack_request: frozenset[StepName] = frozenset()
 
-    def __str__(self) -> str:
+    def describe(self, own: StepName) -> str:
         if self.step is None:
             return "the saga's output"
-        return f"the request of step {self.step}, {self.direction.value.lower()}"
+        return f"the request of step {own}, {self.direction.value.lower()}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,17 +109,18 @@ class Builder:
             if binding.WhichOneof("source") in ("saga", "failure")
         ) + tuple(_fan_out_puts(template, place, scope.flow))
 
-    def build(self, saga: Saga) -> bytes:
-        """Return the serialized message.
+    def build(self, saga: Saga, item: StepName | None = None) -> bytes:
+        """Return the serialized message. The builder of a fan-out needs the step name of an `item`.
 
         Raises:
             BindingError: A source is missing, or its value does not fit.
             DamagedPayloadError: A stored payload does not parse.
         """
+        own = item or self._place.step or _NO_STEP
         try:
             built = self._new()
             for root, moves, targets in self._copies:
-                origin = root(saga)
+                origin = root(saga, own)
                 if origin is not None:
                     for copy in moves:
                         copy(origin, built)
@@ -123,16 +128,16 @@ class Builder:
                     for target in targets:
                         mark_default(target, built)
             for put in self._puts:
-                put(saga, built)
+                put(saga, own, built)
             if self._place.step is None:  # A missing required field in the output must not block the commit.
                 return built.SerializePartialToString(deterministic=True)
             return built.SerializeToString(deterministic=True)
         except DecodeError as error:
             raise DamagedPayloadError(
-                f"cannot build {self._place}: a stored payload does not parse: {error}"
+                f"cannot build {self._place.describe(own)}: a stored payload does not parse: {error}"
             ) from error
         except (EncodeError, TypeError, ValueError) as error:
-            raise BindingError(f"cannot build {self._place}: {error}") from error
+            raise BindingError(f"cannot build {self._place.describe(own)}: {error}") from error
 
 
 def _prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[], Message]:
@@ -211,7 +216,7 @@ def _copies(template: pb.MessageTemplate, place: BindingTarget, scope: BindingSc
     targets: dict[tuple[str, str], list[Target]] = {}
     for binding in _bindings(template):
         found = source_of(binding)
-        if found is not None and found[1] not in scope.flow.fan_outs:
+        if found is not None and not _reads_all_items(found[1], place, scope.flow):
             kind, step, path = found
             source = find_path(_source_type(kind, StepName(step), scope), path)
             if binding.target:
@@ -224,6 +229,11 @@ def _copies(template: pb.MessageTemplate, place: BindingTarget, scope: BindingSc
         (_root(kind, StepName(step), place, scope), copies, targets.get((kind, step), ()))
         for (kind, step), copies in moves.items()
     )
+
+
+def _reads_all_items(source: str, place: BindingTarget, flow: FlowReaders) -> bool:
+    """An item's call that names its own step reads only that item."""
+    return source in flow.fan_outs and source != place.step
 
 
 def source_of(binding: pb.Binding) -> tuple[str, str, str] | None:
@@ -246,19 +256,26 @@ def _source_type(kind: str, step: StepName, scope: BindingScope) -> Descriptor:
 
 
 def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) -> Root:
-    parse = message_class(_source_type(kind, step, scope)).FromString
+    message, is_own = _source_type(kind, step, scope), step == place.step
+    is_shared = not is_own and declared_name(place.step or "") in scope.flow.fan_outs  # every item reads it
+    plain = message_class(message).FromString
+    parse = with_cache(plain, message) if is_shared else plain
     if kind == "input":
-        return lambda saga: parse(saga.input)
+        return lambda saga, _: parse(saga.input)
     part, types = kind.removeprefix("step_"), scope.steps[step]
     optional = step in (place.may_lack_request if part == "request" else place.may_lack_response)
+    reuses_response = is_shared and part == "response"
+    parse_response = with_cache(without_request(plain, message), message, is_response=True)
 
-    def read(saga: Saga) -> Message | None:
-        action = saga.intent(step, Direction.ACTION)
+    def read(saga: Saga, own: StepName) -> Message | None:
+        action = saga.intent(source := own if is_own else step, Direction.ACTION)
         if action is not None and action.bypassed:
             return None
+        if reuses_response and action is not None and action.response is not None:
+            return parse_response(action.response)
         payload = None if action is None else stored_part(action, part, types.request, types.response)
         if payload is None and not optional:
-            raise BindingError(f"cannot build {place}: step {step} has no {part}")
+            raise BindingError(f"cannot build {place.describe(own)}: step {source} has no {part}")
         return None if payload is None else parse(payload)
 
     return read
@@ -270,22 +287,22 @@ def _fan_out_puts(template: pb.MessageTemplate, place: BindingTarget, flow: Flow
         found = source_of(binding)
         if binding.HasField("item"):
             yield _item_put(binding, place, flow)
-        elif found is not None and found[1] in flow.fan_outs:
+        elif found is not None and _reads_all_items(found[1], place, flow):
             yield _list_put(binding, found, place, flow)
 
 
 def _item_put(binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> Put:
-    step, _, index = str(place.step).partition(".")
-    items, item_type = flow.items(step), flow.item_type(step)
+    step = declared_name(place.step or "")
+    item_at, item_type = flow.item(step), flow.item_type(step)
     if item_type is None:
         write = _writer(Target(place.target, binding.target))
-        return lambda saga, built: write(built, items(saga.payloads)[int(index)])
+        return lambda saga, own, built: write(built, item_at(saga, int(own.partition(".")[2])))
     source = find_path(item_type, binding.item)
     copy = _move(source, Target(place.target, binding.target)) if binding.target else _forward(source)
     listed = flow.fan_outs[step].step_response.path or flow.fan_outs[step].input
 
-    def put(saga: Saga, built: Message) -> None:
-        item = items(saga.payloads)[int(index)]
+    def put(saga: Saga, own: StepName, built: Message) -> None:
+        item = item_at(saga, index := int(own.partition(".")[2]))
         try:
             copy(item, built)
         except ValueError as error:  # An item that may be None is in a box, whose name the user does not know.
@@ -298,7 +315,7 @@ def _list_put(binding: pb.Binding, source: tuple[str, str, str], place: BindingT
     kind, step, path = source
     values, write = flow.values(step, path, kind.removeprefix("step_")), _writer(Target(place.target, binding.target))
 
-    def put(saga: Saga, built: Message) -> None:
+    def put(saga: Saga, _: StepName, built: Message) -> None:
         with _best_effort_output(built) if place.step is None else nullcontext():
             write(built, values(saga.payloads))
 
@@ -319,20 +336,19 @@ def _put(binding: pb.Binding, place: BindingTarget, ledger_name: str) -> Put:
         value = _failure_value(binding.failure)
     else:
         value = _saga_value(binding.saga, place, ledger_name)
-    return lambda saga, built: write(built, value(saga))
+    return lambda saga, own, built: write(built, value(saga, own))
 
 
 def _failure_value(field: pb.FailureField.ValueType) -> SagaValue:
     read = FAILURE_FIELDS[field]
-    return lambda saga: (saga.failure and read(saga.failure)) or ""
+    return lambda saga, _: (saga.failure and read(saga.failure)) or ""
 
 
 def _saga_value(field: pb.SagaField.ValueType, place: BindingTarget, ledger_name: str) -> SagaValue:
-    step = place.step
-    if field == pb.SAGA_FIELD_SAGA_ID or step is None:
-        return lambda saga: saga.id
+    if field == pb.SAGA_FIELD_SAGA_ID or place.step is None:
+        return lambda saga, _: saga.id
     of_action = field in (pb.SAGA_FIELD_ACTION_KEY, pb.SAGA_FIELD_ACTION_KEY_UUID)
     direction = Direction.ACTION if of_action else place.direction
     if field in (pb.SAGA_FIELD_KEY_UUID, pb.SAGA_FIELD_ACTION_KEY_UUID):
-        return lambda saga: key_uuid(ledger_name, idempotency_key(saga.id, step, direction))
-    return lambda saga: idempotency_key(saga.id, step, direction)
+        return lambda saga, own: key_uuid(ledger_name, idempotency_key(saga.id, own, direction))
+    return lambda saga, own: idempotency_key(saga.id, own, direction)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError
 
 from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.definitions.bindings.parse_cache import with_cache
 from amends_coordinator.definitions.errors import PayloadError, quote
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import STRING, PathError, field_shape, find_path
@@ -52,7 +53,7 @@ class ChosenParticipants:
     """Reads participant names from inputs. Raises `PayloadError` for an invalid input or name."""
 
     def __init__(self, steps: Sequence[pb.Step], input_type: Descriptor) -> None:
-        self._parse = message_class(input_type).FromString
+        self._parse = with_cache(message_class(input_type).FromString, input_type)
         self._paths = {
             StepName(step.name): (step.participant_input, find_path(input_type, step.participant_input))
             for step in steps

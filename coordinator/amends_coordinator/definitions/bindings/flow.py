@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -13,10 +12,13 @@ from amends._payload_marks import split_accepted_request
 from amends._payload_reading import UnreadableFieldError, holds, is_python_field, read_path, tests_presence
 from amends._payload_rules import accepted_values, class_rules, field_name, field_rule
 from amends.v1 import saga_definition_pb2 as pb
+from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.ids import StepName, item_name
 from amends_coordinator.core.model.plan import MAX_ITEMS, UnreadableResponseError
 from amends_coordinator.core.model.states import ACTION
+from amends_coordinator.core.model.step_sets import nth
 from amends_coordinator.definitions.bindings.moves import ABSENT, Read, Value, reader
+from amends_coordinator.definitions.bindings.parse_cache import with_cache
 from amends_coordinator.definitions.errors import DamagedPayloadError, PayloadError
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import find_path, is_repeated
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from amends_coordinator.core.model.plan import Payloads, StoredCall
+    from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.definitions.protobuf.schema import Schema
 
 
@@ -67,6 +70,31 @@ class FlowReaders:
         step, path = _location(self.fan_outs[name])
         values = self.values(step, path)
         return values if step in self.fan_outs else lambda saga: next(iter(values(saga)), ())
+
+    def item(self, name: str) -> Callable[[Saga, int], Value]:
+        """Return a reader of one item of a fan-out that has started. Its cost does not depend on the list's length."""
+        step, path = _location(self.fan_outs[name])
+        kind = self._type(step)
+        read = _getter(find_path(kind, path))
+        if not step:
+            parse_input = with_cache(_parser(kind), kind)
+            return lambda saga, index: read(parse_input(saga.input))[index]
+        parse = without_request(_parser(kind), kind)
+        if step not in self.fan_outs:
+            parse = with_cache(parse, kind, is_response=True)
+
+        def response(saga: Saga, source: StepName) -> Value:
+            action = saga.intent(source, ACTION)
+            return read(parse(action.response or b"" if action else b""))
+
+        if step not in self.fan_outs:
+            return lambda saga, index: response(saga, StepName(step))[index]
+
+        def response_of_item(saga: Saga, index: int) -> Value:
+            responded = SagaView(saga).index.items[StepName(step)].responded
+            return response(saga, item_name(StepName(step), nth(responded, index)))
+
+        return response_of_item
 
     def item_type(self, name: str) -> Descriptor | None:
         """Return the message type of a fan-out's items, or None if they are scalars."""
@@ -119,14 +147,23 @@ def _location(source: pb.Condition | pb.ForEach) -> tuple[str, str]:
 
 def stored_part(action: StoredCall, part: str, request: Descriptor, response: Descriptor) -> bytes | None:
     """Return an action's "response", or its "request" as the participant's validators left it."""
-    answer, accepted = action.response, None
-    if answer is not None:
-        with suppress(DecodeError):  # The caller's parser reports it.
-            answer, accepted = split_accepted_request(answer, response)
+    answer, accepted = (None, None) if action.response is None else _split(action.response, response)
     if part == "response":
         return answer
     sent: bytes = getattr(action, part)
     return sent if accepted is None or class_rules(request) is None else accepted
+
+
+def _split(stored: bytes, response: Descriptor) -> tuple[bytes, bytes | None]:
+    try:
+        return split_accepted_request(stored, response)
+    except DecodeError:  # The caller's parser reports it.
+        return stored, None
+
+
+def without_request(parse: Callable[[bytes], Message], response: Descriptor) -> Callable[[bytes], Message]:
+    """Return a parser of stored responses, which may also hold the validated request."""
+    return lambda stored: parse(_split(stored, response)[0])
 
 
 def _getter(path: Sequence[FieldDescriptor], *, needs_validation: bool = False) -> Read:

@@ -1,0 +1,45 @@
+"""Keeps the parsed payloads that every item of a fan-out reads, because parsing them per item takes quadratic time."""
+
+from __future__ import annotations
+
+from threading import Lock
+from typing import TYPE_CHECKING
+
+from cachetools import LRUCache
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from google.protobuf.descriptor import Descriptor
+    from google.protobuf.message import Message
+
+MIN_CACHED_BYTES = 256
+"""A smaller payload is parsed faster than it is found."""
+
+CACHE_BYTES = 4 << 20
+"""The limit on the serialized size of all cached payloads. A parsed payload takes several times as much memory."""
+
+_cache = LRUCache[tuple[object, bool, bytes], "tuple[Message, int]"](CACHE_BYTES, getsizeof=lambda entry: entry[1])
+_lock = Lock()
+
+
+def with_cache(
+    parse: Callable[[bytes], Message], kind: Descriptor, *, is_response: bool = False
+) -> Callable[[bytes], Message]:
+    """Return a parser that reuses its recent results. The caller must not change them.
+
+    All parsers of one `kind` share their results, except that those of stored responses drop the validated request.
+    """
+
+    def parse_once(payload: bytes) -> Message:
+        if not MIN_CACHED_BYTES <= len(payload) <= CACHE_BYTES:
+            return parse(payload)
+        with _lock:
+            found = _cache.get((kind, is_response, payload))
+        if found is None:
+            found = parse(payload), len(payload)
+            with _lock:
+                _cache[kind, is_response, payload] = found
+        return found[0]
+
+    return parse_once

@@ -1,0 +1,44 @@
+"""Items read their own value without visiting the whole list."""
+
+import pytest
+
+from amends import Committed, Saga
+from amends_coordinator.definitions.bindings import flow
+from tests.integration.flow.workshop import Job, Order, echo, log, rehearsed, work
+
+
+@pytest.fixture(autouse=True)
+def parsed_sizes(monkeypatch):
+    def counting(kind):
+        parse = original(kind)
+        return lambda payload: sizes.append(len(payload)) or parse(payload)
+
+    original, sizes[:] = flow._parser, []
+    monkeypatch.setattr(flow, "_parser", counting)
+
+
+sizes = []
+
+
+@pytest.mark.parametrize("source", ["input", "response", "fan_out"])
+@rehearsed
+async def test_each_list_is_parsed_a_few_times_and_not_per_item(rehearsal, source):
+    saga, order = Saga("s", input=Order), Order(jobs=[Job(f"job-{number}") for number in range(50)])
+    if source == "fan_out":
+        jobs = saga.for_each("first", saga.input.jobs, work).responses
+    else:
+        jobs = saga.input.jobs if source == "input" else saga.read_only("read", echo(saga.input)).response.jobs
+    saga.for_each("each", jobs, work, concurrency=1)
+    end = await rehearsal.run(saga, order)
+    assert isinstance(end, Committed)
+    assert [name.lower() for name in log.done[-50:]] == [job.name for job in order.jobs]
+    assert 0 < sum(sizes) < 10 * len((await rehearsal.client.get(end.saga_id)).input.value)
+
+
+@rehearsed
+async def test_fan_out_over_responses_skips_the_items_that_failed(rehearsal):
+    saga = Saga("s", input=Order)
+    first = saga.for_each("first", saga.input.jobs, work, kind="retriable", best_effort=True, concurrency=1)
+    saga.for_each("second", first.responses, work, kind="retriable", concurrency=1)
+    await rehearsal.run(saga, Order(jobs=[Job(name) for name in ("refuse", "a", "refuse", "refuse", "b", "c")]))
+    assert log.done == ["a", "b", "c", "A", "B", "C"]
