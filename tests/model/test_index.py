@@ -4,9 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.client import AddedStep, ClientPlan, StepRole
 from amends_coordinator.core.model.layered_map import LayeredMap
 from amends_coordinator.core.model.rows import IndexedIntents
 from tests.model.histories import History
+from tests.support.core.sagas import saga_of, step
 
 
 def loaded(saga):
@@ -58,3 +60,9 @@ def test_every_version_of_a_layered_map_equals_a_dict():
         assert (list(layered.items()), list(layered.values())) == (list(plain.items()), list(plain.values()))
         assert [(layered.position(key), layered.find(key)) for key in plain] == list(enumerate(plain.values()))
         assert (len(layered), layered.find(400), 400 in layered) == (len(plain), None, False)
+
+
+def test_plan_can_hold_one_step_without_the_earlier_ones():
+    """A reader may load a single step of a long saga."""
+    late = AddedStep(name="late", role=StepRole.CALL, template=saga_of(step("step")).plan, position=7)
+    assert ClientPlan("client:saga", "0", (), 1).extended([late]).by_name["late"].name == "late"

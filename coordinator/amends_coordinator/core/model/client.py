@@ -153,13 +153,14 @@ class ClientPlan(Plan):
 
     def extended(self, new: Iterable[AddedStep]) -> ClientPlan:
         """Return the plan with more steps, given in the order of their positions."""
-        added, index = dict[StepName, AddedStep](), dict[StepName, StepPlan]()
+        added: dict[StepName, AddedStep] = {}
+        index: dict[StepName, StepPlan] = {}
+        positions: dict[StepName, int] = {}
         placed: dict[int, tuple[StepPlan, StepSet]] = {}
         frontier, ancestors = self.frontier, self.placed[len(self.placed) - 1][1] if self.placed else 0
-        steps, on_compensated = list[StepPlan](), self.on_compensated
+        steps: list[StepPlan] = []
+        on_compensated = self.on_compensated
         for position, each in enumerate(new, start=len(self.placed)):
-            if each.position != position:
-                raise ValueError(f"step {each.name} has position {each.position} instead of {position}")
             step = each.to_plan()
             if each.role is StepRole.ON_COMPENSATED:
                 step = replace(step, after=tuple(last.name for last in on_compensated[-1:]))
@@ -167,8 +168,9 @@ class ClientPlan(Plan):
             else:
                 steps.append(step)
             for name in each.settled:
-                ancestors |= 1 << (added.get(name) or self.added[name]).position
+                ancestors |= 1 << (positions[name] if name in positions else self.position(name))
             added[each.name], index[each.name], placed[position] = each, step, (step, ancestors)
+            positions[each.name] = position
             if each.role in (StepRole.CALL, StepRole.EFFECT):
                 frontier |= 1 << position
         return replace(
