@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 from google.adk.agents import BaseAgent, ParallelAgent, SequentialAgent
+from google.adk.agents.base_agent import BaseAgentState
 from google.adk.events import Event, EventActions
 
 from amends.adk import current_saga, saga_stage
@@ -102,7 +103,7 @@ async def test_callback_that_runs_again_commits_one_choice_or_none(chat, owner, 
 
 
 @pytest.mark.parametrize("how", ["own step", "stage"])
-@pytest.mark.parametrize("stop", ["step", "pause", "parallel pause", "checkpoint"])
+@pytest.mark.parametrize("stop", ["step", "pause", "parallel pause", "checkpoint", "between"])
 @rehearsed
 async def test_agent_that_continues_where_it_stopped_keeps_its_steps(chat, how, stop):
     async def code(state):
@@ -121,8 +122,50 @@ async def test_agent_that_continues_where_it_stopped_keeps_its_steps(chat, how, 
     buyer = Coded(name="buyer", code=code, sub_agents=[*map(buying, "abc"), *[pause()] * (stop == "pause")])
     hooks["b" if stop == "step" else "never"] = chat.kill
     root = chat.sequence(ParallelAgent(name="both", sub_agents=[buyer, pause()]) if "parallel" in stop else buyer)
-    await chat.start(root, True, kill=changes("a" if stop == "checkpoint" else "never"))
+    await chat.start(root, True, kill=changes("a" if stop in ("checkpoint", "between") else "never"))
     assert (await (chat.answer(0) if "pause" in stop else chat.resume()), effects) == (COMMITTED, ["a", "b", "c"])
+
+
+class Progress(BaseAgentState):
+    done: int = 0
+
+
+class Counting(BaseAgent):
+    """Reads its progress from the session's state or its `agent_state`, and overwrites it after each step."""
+
+    in_session: bool
+
+    async def _run_async_impl(self, ctx):
+        done = ctx.session.state.get("done", 0) if self.in_session else self._load_agent_state(ctx, Progress)
+        for number in range(getattr(done, "done", done or 0), 3):
+            await buy("abc"[number])
+            actions = EventActions(**{"state_delta" if self.in_session else "agent_state": {"done": number + 1}})
+            yield Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, actions=actions)
+
+
+@pytest.mark.parametrize("in_session", [True, False])
+@pytest.mark.parametrize("done", [1, 2])
+@rehearsed
+async def test_agent_that_reads_its_progress_goes_on_to_a_new_step(chat, in_session, done):
+    def is_stored(event):
+        return (event.actions.agent_state or event.actions.state_delta).get("done") == done
+
+    await chat.start(chat.sequence(Counting(name="buyer", in_session=in_session)), True, kill=is_stored)
+    assert (await chat.resume(), effects) == (COMMITTED, ["a", "b", "c"])
+
+
+@rehearsed
+async def test_state_that_a_parent_holds_follows_a_restarted_sequence(chat):
+    seen = []
+
+    async def outer(state):
+        yield sequence.name
+        seen.append((state.get("done"), state["saga_status"]))
+
+    sequence = chat.sequence(Counting(name="buyer", in_session=True))
+    await chat.start(Coded(name="outer", code=outer, sub_agents=[sequence]), True, kill=changes("done"))
+    await chat.resume()
+    assert seen == [(3, "committed")]
 
 
 @rehearsed

@@ -13,7 +13,7 @@ from google.genai import types
 
 from amends.adk._approvals import declined_stage, dropped_question, skipped_stage
 from amends.adk._history import RESTORED, descendants
-from amends.adk._own_steps import record_steps
+from amends.adk._own_steps import record_steps, watched_agent_states
 from amends.adk._resume import arrange_events, move_to_end, progress_in, without_transfer
 from amends.adk._tool import declined
 from amends.adk._watcher import SKIP, WAIT, WATCHER, ended_invocation, is_interruption, model_failure, observe
@@ -95,7 +95,7 @@ def _prepare(run: Run) -> dict[str | None, Event]:
     run.ctx = run.ctx.model_copy(
         update={
             "plugin_manager": PluginManager([WATCHER, *others]),
-            "agent_states": {**run.progress.states, name: own},
+            "agent_states": watched_agent_states(run, {**run.progress.states, name: own}),
             "end_of_agents": dict.fromkeys(+run.progress.ends, True),
         }
     )

@@ -8,14 +8,16 @@ request the others again, or its commit rolls back.
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from google.adk.agents.llm_agent import LlmAgent
 
 from amends.adk._history import OWN_STEPS, ancestors
-from amends.adk._restarts import is_custom
+from amends.adk._restarts import AGENT_STATE, is_custom
 from amends.adk._run import DELEGATE
 from amends.adk._steps import call_of
+from amends.adk._watched_dict import WatchedDict
 from amends.errors import AmendsError
 
 if TYPE_CHECKING:
@@ -59,6 +61,25 @@ def step_requested(run: Run, name: str) -> None:
     if reason := run.restarts.request(name, {*_CHOOSERS.get(), owner.name if owner else ""}):
         run.failure = run.failure or reason
         raise AmendsError(reason)
+
+
+def watch_state(run: Run) -> None:
+    """Tell `Restarts` which keys of the session's state the code of a restarted agent reads."""
+    if run.restarts.has_skipped:
+        run.ctx.session.state = WatchedDict(run.ctx.session.state, partial(_key_read, run))
+
+
+def watched_agent_states(run: Run, states: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    def on_read(name: str) -> None:
+        if (owner := _OWNER.get()[0]) and owner.name == name:
+            _key_read(run, AGENT_STATE)
+
+    return WatchedDict(states, on_read) if run.restarts.has_skipped else states
+
+
+def _key_read(run: Run, key: str) -> None:
+    if DELEGATE.get() is None and (owner := _OWNER.get()[0]):
+        run.restarts.read(owner.name, key)
 
 
 def step_claimed(run: Run, name: str) -> None:

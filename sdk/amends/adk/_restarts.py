@@ -2,8 +2,9 @@
 
 A resume restarts each unfinished custom agent, and the `before_agent_callback` of any unfinished agent. That code may
 skip an earlier step because the step is done, or because it now chooses another. The step counts as done if the code
-requests it, keeps it, runs its sub-agent again, or first goes on to something that followed the step in the earlier
-run. Otherwise the saga rolls back before a new step is sent, so that no further crash can hide the second choice.
+requests it, keeps it, runs its sub-agent again, reads state that it stored after the step, or first goes on to
+something that followed the step in the earlier run. Otherwise the saga rolls back before a new step is sent, so that no
+further crash can hide the second choice.
 """
 
 from __future__ import annotations
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
 
 IN_DOUBT = "amends.in_doubt"
 """On a restarted agent's event that overwrites its earlier state: the steps that it had skipped until then."""
+
+AGENT_STATE = "amends.agent_state"
+"""Stands for an agent's `agent_state` among the keys of the session's state."""
 
 _Choice = tuple[str, str]
 """An agent, and the sub-agent that its code chose, or "" for a step of its own."""
@@ -58,6 +62,8 @@ class Restarts:
         self._earlier: dict[str, _Earlier] = {}
         self._first: dict[_Choice, int] = {}
         self._written: dict[tuple[str, str], object] = {}
+        self._stored_at: dict[tuple[str, str], int] = {}
+        """The number of the last event in which an agent, or one below it, stored a key."""
 
     def load(self, agents: Sequence[BaseAgent], events: Sequence[Event], steps: list[str], effects: list[str]) -> None:
         """Read the earlier runs. `steps` are all their steps, oldest first, and `effects` those with an effect."""
@@ -75,6 +81,10 @@ class Restarts:
                 self._earlier[name].in_doubt = True
             self._first = dict.fromkeys(_path(agent, by_name), position) | self._first
             self._written |= {(agent.name, key): value for key, value in delta.items() if key != OWN_STEPS}
+            keys = delta.keys() - {OWN_STEPS}
+            self._stored_at |= {(each.name, key): position for each in (agent, *ancestors(agent)) for key in keys}
+            if event.actions.agent_state is not None:
+                self._stored_at[agent.name, AGENT_STATE] = position
             if event.actions.end_of_agent or event.actions.agent_state is not None:
                 self._finish(agent, has_ended=bool(event.actions.end_of_agent))
 
@@ -110,6 +120,14 @@ class Restarts:
         if name in self._earlier:
             self._earlier[name].choices.clear()
 
+    @property
+    def has_skipped(self) -> bool:
+        return any(each.choices for each in self._earlier.values())
+
+    def read(self, agent: str, key: str) -> None:
+        """Note that an agent's code reads a key. It then knows of the steps that came before the value."""
+        self._pass({agent}, lambda _, position: position <= self._stored_at.get((agent, key), -1))
+
     def observe(self, event: Event) -> None:
         """Doubt the skipped steps of an agent that overwrites its own state, which may have held its choice."""
         skipped = self._skipped({event.author})
@@ -136,8 +154,8 @@ class Restarts:
             return ""
         agent = min(by for by, _ in self._earlier[steps[0]].choices if by in agents)
         return (
-            f"{agent} started again and may have chosen differently. Code that skips finished work must call "
-            f"current_saga().keep(), or record an agent_state after each sub-agent. It skipped: {', '.join(steps)}"
+            f"{agent} started again and may have chosen differently. Code that skips finished work must read its "
+            f"progress from the state, or call current_saga().keep(). It skipped: {', '.join(steps)}"
         )
 
 

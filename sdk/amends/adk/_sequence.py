@@ -40,7 +40,7 @@ from amends.adk._history import (
     descendants,
     tool_calls,
 )
-from amends.adk._own_steps import recorded_steps, step_claimed, step_requested
+from amends.adk._own_steps import recorded_steps, step_claimed, step_requested, watch_state
 from amends.adk._place import Place
 from amends.adk._resume import load_invocation, stored_events
 from amends.adk._run import CURRENT, Run, labels_of
@@ -314,6 +314,7 @@ class SagaSequence(BaseAgent):
             return
         run.restarts.load(run.agents, run.history.events(), list(run.steps.inherited), run.steps.unclaimed())
         _keep_finished(run)
+        watch_state(run)
         run.steps.watch(partial(step_requested, run), partial(step_claimed, run))
         async with aclosing(self._run_phase(run, place)) as events:
             async for event in events:
