@@ -218,7 +218,7 @@ class Incident:
 
 @dataclass(frozen=True)
 class Scenario:
-    """Everything that one seed runs. `capacity` is the coordinator's `max_running_sagas`, and `retention_s` its own."""
+    """Everything that one seed runs. `capacity` limits the sagas in memory, by size in odd seeds and else by count."""
 
     seed: int
     sagas: tuple[Saga, ...] = ()
