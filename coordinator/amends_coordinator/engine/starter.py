@@ -17,7 +17,6 @@ from amends_coordinator.engine.execution.requests import decide_and_bind
 from amends_coordinator.engine.hashing import RECIPE, input_hash
 from amends_coordinator.ports.engine import StoppingError
 from amends_coordinator.ports.ledger import NewSaga
-from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -41,9 +40,6 @@ if TYPE_CHECKING:
     DriverWork: TypeAlias = Coroutine[object, object, None]
     Inserted: TypeAlias = tuple[ledgers.Started, Decision | None, DriverWork | None]
 
-CONCURRENT_LARGE_INSERTS = 8
-"""The writer copies a batch several times, and small sagas wait while it is written."""
-
 
 class Starter:
     """Starts this node's new sagas."""
@@ -66,7 +62,6 @@ class Starter:
         self._sweeper = sweeper
         self._tasks: dict[StartFuture, asyncio.Task[None]] = {}
         self._inserting = 0  # these count against `max_running_sagas`
-        self._large_inserts = asyncio.Semaphore(CONCURRENT_LARGE_INSERTS)
         self._stopping = False
 
     async def stop(self, grace_s: float) -> None:
@@ -88,11 +83,7 @@ class Starter:
     async def _run(self, saga: Saga, definition: CompiledDefinition, result: StartFuture) -> None:
         work: DriverWork | None = None
         try:
-            if len(saga.input) > LARGE_BYTES:
-                async with self._large_inserts:
-                    started, decision, work = await self._begin(saga, definition)
-            else:
-                started, decision, work = await self._begin(saga, definition)
+            started, decision, work = await self._begin(saga, definition)
             if started.started:
                 self._context.telemetry.saga_started(started.stored.saga)
             if started.started and decision is not None:

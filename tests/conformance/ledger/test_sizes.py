@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.ids import item_name
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger import claims
-from amends_coordinator.ledger.sql.write import tasks
+from amends_coordinator.ledger.sql.write import decision_queue, tasks
 from amends_coordinator.ports.ledger import ClaimQuota
 from amends_coordinator.ports.ledger.sizes import saga_bytes
 from tests.conformance.ledger.test_holds import RESTORE, audit
@@ -55,6 +55,13 @@ async def test_one_claim_loads_one_batch(ledger, monkeypatch):
     assert await claim(ledger, [*LARGE[:3], "small"]) == (LARGE[3:], False, False)
     await ledger.start(new(saga("older", time=after(-1))))
     assert await claim(ledger, small_bytes=1) == (["older"], True, False)
+
+
+@sql_only
+async def test_large_writes_are_split_and_a_small_one_goes_ahead(ledger, monkeypatch):
+    monkeypatch.setattr(decision_queue, "LARGE_BATCH_BYTES", 100_000)
+    await fill(ledger)
+    assert (ledger.statistics.batches, ledger.statistics.largest_batch) == (3, 3)
 
 
 @sql_only

@@ -10,6 +10,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from amends_coordinator.ports.ledger import NewSaga
+from amends_coordinator.ports.ledger.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 
 BATCH_LIMIT = 512
 """The maximum number of decisions per transaction."""
+
+LARGE_BATCH_BYTES = 4 << 20
+"""A batch takes decisions with large payloads until it has this much. Small ones go ahead of the rest."""
 
 FIRST_PAUSE_S = 0.01
 LONGEST_PAUSE_S = 0.5
@@ -73,14 +77,18 @@ class DecisionQueue:
             return []
         chosen: list[Decision] = []
         room = BATCH_LIMIT - len(beside)
+        large_bytes = sum(map(_large_bytes, beside))
         later: deque[Decision] = deque()
         open_to_starts = {decision.saga_id: isinstance(decision.content, NewSaga) for decision in beside}
         for decision in self._waiting:
             is_start = isinstance(decision.content, NewSaga)
             ready = decision.not_before_s <= now_s and not decision.alone
+            if size := _large_bytes(decision):
+                ready = ready and large_bytes < LARGE_BATCH_BYTES
             fits = decision.saga_id not in open_to_starts or (is_start and open_to_starts[decision.saga_id])
             if ready and fits and len(chosen) < room:
                 chosen.append(decision)
+                large_bytes += size
             else:
                 later.append(decision)
             open_to_starts[decision.saga_id] = is_start and fits and ready
@@ -105,3 +113,12 @@ class DecisionQueue:
         if removed:
             self._waiting = deque(decision for decision in self._waiting if not chosen(decision))
         return removed
+
+
+def _large_bytes(decision: Decision) -> int:
+    """Return the size of the payloads that a decision writes, or 0 if they are small."""
+    content, saga = decision.content, decision.content.saga
+    size, intents = (len(saga.input), saga.intents) if isinstance(content, NewSaga) else (0, content.intents)
+    for intent in intents:
+        size += len(intent.request) + len(intent.response or b"")
+    return size if size > LARGE_BYTES else 0
