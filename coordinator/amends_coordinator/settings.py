@@ -164,9 +164,9 @@ class Settings(BaseSettings):
     max_running_sagas: int = Field(default=10_000, ge=1, le=1_000_000)
     """The maximum number of sagas in memory, at most half of them for one participant. Others wait in the ledger."""
 
-    max_running_bytes: int = Field(default=128 << 20, ge=1 << 20, le=1 << 40)
-    """The total size of the sagas in memory, half of it for sagas above 64 KiB. Others wait in the ledger. One saga may
-    exceed it.
+    max_running_bytes: int = Field(default=96 << 20, ge=1 << 20, le=1 << 40)
+    """The total size of the sagas in memory, a third of it for sagas above 64 KiB. Others wait in the ledger. One saga
+    may exceed it.
     """
 
     max_watchers: int = Field(default=1_000, ge=1, le=100_000)

@@ -20,7 +20,7 @@ class EngineSettings:
     heartbeat_interval_s: float = 2.0
     lease_ttl_s: float = 10.0
     max_running_sagas: int = 10_000
-    max_running_bytes: int = 128 << 20
+    max_running_bytes: int = 96 << 20
     payload_limit_bytes: int = 1_048_576
     abort_grace_s: float = 5.0
     max_watchers: int = 1_000

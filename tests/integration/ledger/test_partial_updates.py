@@ -119,6 +119,15 @@ def test_cached_payload_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     assert last.was_sent(large, "batch-3")
 
 
+def test_acknowledged_sagas_are_forgotten_by_the_number_of_their_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(last_writes, "STORED_BYTES", 2_000)
+    last = LastWrites(10)
+    for name in "ab":
+        last.sent(sent := write(saga(name), 1), "batch-1")
+        last.stored(sent)
+    assert [last.before(write(saga(name), 2)) for name in "ab"] == [None, saga("b")]
+
+
 def test_unacknowledged_write_is_not_a_baseline() -> None:
     """V16, S11: a resend is recognised, but the row's contents are unknown."""
     last = LastWrites(10)

@@ -16,11 +16,11 @@ from tests.support.scenarios.sagas import Do, Undo
 from tests.unit.engine.test_cluster import ACTOR, in_cluster, takes
 from tests.unit.engine.test_restore import EVERYTHING, HOUR, MINUTE, order
 
-BUDGET = 1 << 20
+BUDGET = 3 << 19
 LARGE = 100_000
 MANY = 30
 ADMITTED = 4
-"""Large sagas are admitted until they fill three quarters of half the budget."""
+"""Large sagas are admitted until they fill three quarters of a third of the budget."""
 
 
 @pytest.fixture
@@ -80,15 +80,15 @@ async def test_large_sagas_that_are_all_due_take_turns_and_small_ones_pass(clust
     assert cluster.saga("small").state is SagaState.COMMITTED
     await asyncio.sleep(20 * (MANY // ADMITTED + 1))
     assert states(cluster)[SagaState.COMPENSATED if cause == "timeout" else SagaState.COMMITTED] >= MANY
-    assert most <= BUDGET // 2
+    assert most <= BUDGET // 3
 
 
 @in_cluster
 async def test_small_sagas_are_bounded_by_their_total_size(cluster):
     node = await cluster.add(takes(5), max_running_bytes=BUDGET)
-    await start(node, order(), range(MANY), 40_000)
+    await start(node, order(), range(MANY), 50_000)
     await asyncio.sleep(2)
-    assert 0 < loaded_bytes(node) <= BUDGET // 2
+    assert 0 < loaded_bytes(node) <= BUDGET * 2 // 3
     await asyncio.sleep(15)
     assert states(cluster) == {SagaState.COMMITTED: MANY}
 
@@ -126,6 +126,6 @@ async def test_sagas_that_grow_give_way_at_no_cost(cluster):
     await asyncio.sleep(60)
     assert states(cluster) == {SagaState.COMMITTED: 12}
     assert len(node.participants.calls) == 12 * 6
-    assert max(sizes) < 1.25 * BUDGET
+    assert max(sizes) < BUDGET
     memory = node.engine._context.memory
     assert (memory.small.used_bytes, memory.large.used_bytes, memory.large.leaving_bytes) == (0, 0, 0)

@@ -1,7 +1,8 @@
 """Bounds the total size of the sagas that a node runs.
 
-Small and large sagas each have a pool with half of the budget, so small ones never wait for large ones. A pool admits
-sagas in order while it is less than three quarters full. The last one may be of any size, so every saga fits in turn.
+Large sagas have a pool with a third of the budget, because each call copies their payloads several times. Small sagas
+have the rest, so they never wait for large ones. A pool admits sagas in order while it is less than three quarters
+full. The last one may be of any size, so every saga fits in turn.
 
 Sagas grow as they run. One that has grown by a quarter gives way if the others alone fill its pool: it sends no further
 call, leaves memory and queues again. It has made progress by then, and reloading costs at most five times that growth.
@@ -53,7 +54,7 @@ class MemoryBudget:
     """One node's pools. `on_large_room` is called when a claim for waiting large sagas is worthwhile."""
 
     def __init__(self, limit_bytes: int) -> None:
-        self.small, self.large = Pool(limit_bytes // 2), Pool(limit_bytes // 2)
+        self.small, self.large = Pool(limit_bytes * 2 // 3), Pool(limit_bytes // 3)
         self.large_backlogged = False
         """Whether large sagas may be waiting in the ledger for memory."""
         self.on_large_room: Callable[[], None] = lambda: None

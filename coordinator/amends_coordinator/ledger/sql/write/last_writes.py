@@ -10,8 +10,8 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.model.rows import IndexedIntents
 from amends_coordinator.ports.ledger import Write
+from amends_coordinator.ports.ledger.sizes import state_bytes
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
 
 
 REMEMBERED_BYTES = 64 << 20
-"""The limit on the total payload size of remembered writes."""
+"""The limit on the total size of the sagas of remembered writes."""
 
-STORED_LIMIT = 2_048
-"""How many acknowledged writes are remembered. They are never resent, so forgetting one only costs a full update."""
+STORED_LIMIT, STORED_BYTES = 2_048, 16 << 20
+"""Beyond these, acknowledged writes are forgotten. They are never resent, so that only costs a full update."""
 
 
 @dataclass(eq=False, slots=True)
 class _Last:
     content: NewSaga | Write
     batch: str
-    payload_bytes: int
+    size_bytes: int
 
 
 class LastWrites:
@@ -41,23 +41,21 @@ class LastWrites:
         # A plain dict scans all its deleted entries to find the oldest one.
         self._of: OrderedDict[SagaId, _Last] = OrderedDict()
         self._stored: OrderedDict[SagaId, None] = OrderedDict()
-        self._payload_bytes = 0
+        self._size_bytes = 0
 
     def sent(self, content: NewSaga | Write, batch: str) -> None:
         """Record a write that passed the guard but is not committed yet."""
         saga = content.saga
         self._forget(saga.id)
-        last = self._of[saga.id] = _Last(
-            content, batch, len(saga.input) + IndexedIntents.of(saga.intents).payload_bytes
-        )
-        self._payload_bytes += last.payload_bytes
-        while len(self._of) > self._limit or (self._payload_bytes > REMEMBERED_BYTES and len(self._of) > 1):
+        last = self._of[saga.id] = _Last(content, batch, state_bytes(saga))
+        self._size_bytes += last.size_bytes
+        while len(self._of) > self._limit or (self._size_bytes > REMEMBERED_BYTES and len(self._of) > 1):
             self._forget(next(iter(self._of)))
 
     def _forget(self, saga_id: SagaId) -> None:
         last = self._of.pop(saga_id, None)
         if last is not None:
-            self._payload_bytes -= last.payload_bytes
+            self._size_bytes -= last.size_bytes
             self._stored.pop(saga_id, None)
 
     def stored(self, content: NewSaga | Write) -> None:
@@ -65,7 +63,7 @@ class LastWrites:
         last = self._of.get(content.saga.id)
         if last is not None and last.content is content:
             self._stored[content.saga.id] = None
-            if len(self._stored) > STORED_LIMIT:
+            while len(self._stored) > STORED_LIMIT or (self._size_bytes > STORED_BYTES and len(self._stored) > 1):
                 self._forget(next(iter(self._stored)))
 
     def before(self, write: Write) -> Saga | None:
