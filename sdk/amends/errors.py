@@ -133,7 +133,7 @@ class SagaNotRunningError(CoordinatorError):
 
 
 class DriverReplacedError(CoordinatorError):
-    """Another client resumed the saga and now decides its outcome. Stop working on it."""
+    """Another client resumed the saga, or an operator must decide it after a restore. Stop working on it."""
 
 
 class StepNameInUseError(CoordinatorError):

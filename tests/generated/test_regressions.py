@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends_coordinator.core import decide, restore
+from amends_coordinator.core import decide, guards
 from amends_coordinator.engine.execution import requests
 from tests.generated.simulation import simulate
 from tests.support.generated.scenario import CallFault, Command, Incident, Run, Saga, Scenario, Step
@@ -57,7 +57,7 @@ RULES = {
         Incident("rollout", duration_s=60),
     ),
     "awaits_client": (
-        restore,
+        guards,
         "healthy-rolled-back",
         Saga("s", (Step("a", protobuf=True),), runs=(Run(ending="detach"),)),
         Incident("restore", at_s=3),

@@ -105,6 +105,9 @@ WITHOUT = (
     Without("settles_late", _always, replace(ALONE, settle=True), "S4"),
     Without("settled_time", _at_once, replace(ALONE, settle=True), "S4"),
     Without("abort_applies", _while_running, Scenario(shape="C-P"), "S6"),
+    Without(
+        "was_lost_in_restore", _never, replace(CALM, shape="C", lookup=False, at_most_once=True, restores=True), "S4"
+    ),
     Without("soft_abort_applies", _always, Scenario(shape="C-P", soft_aborts=True), "S6"),
     Without("no_forward_call_in_flight", _always, Scenario(shape="(C|C)"), "S5"),
     Without("parked_blocks_older", _never, replace(CALM, policy=FailurePolicy.HALT), "S5"),

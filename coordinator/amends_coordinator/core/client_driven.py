@@ -6,7 +6,8 @@ attempt stays in flight, across coordinator restarts, until the client reports i
 
 A resumed run may announce an effect that is still in flight. With a `by_key` compensation that begins another attempt,
 whose failure cannot disprove the earlier one. That failure, or a second announcement without `by_key`, abandons the
-effect: the saga rolls back, and the earlier run has the abort grace period to report.
+effect: the saga rolls back, and the earlier run has the abort grace period to report. A restored saga may have
+committed since, so it parks the effect instead, and replaces its driver so that the client cannot abort.
 
 Every request is idempotent, so the engine may submit one again when it cannot tell whether it was written.
 """
@@ -106,6 +107,12 @@ def announced_effect(saga: Saga, name: StepName) -> StepPlan:
 
 def not_open(saga: Saga) -> CommandRefusedError:
     """Return the refusal for a saga that takes no more steps."""
+    if saga.failure is None and guards.awaits_client(saga) and saga.attention_required:
+        return CommandRefusedError(
+            Refusal.DRIVER_REPLACED,
+            f"saga {saga.id} was restored from a backup, and an operator must decide whether its effect happened;"
+            f" resolve the dead letter in `amends deadletter list --saga {saga.id}`, then run the client again",
+        )
     if saga.failure is not None:
         cause = f"it failed with {saga.failure.reason}"
     else:
@@ -309,6 +316,8 @@ def _begin_effect(draft: Draft, action: Intent, request: AddStep) -> None:
 def _announce_again(draft: Draft, step: StepPlan, request: AddStep) -> None:
     """Let a client repeat an unreported effect under its key, or else roll back."""
     action = action_of(draft, step)
+    if action.state is IntentState.PARKED and guards.awaits_client(draft.saga):
+        _replace_driver(draft)
     if not action.in_flight or guards.is_retried_announcement(action, request):
         return
     message = "an earlier run began the effect and did not report it"
@@ -385,7 +394,17 @@ def _give_up_effect(draft: Draft, action: Intent, message: str) -> None:
 
 def _abandon_effect(draft: Draft, action: Intent, message: str) -> None:
     """Roll back, but leave the effect in flight: an earlier run may be alive and about to report it."""
-    _roll_back_for(draft, _close_as_unknown(draft, action, message).step, "OUTCOME_UNKNOWN", message)
+    action = _close_as_unknown(draft, action, message)
+    if guards.awaits_client(draft.saga):
+        draft.park(action, DeadLetterReason.OUTCOME_UNKNOWN)
+        _replace_driver(draft)
+    else:
+        _roll_back_for(draft, action.step, "OUTCOME_UNKNOWN", message)
+
+
+def _replace_driver(draft: Draft) -> None:
+    session = _session(draft)
+    draft.change(client=replace(session, driver=session.driver + 1))
 
 
 def _close_as_unknown(draft: Draft, action: Intent, message: str) -> Intent:

@@ -40,7 +40,7 @@ from amends_coordinator.core.model.states import (
     StepKind,
 )
 from amends_coordinator.core.model.step_sets import descending
-from amends_coordinator.core.restore import reports_missing_client
+from amends_coordinator.core.restore import awaits_operator, reports_missing_client, restart_saga_timeout
 from amends_coordinator.core.settle import new_intent, schedule_lookup
 from amends_coordinator.core.transitions import IntentMove, SagaMove
 
@@ -75,6 +75,8 @@ def decide_command(saga: Saga, command: Command) -> Decision:
         CommandRefusedError: The saga's state does not allow the command.
     """
     draft = Draft(saga, command.at)
+    if awaits_operator(draft):
+        restart_saga_timeout(draft)
     match command:
         case RetryDeadLetter():
             _retry(draft, _open_letter(draft, command.letter), forced=command.forced)

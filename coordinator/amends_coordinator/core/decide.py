@@ -84,7 +84,7 @@ def decide(saga: Saga, event: Event) -> Decision:
             _end_attempt(draft, intent, event.answer)
             client_driven.restart_idle_timeout(draft)
         case ClientRequested():
-            restore.stop_awaiting_client(draft)
+            restore.restart_expired_timeouts(draft)
             client_driven.apply_request(draft, event.request)
         case Started():
             _require_new(saga)
@@ -179,7 +179,11 @@ def _apply_abort(draft: Draft) -> None:
 
 
 def _apply_timeout(draft: Draft) -> None:
-    if _is_late(draft) and guards.abort_applies(draft.saga) and not restore.awaits_client(draft.saga):
+    if not (_is_late(draft) and guards.abort_applies(draft.saga)) or guards.awaits_client(draft.saga):
+        return
+    if restore.awaits_operator(draft):
+        restore.restart_saga_timeout(draft)  # it also caps the deadlines of parallel steps
+    else:
         failure = Failure(step=None, reason=TIMED_OUT, status_code="", message=TIMEOUT_MESSAGE, time=draft.at.now)
         roll_back(draft, failure)
 
@@ -248,7 +252,7 @@ def _advance(draft: Draft) -> None:
         _apply_timeout(draft)
     if KEY_EXPIRY in draft.index.timers.lists:
         _give_up_expired(draft)
-    if restore.awaits_client(draft.saga):
+    if guards.awaits_client(draft.saga):
         restore.report_missing_client(draft)
     elif draft.saga.client is not None:
         restore.stop_awaiting_client(draft)
@@ -280,10 +284,10 @@ def _due_time(draft: Draft) -> Instant | None:
         return None
     timers = draft.index.timers.lists
     times = [Instant(timers[SIGNAL][0][0])] if SIGNAL in timers else []
-    if restore.awaits_client(saga):
+    if guards.awaits_client(saga):
         times += restore.missing_client_times(draft)
     else:
-        if state is RUNNING and not _timeout_reported(draft):
+        if state is RUNNING and not _timeout_reported(draft) and not restore.awaits_operator(draft):
             times.append(saga.deadline_time)
         if saga.client is not None:
             times += client_driven.timeout_times(draft)

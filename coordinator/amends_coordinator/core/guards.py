@@ -155,6 +155,16 @@ def abort_applies(saga: Saga) -> bool:
     return saga.state is RUNNING and not saga.point_of_no_return_passed
 
 
+def awaits_client(saga: Saga) -> bool:
+    """Whether a restored saga is still open. It may have committed in the lost time, so only an abort ends it."""
+    return saga.client is not None and saga.client.restored and abort_applies(saga)
+
+
+def was_lost_in_restore(saga: Saga, action: Intent) -> bool:
+    """Whether a restore lost an action's outcome. The saga may have gone on to commit, so an operator decides."""
+    return bool(action.attempts) and action.attempts[-1].restored and abort_applies(saga)
+
+
 def soft_abort_applies(plan: Plan, step: StepPlan) -> bool:
     """Whether a successful step may still request a rollback."""
     return step.kind is not StepKind.PIVOT and not plan.is_forward_only(step.name)

@@ -4,8 +4,12 @@ The time between the backup and the release does not count against any timeout. 
 are charged per attempt. Idempotency windows keep running, because participants expire keys by their own clocks.
 
 A saga that was running at the backup may have ended either way in the lost time, so its outcome is unproven. So is
-that of a rollback whose lost calls can take effect twice. The client of an open saga may have committed and gone. Until
-a client returns, a timeout therefore opens a dead letter instead of starting a rollback.
+that of a rollback whose lost calls can take effect twice. Two kinds of saga wait for an operator instead of
+rolling back, because the restore itself would be the cause:
+
+* An action's outcome was unknown at the backup, and it cannot be repeated or looked up.
+* A client-driven saga is open, and its client may have committed and gone. A later request does not disprove that,
+  because any process can attach or resume. Until a commit or an abort, a timeout only opens a dead letter.
 """
 
 from __future__ import annotations
@@ -23,10 +27,10 @@ from amends_coordinator.core.model.states import ACTION, RUNNING, DeadLetterReas
 if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.events import EventContext
-    from amends_coordinator.core.model.saga import DeadLetter, Saga
+    from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 
 CLIENT_MISSING = (
-    "no client has returned since the ledger was restored, and the saga may have committed after the backup;"
+    "no client has ended the saga since the ledger was restored, and it may have committed after the backup;"
     " check the participants' records, then resume and commit the saga, or abort it"
 )
 
@@ -43,16 +47,24 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
     if saga.client is not None and guards.abort_applies(saga):
         draft.change(client=replace(saga.client, restored=True))
     restart_idle_timeout(draft)
-    for intent in saga.intents:
+    for found in saga.intents:
+        intent = _mark_lost_outcome(draft, found)
         if intent.next_attempt_time is not None:
             # An operator's command may have set this time during the pause.
-            waited_us = min(lost_us, max(0, at.now - intent.updated_time))
+            waited_us = min(lost_us, max(0, at.now - found.updated_time))
             draft.put(intent, next_attempt_time=Instant(intent.next_attempt_time + waited_us))
         elif intent.by_client and intent.in_flight:  # an effect's timers count from the times of its attempt
             *earlier, last = intent.attempts
             end_time = None if last.end_time is None else moved(last.end_time)
             draft.put(intent, attempts=(*earlier, replace(last, start_time=moved(last.start_time), end_time=end_time)))
     return draft.finished(None if saga.due_time is None else at.now)
+
+
+def _mark_lost_outcome(draft: Draft, intent: Intent) -> Intent:
+    is_unknown = intent.direction is ACTION and not intent.by_client and (intent.in_flight or intent.unsettled)
+    if not (is_unknown and intent.attempts and guards.abort_applies(draft.saga)):
+        return intent
+    return draft.put(intent, attempts=(*intent.attempts[:-1], replace(intent.attempts[-1], restored=True)))
 
 
 def with_doubt(saga: Saga) -> Saga:
@@ -76,9 +88,18 @@ def may_repeat_lost_call(saga: Saga) -> bool:
     return False
 
 
-def awaits_client(saga: Saga) -> bool:
-    """Whether a restored saga is open and no client has returned, so that no timeout may roll it back."""
-    return saga.client is not None and saga.client.restored and guards.abort_applies(saga)
+def awaits_operator(draft: Draft) -> bool:
+    """Whether an action is parked because the restore lost its outcome. The saga's timeout then does not apply."""
+    saga = draft.saga
+    if not (saga.unproven and DeadLetterReason.OUTCOME_UNKNOWN in draft.dead_letters.reasons):
+        return False
+    actions = (draft.intent(each.step, ACTION) for each in draft.dead_letters if each.step is not None)
+    return any(each and each.state is IntentState.PARKED and guards.was_lost_in_restore(saga, each) for each in actions)
+
+
+def restart_saga_timeout(draft: Draft) -> None:
+    """Give the saga its whole timeout again."""
+    draft.change(deadline_time=Instant(draft.at.now + draft.saga.plan.timeout_us))
 
 
 def report_missing_client(draft: Draft) -> None:
@@ -102,17 +123,21 @@ def missing_client_times(draft: Draft) -> list[Instant]:
 
 
 def stop_awaiting_client(draft: Draft) -> None:
-    """Close the dead letter after a client's request or a rollback, and restart the timeouts that have expired."""
+    """Close the dead letter once a restored saga is committing or rolling back."""
+    session = draft.saga.client
+    if session is not None and session.restored:
+        draft.change(client=replace(session, restored=False))
+        for letter in filter(guards.letter_is_open, _letters(draft)):
+            draft.close_dead_letter(letter)
+
+
+def restart_expired_timeouts(draft: Draft) -> None:
+    """Let a client that has returned continue a restored saga."""
     saga, now = draft.saga, draft.at.now
-    if saga.client is None or not saga.client.restored:
-        return
-    draft.change(client=replace(saga.client, restored=False))
-    for letter in filter(guards.letter_is_open, _letters(draft)):
-        draft.close_dead_letter(letter)
-    if not guards.abort_applies(saga):
+    if not guards.awaits_client(saga):
         return
     if now >= saga.deadline_time:
-        draft.change(deadline_time=Instant(now + saga.plan.timeout_us))
+        restart_saga_timeout(draft)
     for intent in draft.pending:
         if intent.by_client and now >= effect_deadline(saga, intent):
             *earlier, last = intent.attempts

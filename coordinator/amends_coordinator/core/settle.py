@@ -314,7 +314,11 @@ def _decide_unknown(draft: Draft, step: StepPlan, action: Intent) -> Failure | N
     if not guards.may_be_rejected(draft.plan, step):
         _park_or_fail(draft, step, action, DeadLetterReason.BUDGET_SPENT)
         return None
-    if not guards.may_be_guessed(step) or step.on_unknown is OnUnknown.PARK:
+    if (
+        not guards.may_be_guessed(step)
+        or step.on_unknown is OnUnknown.PARK
+        or guards.was_lost_in_restore(draft.saga, action)
+    ):
         draft.park(action, DeadLetterReason.OUTCOME_UNKNOWN)
         return None
     if not guards.can_compensate(step, action):

@@ -11,12 +11,13 @@ import pytest
 from psycopg import ClientCursor
 
 from amends import Committed, ParticipantServer, Saga
+from amends.errors import DriverReplacedError
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
-from amends.v1.operator_service_pb2 import Hold, ReleaseHoldRequest
+from amends.v1.operator_service_pb2 import Hold, ReleaseHoldRequest, ResolveDeadLetterRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends_coordinator.ledger.factory import upgrade
-from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
+from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput, UndoRequest
 from tests.support.api.client_driven import NamedSteps, RawClient, packed
 from tests.support.ledger.servers import ask
 from tests.support.postgres import NOT_TESTED, PostgresServer, find_package, replicated_servers
@@ -103,6 +104,42 @@ async def test_restored_saga_commits_after_the_release(tmp_path, database):
         await OperatorServiceStub(second.channel).ReleaseHold(ReleaseHoldRequest(scope=Hold.SCOPE_EVERYTHING))
         assert (await RawClient(second.channel).finished()).state == saga_pb2.Saga.STATE_COMMITTED
     assert steps.log == ["do reserve", "do pay", "do ship"] * 2
+
+
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("by_key", [False, True], ids=["not repeatable", "the repeat fails"])
+async def test_rerun_asks_an_operator_about_an_effect_of_the_backup(tmp_path, database, by_key):
+    """S4: the saga paid after the backup, so neither the coordinator nor the client's error may roll it back."""
+    (url, mark, restore), steps, report = database, NamedSteps(), UndoRequest(name="wrap")
+
+    async def buy(client, wrap):
+        async with client.open("s", resume="rerun") as saga:
+            await saga.call("reserve", Do, DoRequest(name="reserve"), undo=Undo(name="reserve"), by_key=True)
+            async with saga.effect("wrap", undo=Undo(name="wrap") if by_key else Undo, by_key=by_key) as effect:
+                if effect.recorded is None:
+                    wrap()
+                    effect.done(report)
+            await saga.commit(pivot=saga.defer("pay", Do, DoRequest(name="pay")))
+        return saga.outcome
+
+    def fail():
+        raise ConnectionError
+
+    async with node(tmp_path, steps, ledger_url=url) as live:
+        assert isinstance(await buy(live.client, mark), Committed)
+    restore()
+    async with node(tmp_path, steps, ledger_url=url, start_held=True) as held:
+        operator = OperatorServiceStub(held.channel)
+        await operator.ReleaseHold(ReleaseHoldRequest(scope=Hold.SCOPE_EVERYTHING))
+        with pytest.raises(ConnectionError if by_key else DriverReplacedError):
+            await buy(held.client, fail)
+        with pytest.raises(DriverReplacedError, match="operator must decide"):
+            await buy(held.client, fail)
+        (letter,) = (await held.client.get("s")).dead_letters
+        resolution = {"resolution": saga_pb2.RESOLUTION_HAPPENED, "response": packed(report), "reason": "checked"}
+        await operator.ResolveDeadLetter(ResolveDeadLetterRequest(dead_letter_id=letter.dead_letter_id, **resolution))
+        assert isinstance(await buy(held.client, fail), Committed)
+    assert steps.log == ["do reserve", "do pay", "do pay"]
 
 
 async def test_unreplicated_signal_is_neither_acknowledged_nor_acted_on(tmp_path):

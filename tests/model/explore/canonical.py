@@ -55,6 +55,7 @@ class IntentKey(NamedTuple):
     request: bytes
     spent_attempts: int
     barrier_missing: tuple[bool, ...]
+    restored: bool
 
 
 class SagaKey(NamedTuple):
@@ -178,6 +179,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         intent.request,
         min(intent.spent_attempts, call.retry.maximum_attempts) if is_open else 0,
         _missing_barriers(intent) if intent.barrier_missing else (False,),
+        is_open and bool(intent.attempts) and intent.attempts[-1].restored,
     )
 
 
@@ -197,7 +199,14 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
     started = Instant(key.started)
     ended = None if key.ended is None else Instant(key.ended)
     attempts = tuple(
-        Attempt(number=key.attempt, node=NODE, start_time=started, end_time=ended, barrier_missing=missing)
+        Attempt(
+            number=key.attempt,
+            node=NODE,
+            start_time=started,
+            end_time=ended,
+            barrier_missing=missing,
+            restored=key.restored,
+        )
         for missing in key.barrier_missing
     )
     return Intent(

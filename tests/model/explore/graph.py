@@ -168,9 +168,12 @@ class Graph:
         for text, saga in paused:
             resumed = restore.resume_paused(saga, Instant(0), adopted.at).saga
             yield from self._decided(resumed, adopted, text)
+            released = decide(resumed, adopted).saga
+            if saga.failure is None and released.failure is not None and released.failure.reason == "OUTCOME_UNKNOWN":
+                self.broken.append(("S4: the release alone rolls back a saga that may have committed", text))
             if saga is backup and not (self.scenario.window or self.scenario.settle):
-                restarted, released = decide(backup, Adopted(NOW)).saga, decide(resumed, adopted).saga
-                if key_of(replace(restarted, unproven=released.unproven), 0) != key_of(released, LOST_US):
+                restarted = decide(restore.resume_paused(backup, Instant(0), NOW).saga, Adopted(NOW)).saga
+                if key_of(restarted, 0) != key_of(released, LOST_US):
                     self.broken.append(("S12: the time lost to a restore counts against a timer", text))
 
     def edges(self, number: int) -> tuple[Edge, ...]:

@@ -206,6 +206,7 @@ def _restores() -> list[Scenario]:
         replace(calm, shape="P", terminate=True),
         replace(calm, shape="C", operator=True, terminate=True),
         replace(calm, shape="W-C", terminate=True),
+        replace(calm, shape="C", guarantee=Guarantee.KEY, at_most_once=True, operator=True),
         replace(calm, shape="U-O", guarantee=Guarantee.NONE, outages=True),
         replace(calm, shape="U-O", guarantee=Guarantee.NONE, outages=True, undeclared=True),
         replace(calm, shape="U-O", guarantee=Guarantee.KEY, outages=True, window=True),

@@ -142,12 +142,24 @@ async def test_budgets_keep_what_was_left(cluster, kind, call_s):
     assert (cluster.saga().state, len(node.participants.calls)) == (SagaState.COMMITTED, 3)
 
 
+@pytest.mark.parametrize("options", [{"idempotency_window": 12 * HOUR}, {"at_most_once": True}], ids=str)
+@pytest.mark.parametrize(
+    ("resolution", "state"),
+    [(Resolution.HAPPENED, SagaState.COMMITTED), (Resolution.DID_NOT_HAPPEN, SagaState.COMPENSATED)],
+)
 @in_cluster
-async def test_idempotency_window_keeps_running(cluster):
-    await start(node := await cluster.add(takes(LOST_S)), order(idempotency_window=12 * HOUR))
-    await release(node := await restore(cluster, node))
-    assert (await node.end("s")).saga.state is SagaState.COMPENSATED
-    assert node.participants.sides("s") == ["a/compensation#1"]
+async def test_operator_decides_a_call_that_cannot_be_repeated(cluster, options, resolution, state):
+    """S4: the saga may have committed in the lost time. Its timeout waits for the operator, then starts over."""
+    saga = order(2 * MINUTE, **options)
+    saga.step("b", Do(name="b"), timeout=HOUR).compensated_by(Undo(name="b"), by_key=True)
+    await start(node := await cluster.add(takes(LOST_S)), saga)
+    await release(node := await restore(cluster, node, answer=takes(100)))
+    await asyncio.sleep(250)
+    (letter,) = cluster.saga().dead_letters
+    assert (cluster.saga().state, letter.step, node.participants.calls) == (SagaState.RUNNING, "a", [])
+    await node.engine.commands.resolve(letter.id, ACTOR, resolution=resolution, response=b"")
+    await asyncio.sleep(110)
+    assert cluster.saga().state is state
 
 
 @in_cluster
@@ -250,14 +262,14 @@ async def test_saga_timeout_before_the_idle_timeout_opens_the_dead_letter(cluste
     await wait_for_dead_letter(cluster, node)
 
 
+@pytest.mark.parametrize("sent", [KeepAlive(1), Resume("reader")], ids=str)
 @in_cluster
-async def test_idle_timeout_applies_once_the_client_has_returned(cluster):
+async def test_client_that_returns_and_leaves_decides_nothing(cluster, sent):
+    """S4: a client may attach or resume only to read the outcome."""
     await release(node := await restore_open_saga(cluster, StepRole.CALL))
     await asyncio.sleep(5)
-    await node.engine.clients.submit("s", KeepAlive(1))
-    await asyncio.sleep(130)
-    saga = cluster.saga()
-    assert (saga.failure.reason, saga.unproven, saga.dead_letters) == ("IDLE_TIMEOUT", True, ())
+    await node.engine.clients.submit("s", sent)
+    await wait_for_dead_letter(cluster, node)
 
 
 @in_cluster

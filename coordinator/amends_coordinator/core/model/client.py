@@ -40,7 +40,7 @@ class ClientSession(Struct, frozen=True, kw_only=True):
         committing: A commit was accepted, so the client is no longer needed.
         step_count: Excludes `on_compensated` steps. Lists and purged sagas have no steps to count.
         rejected_count: The number of steps that were rejected before the commit.
-        restored: The saga was open in a restored backup, and no client has sent a request since. See `core.restore`.
+        restored: The saga was open in a restored backup, and is still open. See `core.restore`.
     """
 
     driver: int = 1
@@ -101,7 +101,7 @@ class AddedStep(Struct, frozen=True, kw_only=True):
             action=replace(step.action, method="", timeout_us=self.effect_timeout_us),
             compensation=replace(step.compensation, needs_response=needs_report),
             at_most_once=True,
-            response_read=needs_report,
+            response_read=True,
         )
 
 

@@ -73,6 +73,8 @@ class Attempt(Struct, frozen=True, kw_only=True):
     """Identifies the `AnnounceStep` request that began this attempt of an effect. Older releases did not store it."""
     barrier_missing: bool = False
     """It may reach an instance without the declared barrier. After its end: it or an earlier one may have run there."""
+    restored: bool = False
+    """Its outcome was unknown in a restored backup. See `core.restore`."""
 
 
 class Intent(Struct, frozen=True, kw_only=True):

@@ -192,6 +192,7 @@ def _attempt(found: dict[str, Any]) -> Attempt:  # Any: what JSON holds
         reason=found.get("reason", ""),
         announcement=found.get("announcement", ""),
         barrier_missing=found.get("barrier_missing", False),
+        restored=found.get("restored", False),
     )
 
 

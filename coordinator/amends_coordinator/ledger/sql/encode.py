@@ -367,6 +367,8 @@ def _attempt(attempt: Attempt) -> str:
         start += f',"announcement":{quoted(attempt.announcement)}'
     if attempt.barrier_missing:
         start += ',"barrier_missing":true'
+    if attempt.restored:
+        start += ',"restored":true'
     if attempt.end_time is None:
         return start + "}"
     end = f'{start},"end":"{instant_to_text(attempt.end_time)}","code":{quoted(clean(attempt.status_code))}'
