@@ -251,6 +251,7 @@ def _engine_settings(settings: Settings) -> EngineSettings:
         max_running_bytes=settings.max_running_bytes,
         max_watchers=settings.max_watchers,
         payload_limit_bytes=settings.payload_limit_bytes,
+        saga_limit_bytes=settings.effective_saga_limit_bytes,
         abort_grace_s=settings.abort_grace_s,
         retention_s=settings.retention_s,
         trace_ratio=config.ratio if config.traces_enabled and "tracecontext" in config.propagators else None,

@@ -177,6 +177,11 @@ class Settings(BaseSettings):
     combine these and may be larger.
     """
 
+    saga_limit_bytes: int | None = Field(default=None, ge=1 << 20, le=1 << 40)
+    """The maximum total size of one saga's input, requests, responses and output. If unset, 64 times the payload limit
+    and at least 64 MiB. A node needs up to five times this much memory for one saga.
+    """
+
     default_response_limit_bytes: int | None = Field(default=None, ge=4 << 20, le=2**31 - 1)
     """The largest API response for a client that states no limit; larger ones omit payloads. At least 4 MiB. If unset,
     4 MiB, or no limit for a ledger that was upgraded from 0.1.0.
@@ -229,6 +234,10 @@ class Settings(BaseSettings):
             elif name.endswith(("_dir", "_file", "jwks")):
                 values[name] = os.path.expanduser(text)  # noqa: PTH111 - Path would turn "" into "."
         return values
+
+    @property
+    def effective_saga_limit_bytes(self) -> int:
+        return self.saga_limit_bytes or 64 * max(self.payload_limit_bytes, 1 << 20)
 
     def telemetry(self) -> TelemetryConfig:
         """Combine these settings with the `OTEL_*` variables."""

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.definitions.bindings.sizes import TemplateSize
     from amends_coordinator.definitions.protobuf.schema import Schema
 
 _LITERALS = {ACTION: "request", Direction.COMPENSATION: "compensation_request", Direction.LOOKUP: "lookup_request"}
@@ -213,6 +214,10 @@ class ClientDefinition(CompiledDefinition):
         request.literals.value = getattr(added, _LITERALS[direction])
         rename_sources(request, name, step)
         return template.builder_like(name, direction, step=step, request=request).build(saga)
+
+    def size_of(self, step: StepName, direction: Direction) -> TemplateSize | None:
+        template, name = self._template(step)
+        return template.size_of(name, direction)
 
     def participant(self, saga: Saga, step: StepName) -> str:
         return saga.plan.by_name[step].participant

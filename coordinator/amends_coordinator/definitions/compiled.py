@@ -14,7 +14,7 @@ from amends._payload_rules import class_rules, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import Metadata, StepName, declared_name
-from amends_coordinator.core.model.plan import SignalPlan, UnreadableResponseError
+from amends_coordinator.core.model.plan import MAX_ITEMS, SignalPlan, UnreadableResponseError
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.bindings.builders import (
     BindingScope,
@@ -26,6 +26,7 @@ from amends_coordinator.definitions.bindings.builders import (
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
 from amends_coordinator.definitions.bindings.entry import entry_checks
 from amends_coordinator.definitions.bindings.flow import FlowReaders
+from amends_coordinator.definitions.bindings.sizes import TemplateSize
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
 from amends_coordinator.definitions.payloads.completion import Sender, complete
 from amends_coordinator.definitions.payloads.wire import comparable, request_to_send
@@ -86,6 +87,12 @@ class CompiledDefinition:
             if key[0] not in self.plan.fan_outs
         }
         self._output = _output_builder(definition, schema, scope)
+        self._sizes = {key: TemplateSize(request, key[0], scope) for key, (request, _) in self._requests.items()}
+        self.output_size = TemplateSize(definition.output, None, scope)
+        uses = [(size, MAX_ITEMS if step in self.plan.fan_outs else 1) for (step, _), size in self._sizes.items()]
+        uses.append((self.output_size, 1))
+        self._copy_count = sum(size.copy_count * count for size, count in uses)
+        self._literal_bytes = sum(size.literal_bytes * count for size, count in uses)
         self._chosen = ChosenParticipants((*definition.steps, *definition.on_compensated), scope.input)
         self._named = {name: step.participant for name, step in self.plan.by_name.items() if name not in self._chosen}
 
@@ -125,15 +132,13 @@ class CompiledDefinition:
             raise BindingError(f"step {step} of definition {self.name} has no {direction.value.lower()}")
         return builder.build(saga)
 
-    def request_limit_bytes(self, step: StepName, direction: Direction, payload_limit_bytes: int) -> int:
-        """Return the largest request that a call may have.
+    def size_of(self, step: StepName, direction: Direction) -> TemplateSize | None:
+        """Return the size of a call's requests, or None if the step builds no such request."""
+        return self._sizes.get((declared_name(step), direction))
 
-        An oversized action fails safely while the saga can still roll back. Every other call must be delivered, and
-        may combine several accepted payloads. Its limit only protects the coordinator's memory.
-        """
-        if direction is Direction.ACTION and declared_name(step) not in self.plan.forward_only:
-            return payload_limit_bytes
-        return max(64 << 20, 4 * payload_limit_bytes)
+    def largest_growth(self, payload_bytes: int) -> int:
+        """Return the most that a saga's payloads can total once every request and the output have copied from them."""
+        return payload_bytes * (1 + self._copy_count) + self._literal_bytes
 
     def output(self, saga: Saga) -> bytes | None:
         """Build the saga's output, or return None if the definition has none."""

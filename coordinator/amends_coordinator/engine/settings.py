@@ -22,6 +22,7 @@ class EngineSettings:
     max_running_sagas: int = 10_000
     max_running_bytes: int = 96 << 20
     payload_limit_bytes: int = 1_048_576
+    saga_limit_bytes: int = 64 << 20
     abort_grace_s: float = 5.0
     max_watchers: int = 1_000
     idle_unload_s: float = 5.0

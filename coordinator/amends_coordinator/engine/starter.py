@@ -76,6 +76,7 @@ class Starter:
             raise StoppingError("this coordinator is stopping and takes no new work")
         definition = self._catalog.compiled(request.definition)
         saga = self._new_saga(request, definition.plan)
+        self._context.size_limits.check_start(saga, definition)
         result: StartFuture = asyncio.get_running_loop().create_future()
         self._tasks[result] = asyncio.create_task(self._run(saga, definition, result), name=f"saga {saga.id}")
         return await result
@@ -137,7 +138,6 @@ class Starter:
         self, saga: Saga, definition: CompiledDefinition, reservation: QuotaReservation
     ) -> Inserted | None:
         """Insert a saga with its first decision and create its driver, unless its first requests do not fit."""
-        limit = self._context.settings.payload_limit_bytes
         memory, is_driven = self._context.memory, False
         try:
             decision = decide_and_bind(
@@ -145,7 +145,7 @@ class Starter:
                 Started(self._context.event_context()),
                 definition,
                 self._context.directory,
-                payload_limit_bytes=limit,
+                limits=self._context.size_limits,
             )
             if memory.must_queue_as_large(decision.saga):
                 return None

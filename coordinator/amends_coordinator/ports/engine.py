@@ -121,6 +121,7 @@ class SagaRunner(Protocol):
         If the id exists, that saga is returned, and the caller must compare its definition and input.
 
         Raises:
+            PayloadError: The input would make the saga too large.
             StoppingError: The node is stopping.
         """
         ...

@@ -11,6 +11,7 @@ from amends_coordinator.engine.execution.holds import ActiveHolds
 from amends_coordinator.engine.execution.idle_sagas import IdleSagas
 from amends_coordinator.engine.execution.memory import MemoryBudget
 from amends_coordinator.engine.execution.pauses import PauseDetector
+from amends_coordinator.engine.execution.size_limits import SizeLimits
 from amends_coordinator.engine.execution.uptime import UptimeTracker
 
 if TYPE_CHECKING:
@@ -58,6 +59,10 @@ class DriverContext:
     @cached_property
     def idle_sagas(self) -> IdleSagas:
         return IdleSagas(max_running_sagas=self.settings.max_running_sagas, idle_s=self.settings.idle_unload_s)
+
+    @cached_property
+    def size_limits(self) -> SizeLimits:
+        return SizeLimits(payload_bytes=self.settings.payload_limit_bytes, saga_bytes=self.settings.saga_limit_bytes)
 
     def event_context(self, *, interrupted: bool = False) -> EventContext:
         """Return the context for an event that happens now."""

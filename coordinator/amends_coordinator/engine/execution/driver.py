@@ -269,9 +269,8 @@ class Driver:
         A conflicting writer has already reported its own state change.
         """
         while True:
-            limit = self._context.settings.payload_limit_bytes
             decision = decide_and_bind(
-                self._saga, event, self._definition, self._context.directory, payload_limit_bytes=limit
+                self._saga, event, self._definition, self._context.directory, limits=self._context.size_limits
             )
             before = self._saga.state
             if not decision.changed:

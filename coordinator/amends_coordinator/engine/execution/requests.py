@@ -27,16 +27,18 @@ from amends_coordinator.ports.participants import CallRequest, Directory
 if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.engine.execution.size_limits import SizeLimits
     from amends_coordinator.engine.settings import EngineSettings
 
 
 def decide_and_bind(
-    saga: Saga, event: Event, definition: CompiledDefinition, directory: Directory, *, payload_limit_bytes: int
+    saga: Saga, event: Event, definition: CompiledDefinition, directory: Directory, *, limits: SizeLimits
 ) -> Decision:
     """Decide an event and complete the decision with its requests, participants and output.
 
     Raises:
         PayloadError: The stored input is corrupt.
+        CommandRefusedError: A client's step would make the saga too large.
     """
     may_be_retried = [intent for intent in saga.pending if intent.unsettled or isinstance(event, Adopted)]
     if may_be_retried:
@@ -44,7 +46,10 @@ def decide_and_bind(
         event = replace(event, at=replace(event.at, static_participants=static))
     if isinstance(event, AttemptEnded) and _ends_at_changed_barrier(saga, event, directory):
         event = replace(event, at=replace(event.at, barrier_changed=True))
-    decision = _bind(decide(saga, event), event.at, definition, directory, payload_limit_bytes)
+    decision = decide(saga, event)
+    if decision.records.steps:
+        limits.check_added_steps(decision.saga, decision.records.steps)
+    decision = _bind(saga, decision, event.at, definition, directory, limits)
     if decision.changed and decision.saga.state is SagaState.COMMITTED:
         return replace(decision, saga=replace(decision.saga, output=definition.output(decision.saga)))
     return decision
@@ -74,19 +79,28 @@ def _barrier_changed(saga: Saga, intent: Intent, directory: Directory) -> bool:
 
 
 def _bind(
-    decision: Decision, at: EventContext, definition: CompiledDefinition, directory: Directory, payload_limit_bytes: int
+    before: Saga,
+    decision: Decision,
+    at: EventContext,
+    definition: CompiledDefinition,
+    directory: Directory,
+    limits: SizeLimits,
 ) -> Decision:
     definition = definition.for_saga(decision.saga)
     bound: list[Intent] = []
+    built_bytes = 0
     while len(bound) < len(announced := decision.records.announced):
         saga, intent = decision.saga, announced[len(bound)]
         try:
-            request = intent.request if intent.attempt > 1 else _build(saga, intent, definition, payload_limit_bytes)
+            request = intent.request if intent.attempt > 1 else _build(saga, intent, definition, limits)
+            if intent.attempt == 1 and intent.direction is ACTION:
+                built_bytes += len(request)
+                limits.check_action(before, saga, intent, definition, built_bytes=built_bytes)
         except BindingError as error:
             siblings = tuple(other.key for other in announced if other is not intent)
             failed = BindingFailed(at, intent.step, intent.direction, clean_text(str(error)), siblings)
             # The failure may withdraw calls and announce others, so binding starts over.
-            decision, bound = decision.followed_by(decide(saga, failed)), []
+            decision, bound, built_bytes = decision.followed_by(decide(saga, failed)), [], 0
             continue
         participant = choose_participant(saga, intent, definition, directory)
         intent, step = replace(intent, request=request, participant=participant), saga.plan.by_name[intent.step]
@@ -97,15 +111,11 @@ def _bind(
     return decision.with_announced(bound) if bound else decision
 
 
-def _build(saga: Saga, intent: Intent, definition: CompiledDefinition, payload_limit_bytes: int) -> bytes:
+def _build(saga: Saga, intent: Intent, definition: CompiledDefinition, limits: SizeLimits) -> bytes:
     is_replay = intent.direction is Direction.LOOKUP and saga.plan.by_name[intent.step].lookup is None
     if is_replay and (action := saga.intent(intent.step, ACTION)) is not None:
         return action.request
-    request = definition.bind(saga, intent.step, intent.direction)
-    limit_bytes = definition.request_limit_bytes(intent.step, intent.direction, payload_limit_bytes)
-    if len(request) > limit_bytes:
-        raise BindingError(f"it has {len(request)} bytes, the limit is {limit_bytes}")
-    return request
+    return limits.build_request(saga, intent, definition)
 
 
 def choose_participant(saga: Saga, intent: Intent, definition: CompiledDefinition, directory: Directory) -> str:

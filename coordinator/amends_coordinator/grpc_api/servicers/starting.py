@@ -74,24 +74,24 @@ class StartHandler:
         try:
             canonical = compiled.canonical_input(type_name(payload), payload.value, sender=sender)
             compiled.chosen_participants(canonical)
+            started = await self._runner.start(
+                StartRequest(
+                    saga_id=SagaId(request.saga_id) if request.saga_id else None,
+                    definition=definition,
+                    input=canonical,
+                    labels=dict(request.labels) if request.labels else {},
+                    traceparent=trace.traceparent,
+                    tracestate=trace.tracestate,
+                    baggage=trace.baggage,
+                    metadata=tuple(sorted(request.metadata.items())) if request.metadata else (),
+                )
+            )
         except PayloadError:
-            # This may repeat the start of a saga whose definition version had a different input type.
+            # This may repeat the start of a saga that had a different input type or a higher size limit.
             existing = await self._ledger.load(SagaId(request.saga_id)) if request.saga_id else None
             if existing is None:
                 raise
             return await self._existing(request, existing)
-        started = await self._runner.start(
-            StartRequest(
-                saga_id=SagaId(request.saga_id) if request.saga_id else None,
-                definition=definition,
-                input=canonical,
-                labels=dict(request.labels) if request.labels else {},
-                traceparent=trace.traceparent,
-                tracestate=trace.tracestate,
-                baggage=trace.baggage,
-                metadata=tuple(sorted(request.metadata.items())) if request.metadata else (),
-            )
-        )
         if not started.started:
             return await self._existing(request, started.stored)
         return started, compiled

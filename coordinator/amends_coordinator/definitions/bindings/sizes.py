@@ -1,0 +1,144 @@
+"""Tells how large a request or an output will be without building it.
+
+An estimate counts whole source payloads. It parses nothing and is usually too high. A measurement counts the bound
+fields, holding one parsed payload at a time, and is never too high. Callers measure only if the estimate is too large.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from google.protobuf.message import DecodeError, EncodeError, Message
+
+from amends_coordinator.core.model.ids import StepName, item_name
+from amends_coordinator.core.model.plan import UnreadableResponseError
+from amends_coordinator.core.model.states import ACTION
+from amends_coordinator.definitions.bindings.builders import source_of
+from amends_coordinator.definitions.bindings.flow import stored_part
+from amends_coordinator.definitions.errors import DamagedPayloadError
+from amends_coordinator.definitions.protobuf.descriptors import message_class
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from amends.v1 import saga_definition_pb2 as pb
+    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.definitions.bindings.builders import BindingScope
+    from amends_coordinator.definitions.bindings.moves import Value
+
+_INPUT, _ITEM = "input", "item"
+_ELEMENT_BYTES = 2
+"""The smallest tag and length of an element in a list or a map."""
+
+
+class TemplateSize:
+    """The size of the messages that one template builds. A source that is missing or damaged counts as empty.
+
+    Attributes:
+        literal_bytes: The size of the template's literals.
+        copy_count: The estimate is at most this many times the size of a saga's payloads, plus the literals.
+    """
+
+    def __init__(self, template: pb.MessageTemplate, step: StepName | None, scope: BindingScope) -> None:
+        paths: dict[tuple[str, str], Counter[str]] = {}
+        for binding in template.bindings:
+            found = (_ITEM, step or "", binding.item) if binding.HasField("item") else source_of(binding)
+            if found is not None:
+                paths.setdefault(found[:2], Counter())[found[2]] += 1
+        sources = [_Source(kind, StepName(name), counts, scope) for (kind, name), counts in paths.items()]
+        self._own = [source for source in sources if source.step == step]
+        self._shared = [source for source in sources if source.step != step]
+        self.literal_bytes = len(template.literals.value)
+        self.copy_count = sum(source.copy_count for source in sources)
+
+    def shared_bytes(self, saga: Saga, *, measure: bool) -> int:
+        """Return the size of what all items of a fan-out have in common: literals, the input and other steps."""
+        return self.literal_bytes + sum(each.size(saga, each.calls(saga), measure=measure) for each in self._shared)
+
+    def own_bytes(self, saga: Saga, steps: Sequence[StepName], *, measure: bool) -> int:
+        """Return the total size of what the messages of `steps` take from their own item, request and response."""
+        return sum(each.size(saga, steps, measure=measure) for each in self._own)
+
+    def request_bytes(self, saga: Saga, step: StepName, *, measure: bool) -> int:
+        """Return the size of one step's message."""
+        return self.shared_bytes(saga, measure=measure) + self.own_bytes(saga, (step,), measure=measure)
+
+
+class _Source:
+    """The fields that a template copies from the input, from an item, or from a step's requests or responses."""
+
+    def __init__(self, kind: str, step: StepName, paths: Counter[str], scope: BindingScope) -> None:
+        self.step, self._kind, self._paths, self._scope = step, kind, paths, scope
+        # Distinct fields of a payload add up to at most the payload.
+        self.copy_count = max(sum(paths[each] for each in _with_parents(path)) for path in paths)
+
+    def calls(self, saga: Saga) -> Sequence[StepName]:
+        return _calls_of(saga, self.step, self._scope)
+
+    def size(self, saga: Saga, steps: Sequence[StepName], *, measure: bool) -> int:
+        if not measure:
+            return self.copy_count * self._payload_bytes(saga, steps)
+        total = 0
+        with suppress(DecodeError, EncodeError, DamagedPayloadError, UnreadableResponseError):
+            for value in self._values(saga, steps):
+                for path, count in self._paths.items():
+                    total += count * _value_bytes(attrgetter(path)(value) if path else value)
+        return total
+
+    def _payload_bytes(self, saga: Saga, steps: Sequence[StepName]) -> int:
+        kind = self._kind
+        if kind == _ITEM:
+            listed = StepName(self._scope.flow.fan_outs[self.step].step_response.step)
+            kind, steps = "step_response" if listed else _INPUT, _calls_of(saga, listed, self._scope)
+        if kind == _INPUT:
+            return len(saga.input)
+        return sum(len(getattr(action, kind.removeprefix("step_")) or b"") for action in _actions(saga, steps))
+
+    def _values(self, saga: Saga, steps: Sequence[StepName]) -> Iterator[Value]:
+        if self._kind == _INPUT:
+            yield message_class(self._scope.input).FromString(saga.input)
+        elif self._kind == _ITEM:
+            items = self._scope.flow.items(self.step)(saga.payloads)
+            yield from (items[index] for step in steps if (index := int(step.partition(".")[2])) < len(items))
+        else:
+            for action in _actions(saga, steps):
+                part, types = self._kind.removeprefix("step_"), self._scope.steps[self.step]
+                if payload := stored_part(action, part, types.request, types.response):
+                    yield message_class(getattr(types, part)).FromString(payload)
+
+
+def _with_parents(path: str) -> set[str]:
+    names = path.split(".")
+    return {".".join(names[:depth]) for depth in range(len(names) + 1)}
+
+
+def _calls_of(saga: Saga, step: StepName, scope: BindingScope) -> Sequence[StepName]:
+    """Return the step, or its items if it is a fan-out."""
+    if step not in scope.flow.fan_outs:
+        return (step,)
+    group = saga.intent(step, ACTION)
+    return () if group is None else [item_name(step, index) for index in range(group.item_count)]
+
+
+def _actions(saga: Saga, steps: Iterable[StepName]) -> Iterator[Intent]:
+    return (action for step in steps if (action := saga.intent(step, ACTION)) is not None and not action.bypassed)
+
+
+def _value_bytes(value: Value) -> int:
+    """Return at most the serialized size of a field's value."""
+    if isinstance(value, str):
+        return len(value if value.isascii() else value.encode())
+    if isinstance(value, bytes):
+        return len(value)
+    if isinstance(value, Message):
+        return len(value.SerializePartialToString())
+    if isinstance(value, int | float):
+        return 0
+    if hasattr(value, "keys"):
+        return sum(_ELEMENT_BYTES + _value_bytes(key) + _value_bytes(value[key]) for key in value)
+    if not value or isinstance(value[0], int | float):
+        return len(value)
+    return sum(_ELEMENT_BYTES + _value_bytes(each) for each in value)

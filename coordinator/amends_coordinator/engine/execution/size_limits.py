@@ -1,0 +1,201 @@
+"""Bounds the size of each request, and of all payloads of a saga, which a node holds in memory while it runs the saga.
+
+A saga's input, requests, responses and output may total `saga_bytes`. The calls that must succeed, which are the
+compensations or else the steps past the point of no return, may take it to twice that.
+
+Only a new action is ever refused, so a response is always stored and a compensation is always sent. To refuse early,
+and while the saga can still roll back, the check adds what later calls will copy from the payloads that exist so far.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.model.client import ClientPlan, StepRole
+from amends_coordinator.core.model.ids import Instant, StepName, declared_name, item_name
+from amends_coordinator.core.model.plan import MAX_ITEMS, ForEachPlan, UnreadableResponseError
+from amends_coordinator.core.model.saga import IndexedIntents
+from amends_coordinator.core.model.states import ACTION, PENDING, RUNNING, Direction, IntentState
+from amends_coordinator.definitions.errors import BindingError, PayloadError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from amends_coordinator.core.model.client import AddedStep
+    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.definitions.compiled import CompiledDefinition
+
+MUST_SUCCEED_LIMIT_BYTES = 64 << 20
+"""The largest request of a call that cannot be rejected, unless four times the payload limit is more."""
+
+UNMEASURED_BYTES = 8 << 20
+"""A request with a smaller estimate is simply built, which costs about as much as measuring it."""
+
+FORECAST_COUNT = 16
+"""How often a growing saga is forecast on its way to the limit, apart from the start of each step."""
+
+SMALL_LITERALS_BYTES = 1_024
+"""A client's step with smaller literals cannot matter, because a saga has few enough steps."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SizeLimits:
+    """The limits of one node. Sagas that started at or before `exempt_until` predate the limit per saga."""
+
+    payload_bytes: int
+    saga_bytes: int
+    exempt_until: Instant | None = None
+
+    def build_request(self, saga: Saga, intent: Intent, definition: CompiledDefinition) -> bytes:
+        """Build a call's request. Raises `BindingError`, for a large one before it is built.
+
+        An oversized action fails safely while the saga can still roll back. Every other call must be delivered, and
+        may combine several accepted payloads. Its limit only protects the coordinator's memory.
+        """
+        limit_bytes = self.payload_bytes
+        if intent.direction is not ACTION or declared_name(intent.step) in definition.plan.forward_only:
+            limit_bytes = max(MUST_SUCCEED_LIMIT_BYTES, 4 * limit_bytes)
+        size = definition.size_of(*intent.key)
+        if size is not None and size.request_bytes(saga, intent.step, measure=False) > UNMEASURED_BYTES:
+            least_bytes = size.request_bytes(saga, intent.step, measure=True)
+            if least_bytes > limit_bytes:
+                raise BindingError(f"it has at least {least_bytes} bytes, the limit is {limit_bytes}")
+        request = definition.bind(saga, intent.step, intent.direction)
+        if len(request) > limit_bytes:
+            raise BindingError(f"it has {len(request)} bytes, the limit is {limit_bytes}")
+        return request
+
+    def check_start(self, saga: Saga, definition: CompiledDefinition) -> None:
+        """Raise `PayloadError` if a new saga's input alone shows that it will exceed the limit."""
+        if problem := self._forecast_problem(saga, definition, len(saga.input), current=None):
+            raise PayloadError(problem)
+
+    def check_action(
+        self, before: Saga, saga: Saga, action: Intent, definition: CompiledDefinition, *, built_bytes: int
+    ) -> None:
+        """Raise `BindingError` if a saga has no room for a new action.
+
+        Args:
+            before: The saga before the decision.
+            saga: The saga after it, without the decision's requests.
+            action: The new action.
+            definition: The saga's definition.
+            built_bytes: The size of the decision's requests so far, including this one.
+        """
+        if saga.state is not RUNNING or self._is_exempt(saga):
+            return
+        stored_bytes = payload_bytes(saga) + built_bytes
+        # A client's steps were checked when it added them, and its commit must be accepted at the limit.
+        if saga.client is not None or declared_name(action.step) in definition.plan.forward_only:
+            problem = self._problem(0, stored_bytes)
+        else:
+            problem = self._problem(stored_bytes, 0)
+            if not problem and self._is_forecast_due(before, saga, action, stored_bytes):
+                problem = self._forecast_problem(saga, definition, payload_bytes(saga), current=action.step)
+        if problem:
+            raise BindingError(problem)
+
+    def check_added_steps(self, saga: Saga, new: Sequence[AddedStep]) -> None:
+        """Raise `CommandRefusedError` if a client-driven saga, which already includes the `new` steps, is too large."""
+        if self._is_exempt(saga) or not isinstance(saga.plan, ClientPlan) or new[0].role is StepRole.COMMIT:
+            return
+        stored_bytes, owed_bytes = payload_bytes(saga) + sum(len(step.request) for step in new), 0
+        if sum(map(_later_literal_bytes, new)) > SMALL_LITERALS_BYTES:
+            owed_bytes = 2 * sum(map(_later_literal_bytes, saga.plan.added.values()))  # in the step and in its intent
+        if problem := self._problem(stored_bytes, stored_bytes + owed_bytes):
+            raise CommandRefusedError(Refusal.TOO_MANY_STEPS, f"{problem}; commit or abort saga {saga.id}")
+
+    def _is_exempt(self, saga: Saga) -> bool:
+        return self.exempt_until is not None and saga.created_time <= self.exempt_until
+
+    def _is_forecast_due(self, before: Saga, saga: Saga, action: Intent, stored_bytes: int) -> bool:
+        """A forecast visits every item, so a fan-out cannot afford one per item."""
+        group, _, index = action.step.partition(".")
+        previous = saga.intent(item_name(StepName(group), int(index) - 1), ACTION) if index else None
+        interval_bytes = self.saga_bytes // FORECAST_COUNT
+        is_first = previous is None or not previous.attempt
+        return is_first or stored_bytes // interval_bytes != payload_bytes(before) // interval_bytes
+
+    def _forecast_problem(
+        self, saga: Saga, definition: CompiledDefinition, stored_bytes: int, *, current: StepName | None
+    ) -> str:
+        if definition.largest_growth(stored_bytes) <= self.saga_bytes:
+            return ""
+        if not self._problem(*_forecast(saga, definition, stored_bytes, current, measure=False)):
+            return ""
+        return self._problem(*_forecast(saga, definition, stored_bytes, current, measure=True))
+
+    def _problem(self, own_bytes: int, total_bytes: int) -> str:
+        if own_bytes > self.saga_bytes:
+            excess = f"at least {own_bytes} bytes, and the limit is {self.saga_bytes}"
+        elif total_bytes > 2 * self.saga_bytes:
+            excess = (
+                f"at least {total_bytes} bytes with the calls that must succeed, such as compensations,"
+                f" and the limit is twice {self.saga_bytes}"
+            )
+        else:
+            return ""
+        return f"the saga's payloads would total {excess} (AMENDS_SAGA_LIMIT_BYTES); pass large data by reference"
+
+
+def payload_bytes(saga: Saga) -> int:
+    """Return the size of a saga's input, requests and responses."""
+    if isinstance(saga.intents, IndexedIntents):
+        return len(saga.input) + saga.intents.payload_bytes
+    return len(saga.input) + sum(len(intent.request) + len(intent.response or b"") for intent in saga.intents)
+
+
+def _later_literal_bytes(step: AddedStep) -> int:
+    on_compensated = step.request if step.role is StepRole.ON_COMPENSATED else b""
+    return len(step.compensation_request) + len(step.lookup_request) + len(on_compensated)
+
+
+class _Forecast(NamedTuple):
+    own_bytes: int
+    total_bytes: int
+
+
+def _forecast(
+    saga: Saga, definition: CompiledDefinition, stored_bytes: int, current: StepName | None, *, measure: bool
+) -> _Forecast:
+    """Add the requests and the output that are still to be built. Future responses count as empty."""
+    plan, action_bytes, forward_only_bytes, compensation_bytes = definition.plan, 0, 0, 0
+    for step in plan.steps:
+        calls = _calls(saga, step, is_current=current is not None and declared_name(current) == step.name)
+        if calls and (size := definition.size_of(step.name, ACTION)) is not None:
+            unbuilt = [name for name in calls if _is_unbuilt(saga.intent(name, ACTION))]
+            added_bytes = len(unbuilt) * size.shared_bytes(saga, measure=measure) if unbuilt else 0
+            if step.name in plan.forward_only:
+                forward_only_bytes += added_bytes
+            else:
+                action_bytes += added_bytes
+        if calls and (size := definition.size_of(step.name, Direction.COMPENSATION)) is not None:
+            compensation_bytes += len(calls) * size.shared_bytes(saga, measure=measure)
+            compensation_bytes += size.own_bytes(saga, calls, measure=measure)
+    output_bytes = definition.output_size.shared_bytes(saga, measure=measure)
+    forward_bytes = stored_bytes + action_bytes
+    return _Forecast(
+        forward_bytes + output_bytes, forward_bytes + max(compensation_bytes, forward_only_bytes + output_bytes)
+    )
+
+
+def _calls(saga: Saga, step: StepPlan, *, is_current: bool) -> Sequence[StepName]:
+    """Return the step or its items, unless the saga may do without them."""
+    own = saga.intent(step.name, ACTION)
+    has_started = own is not None and own.state is not IntentState.QUEUED
+    if (step.best_effort and not is_current) or (own.bypassed if own and has_started else step.when is not None):
+        return ()
+    if not isinstance(step.form, ForEachPlan):
+        return (step.name,)
+    try:
+        count = own.item_count if own and has_started else step.form.count(saga.payloads)
+    except UnreadableResponseError:
+        return ()
+    return [item_name(step.name, index) for index in range(count if count <= MAX_ITEMS else 0)]
+
+
+def _is_unbuilt(action: Intent | None) -> bool:
+    return action is None or (action.state in (PENDING, IntentState.QUEUED) and not action.request)
