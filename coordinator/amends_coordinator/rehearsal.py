@@ -185,6 +185,7 @@ class RehearsedCoordinator:
             telemetry=telemetry,
             ledger_name=ledger_name,
             payload_limit_bytes=limit_bytes,
+            saga_limit_bytes=engine_settings.saga_limit_bytes,
         )
         """The gRPC handlers of the public API."""
         self._running: asyncio.Task[None] | None = None

@@ -145,7 +145,7 @@ class StepsOpenError(CoordinatorError):
 
 
 class TooManyStepsError(CoordinatorError):
-    """The saga has reached its step limit. Split the work into several sagas."""
+    """The saga has reached its limit of steps or of payload bytes. Split the work into several sagas."""
 
 
 class CoordinatorUnavailableError(CoordinatorError):

@@ -211,9 +211,11 @@ class ClientDefinition(CompiledDefinition):
         if direction is ACTION and _is_whole_request(template, name, added.request):
             return added.request
         request = copy.deepcopy(template.request_template(name, direction))
-        request.literals.value = getattr(added, _LITERALS[direction])
+        literals: bytes = getattr(added, _LITERALS[direction])
+        request.literals.value = literals
         rename_sources(request, name, step)
-        return template.builder_like(name, direction, step=step, request=request).build(saga)
+        built = template.builder_like(name, direction, step=step, request=request).build(saga)
+        return literals if built == literals else built  # the saga then holds one copy
 
     def size_of(self, step: StepName, direction: Direction) -> TemplateSize | None:
         template, name = self._template(step)

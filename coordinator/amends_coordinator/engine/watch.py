@@ -33,24 +33,30 @@ WAIT_STATES = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.C
 
 
 class Subscription:
-    """One reader's view of a saga. Only the latest version is kept, so a slow reader holds one saga in memory."""
+    """One reader's view of a saga. Only the latest version is kept, so a slow reader holds one saga in memory.
 
-    def __init__(self, wakes: Callable[[Saga], bool]) -> None:
+    With `takes_outlines`, a version may lack large payloads, as from `Ledger.load_outline`.
+    """
+
+    def __init__(self, wakes: Callable[[Saga], bool], *, takes_outlines: bool) -> None:
         self.latest: StoredSaga | None = None
+        self.version = 0
+        self.takes_outlines = takes_outlines
         self._wakes = wakes
         self._error: Exception | None = None
         self._changed = asyncio.Event()
 
-    @property
-    def version(self) -> int:
-        return 0 if self.latest is None else self.latest.version
-
     def offer(self, stored: StoredSaga) -> None:
         """Keep `stored` if it is newer. Versions may arrive in any order."""
-        if stored.version > self.version:
-            self.latest = stored
+        if stored.version > self.version and (self.takes_outlines or not stored.omitted_bytes):
+            self.latest, self.version = stored, stored.version
             if self._wakes(stored.saga):
                 self._changed.set()
+
+    def forget(self, version: int) -> None:
+        """Release the saga if the reader is done with the latest version."""
+        if self.version <= version:
+            self.latest = None
 
     def fail(self, error: Exception) -> None:
         self._error = error
@@ -82,7 +88,7 @@ class WatchHub:
     async def wait(self, saga_id: SagaId, *, timeout_s: float) -> StoredSaga | None:
         """See `SagaRunner.wait`."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
-        with self.subscribe(saga_id, lambda saga: saga.state in WAIT_STATES) as subscription:
+        with self.subscribe(saga_id, lambda saga: saga.state in WAIT_STATES, takes_outlines=True) as subscription:
             # Another node's command may have outdated the copy in memory. That matters only if the copy is returned.
             if await self._snapshot(saga_id, subscription, may_lag=True) is not None and not self._stopping:
                 with suppress(TimeoutError, StoppingError):
@@ -100,14 +106,16 @@ class WatchHub:
             raise TooManyWatchersError(self._context.settings.max_watchers)
         self._watcher_count += 1
         try:
-            with self.subscribe(saga_id, lambda _: True) as subscription:
+            with self.subscribe(saga_id, lambda _: True, takes_outlines=True) as subscription:
                 stored = await self._snapshot(saga_id, subscription)
                 if stored is None:
                     raise UnknownSagaError(saga_id)
                 if stored.version != known_version:
                     yield stored
                 while not _is_finished(stored.saga):
-                    stored = await subscription.newer_than(stored.version)
+                    subscription.forget(version := stored.version)
+                    del stored  # a saga that sleeps must not stay in memory for its watchers
+                    stored = await subscription.newer_than(version)
                     yield stored
         finally:
             self._watcher_count -= 1
@@ -127,9 +135,11 @@ class WatchHub:
             self._fail(saga_id, StoppingError("this coordinator is stopping"))
 
     @contextmanager
-    def subscribe(self, saga_id: SagaId, wakes: Callable[[Saga], bool]) -> Generator[Subscription]:
+    def subscribe(
+        self, saga_id: SagaId, wakes: Callable[[Saga], bool], *, takes_outlines: bool = False
+    ) -> Generator[Subscription]:
         """Receive the versions of a saga that are written from now on."""
-        subscription = Subscription(wakes)
+        subscription = Subscription(wakes, takes_outlines=takes_outlines)
         subscriptions = self._subscriptions.setdefault(saga_id, {})
         subscriptions[subscription] = None
         self._schedule_poll()
@@ -147,7 +157,7 @@ class WatchHub:
         if stored is not None and self._context.ledger.shared:
             is_final = _is_finished(stored.saga) and not stored.saga.attention_required
             stored = stored if is_final or (may_lag and stored.saga.state not in WAIT_STATES) else None
-        stored = stored or await self._context.ledger.load(saga_id)
+        stored = stored or await self._context.ledger.load_outline(saga_id)
         if stored is not None:
             subscription.offer(stored)
         return stored
@@ -180,8 +190,12 @@ class WatchHub:
                     await self._reload(saga_id)
 
     async def _reload(self, saga_id: SagaId) -> None:
+        ledger, needs_payloads = (
+            self._context.ledger,
+            not all(each.takes_outlines for each in self._subscriptions[saga_id]),
+        )
         try:
-            if (stored := await self._context.ledger.load(saga_id)) is not None:
+            if (stored := await (ledger.load if needs_payloads else ledger.load_outline)(saga_id)) is not None:
                 self.publish(stored)
         except LedgerUnavailableError:
             raise

@@ -150,7 +150,7 @@ class AccessControl:
             saga_id = checks.saga_id("saga_id", text)
             checks.raise_if_any()
             if (name := self._sagas.loaded_definition_name(saga_id)) is None:
-                if (stored := await self._ledger.load(saga_id)) is None:
+                if (stored := await self._ledger.load_outline(saga_id)) is None:
                     raise SagaNotFoundError(saga_id)  # the handler must not run: another caller may create the saga
                 name = stored.saga.plan.name
             self._definition_names[text] = name

@@ -43,8 +43,8 @@ _log: Any = structlog.get_logger("amends.api")
 
 # Any: one wrapper serves the requests and responses of all methods.
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
-Method: TypeAlias = "Callable[[Any, Context], Awaitable[Message]]"
-Streaming: TypeAlias = "Callable[[Any, Context], AsyncGenerator[Message]]"
+Method: TypeAlias = "Callable[[Any, Context], Awaitable[Message | bytes]]"
+Streaming: TypeAlias = "Callable[[Any, Context], AsyncGenerator[Message | bytes]]"
 
 
 def service_handler(service: ServiceDescriptor, servicer: object, boundary: RequestBoundary) -> grpc.GenericRpcHandler:
@@ -132,6 +132,7 @@ def _stream(name: str, implementation: Streaming, method: MethodDescriptor, boun
                 async for message in messages:
                     # This blocks while the client is not reading. The servicer decides what to buffer.
                     await context.write(serialize_response(message, context, boundary.unstated_limit_bytes))
+                    del message  # the next one may be hours away
         except grpc.aio.AbortError:
             raise
         except Exception as error:  # noqa: BLE001 - as in `_unary`

@@ -28,7 +28,7 @@ DEFAULT_LIMIT_BYTES = 4 << 20
 WHOLE_BYTES = 2**31 - 1  # the largest protobuf message
 CHUNK_BYTES = 3 << 20
 DEFINITION_LIMIT_BYTES = 3_000_000  # without descriptors; still fits as the last item of a 1 MiB page
-SMALL_PAYLOAD_BYTES = 512  # a placeholder would save next to nothing
+SMALL_PAYLOAD_BYTES = 256  # a placeholder would save next to nothing
 
 M = TypeVar("M", bound="Message")
 
@@ -38,31 +38,71 @@ def unstated_limit_bytes(configured_bytes: int | None, ledger: Ledger) -> int:
     return configured_bytes or (WHOLE_BYTES if ledger.keeps_whole_responses else DEFAULT_LIMIT_BYTES)
 
 
+def client_limit_bytes(context: grpc.aio.ServicerContext[Any, Any], unstated_limit: Callable[[], int]) -> int:
+    """Return the size of the largest response that a call's client accepts."""
+    stated = (str(value) for key, value in context.invocation_metadata() or () if key == LIMIT_KEY)
+    limits = [int(text) for text in stated if re.fullmatch(r"[0-9]{1,19}", text)]
+    return max(DEFAULT_LIMIT_BYTES, *limits) if limits else unstated_limit()
+
+
 def serialize_response(
-    response: Message,
+    response: Message | bytes,
     context: grpc.aio.ServicerContext[Any, Any],
     unstated_limit: Callable[[], int] = lambda: DEFAULT_LIMIT_BYTES,
 ) -> bytes:
-    """Serialize a response, shrinking it in place if the client could not read it."""
-    data = response.SerializeToString()
+    """Serialize a response, shrinking it if the client could not read it. Bytes already fit."""
+    if isinstance(response, bytes):
+        return response
+    data = to_bytes(response)
     if len(data) <= DEFAULT_LIMIT_BYTES:
         return data
-    stated = (str(value) for key, value in context.invocation_metadata() or () if key == LIMIT_KEY)
-    limits = [int(text) for text in stated if re.fullmatch(r"[0-9]{1,19}", text)]
-    limit_bytes = max(DEFAULT_LIMIT_BYTES, *limits) if limits else unstated_limit()
+    limit_bytes = client_limit_bytes(context, unstated_limit)
     if len(data) <= limit_bytes:
         return data
-    excess = len(data) - limit_bytes
+    excess, response = len(data) - limit_bytes, type(response).FromString(data)
+    del data
     for field, value in response.ListFields():
         if field.name in {"saga", "sagas"}:
             _shrink_sagas([value] if field.name == "saga" else value, excess, limit_bytes)
         elif field.name in {"participant", "participants"}:  # `fitting_page` leaves an oversized one alone on its page
-            _drop_items((value if field.name == "participant" else value[0]).instances, -1, excess)
+            drop_items((value if field.name == "participant" else value[0]).instances, -1, excess)
         elif field.name == "groups":
-            _drop_items(value, -1, excess)
+            drop_items(value, -1, excess)
         elif field.name == "definition":
             value.ClearField("descriptors")
     return response.SerializeToString()
+
+
+def to_bytes(response: Message) -> bytes:
+    """Serialize a response. This may empty it."""
+    name = next((name for name in ("saga", "sagas") if name in response.DESCRIPTOR.fields_by_name), None)
+    sagas = [] if name is None else [getattr(response, name)] if name == "saga" else getattr(response, name)
+    if name is None or not sagas or len(sagas[-1].output.value) <= CHUNK_BYTES:  # a large saga ends its page
+        return response.SerializeToString()
+    number = response.DESCRIPTOR.fields_by_name[name].number
+    parts = [part for saga in sagas for part in length_delimited(number, saga_parts(saga))]
+    response.ClearField(name)
+    return b"".join((*parts, response.SerializeToString()))
+
+
+def saga_parts(saga: saga_pb2.Saga) -> list[bytes]:
+    """Serialize a saga in parts, and clear a large output. The protobuf encoder would copy that up to four times."""
+    value = saga.output.value
+    if len(value) <= CHUNK_BYTES:
+        return [saga.SerializeToString()]
+    saga.output.ClearField("value")
+    output = [saga.output.SerializeToString(), *length_delimited(saga.output.VALUE_FIELD_NUMBER, [value])]
+    saga.ClearField("output")
+    return [saga.SerializeToString(), *length_delimited(saga.OUTPUT_FIELD_NUMBER, output)]
+
+
+def length_delimited(number: int, parts: Sequence[bytes]) -> list[bytes]:
+    """Return the parts of a bytes or message field, whose number is below 16, after its tag and length."""
+    length, prefix = sum(map(len, parts)), bytearray([number << 3 | 2])
+    while length > 0x7F:
+        prefix.append(length & 0x7F | 0x80)
+        length >>= 7
+    return [bytes([*prefix, length]), *parts]
 
 
 def fitting_page(messages: Iterable[M]) -> list[M]:
@@ -81,9 +121,10 @@ def payload_response(
     saga: saga_pb2.Saga, request: saga_service_pb2.GetSagaPayloadRequest
 ) -> saga_service_pb2.GetSagaPayloadResponse:
     """Return the requested payload whole if it fits, otherwise one chunk of it."""
-    checks, payloads = Checks(), _payloads(saga)
+    checks, payloads = Checks(), named_payloads(saga)
     if request.name not in payloads:
-        checks.fault("name", f"the saga has no payload {quote(request.name)}; it has {', '.join(payloads) or 'none'}")
+        advice = "use input, output or the name in an OmittedPayload, such as pay/action/request"
+        checks.fault("name", f"the saga has no payload {quote(request.name)}; {advice}")
     elif not (size := len(payloads[request.name].value)) >= request.offset >= 0:
         checks.fault("offset", f"must be from 0 to {size}, got {request.offset}")
     checks.raise_if_any()
@@ -95,7 +136,8 @@ def payload_response(
     )
 
 
-def _payloads(saga: saga_pb2.Saga) -> dict[str, AnyMessage]:
+def named_payloads(saga: saga_pb2.Saga) -> dict[str, AnyMessage]:
+    """Return a saga's payloads by the name that `GetSagaPayload` takes."""
     found = {"input": saga.input, "output": saga.output}
     for intent in saga.intents:
         call = intent.idempotency_key.partition("/")[2]
@@ -103,20 +145,31 @@ def _payloads(saga: saga_pb2.Saga) -> dict[str, AnyMessage]:
     return {name: payload for name, payload in found.items() if payload.type_url}
 
 
+def omission_order(name: str, size_bytes: int, limit_bytes: int) -> tuple[bool, bool, bool, int]:
+    """What can never fit goes first. Inputs and then outputs go last, because programs depend on them."""
+    return size_bytes < limit_bytes, name == "output", name == "input", -size_bytes
+
+
+def omit(payload: AnyMessage, name: str) -> tuple[int, int] | None:
+    """Replace a payload with its placeholder unless it is small. Return its size and the bytes saved."""
+    size = len(payload.value)
+    if size <= SMALL_PAYLOAD_BYTES:
+        return None
+    old_bytes = size + len(payload.type_url)
+    payload.Pack(saga_pb2.OmittedPayload(name=name, type_url=payload.type_url, size_bytes=size))
+    return size, old_bytes - len(payload.value) - len(payload.type_url)
+
+
 def _shrink_sagas(sagas: Sequence[saga_pb2.Saga], excess: int, limit_bytes: int) -> None:
-    sized = [(name, payload, len(payload.value)) for saga in sagas for name, payload in _payloads(saga).items()]
-    # What can never fit goes first. Inputs and then outputs go last, because programs depend on them.
-    sized.sort(key=lambda item: (item[2] < limit_bytes, item[0] == "output", item[0] == "input", -item[2]))
-    for name, payload, size in sized:
-        if excess > 0 and size > SMALL_PAYLOAD_BYTES:
-            excess -= payload.ByteSize()
-            payload.Pack(saga_pb2.OmittedPayload(name=name, type_url=payload.type_url, size_bytes=size))
-            excess += payload.ByteSize()
+    payloads = [each for saga in sagas for each in named_payloads(saga).items()]
+    for name, payload in sorted(payloads, key=lambda each: omission_order(each[0], len(each[1].value), limit_bytes)):
+        if excess > 0 and (sizes := omit(payload, name)) is not None:
+            excess -= sizes[1]
     if excess > 0:  # 8 more bytes hold the count
-        sagas[0].omitted_dead_letter_count = _drop_items(sagas[0].dead_letters, 0, excess + 8)
+        sagas[0].omitted_dead_letter_count = drop_items(sagas[0].dead_letters, 0, excess + 8)
 
 
-def _drop_items(items: Any, index: int, excess: int) -> int:  # Any: a repeated field of any message type
+def drop_items(items: Any, index: int, excess: int) -> int:  # Any: a repeated field of any message type
     """Remove items from one end until `excess` bytes are saved, and return how many were removed."""
     count = len(items)
     while items and excess > 0:

@@ -23,6 +23,7 @@ from amends_coordinator.grpc_api.reflection.servicer import Reflection, own_file
 from amends_coordinator.grpc_api.response_size import unstated_limit_bytes
 from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
 from amends_coordinator.grpc_api.servicers.operator_service import OperatorService
+from amends_coordinator.grpc_api.servicers.reading import SagaReader
 from amends_coordinator.grpc_api.servicers.registry_service import RegistryService
 from amends_coordinator.grpc_api.servicers.saga_service import SagaService
 from amends_coordinator.grpc_api.servicers.start_stream import StartStreams
@@ -79,6 +80,7 @@ class ApiSettings:
     port: int
     ledger_name: str
     payload_limit_bytes: int
+    saga_limit_bytes: int = 64 << 20
     default_response_limit_bytes: int | None = None
     propagators: frozenset[str] = PROPAGATORS
     health_port: int = 0
@@ -119,6 +121,7 @@ class Api:
             telemetry=telemetry,
             ledger_name=settings.ledger_name,
             payload_limit_bytes=settings.payload_limit_bytes,
+            saga_limit_bytes=settings.saga_limit_bytes,
             default_response_limit_bytes=settings.default_response_limit_bytes,
             propagators=settings.propagators,
         )
@@ -266,6 +269,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     telemetry: Telemetry,
     ledger_name: str,
     payload_limit_bytes: int,
+    saga_limit_bytes: int,
     default_response_limit_bytes: int | None = None,
     propagators: frozenset[str] = PROPAGATORS,
     admit: Admit | None = None,
@@ -279,7 +283,17 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         definitions=definitions,
         payload_limit_bytes=payload_limit_bytes,
     )
+    boundary = RequestBoundary(tracker, telemetry, lambda: unstated_limit_bytes(default_response_limit_bytes, ledger))
+    reader = SagaReader(
+        runner=runner,
+        ledger=ledger,
+        definitions=definitions,
+        ledger_name=ledger_name,
+        saga_limit_bytes=saga_limit_bytes,
+        unstated_limit_bytes=boundary.unstated_limit_bytes,
+    )
     client_driven = ClientDrivenService(
+        reader=reader,
         sagas=runner.clients,
         definitions=definitions,
         registry=registry,
@@ -290,7 +304,7 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
     )
     sagas = SagaService(
         payload_limit_bytes=payload_limit_bytes,
-        runner=runner,
+        reader=reader,
         commands=commands,
         ledger=ledger,
         registry=registry,
@@ -298,14 +312,12 @@ def all_handlers(  # noqa: PLR0913 - keyword-only dependencies
         starts=starts,
         client_driven=client_driven,
         clock=clock,
-        ledger_name=ledger_name,
     )
     operators = OperatorService(
         commands=commands, ledger=ledger, definitions=definitions, payload_limit_bytes=payload_limit_bytes
     )
     participants = RegistryService(registry=registry, statics=statics, payload_limit_bytes=payload_limit_bytes)
     servicers = (sagas, participants, operators)
-    boundary = RequestBoundary(tracker, telemetry, lambda: unstated_limit_bytes(default_response_limit_bytes, ledger))
     public = [
         service_handler(service, servicer, boundary)
         for service, servicer in zip(PUBLIC_SERVICES, servicers, strict=True)

@@ -127,7 +127,10 @@ class SagaRunner(Protocol):
         ...
 
     async def wait(self, saga_id: SagaId, *, timeout_s: float) -> StoredSaga | None:
-        """Return the saga once it has ended, is `COMPENSATION_FAILED`, or the timeout passes. None if unknown."""
+        """Return the saga once it has ended, is `COMPENSATION_FAILED`, or the timeout passes. None if unknown.
+
+        As with `watch`, the result may be an outline (see `Ledger.load_outline`).
+        """
         ...
 
     def watch(self, saga_id: SagaId, *, known_version: int) -> AsyncGenerator[StoredSaga]:

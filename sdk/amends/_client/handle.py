@@ -248,8 +248,9 @@ async def watch_saga(transport: Transport, saga_id: str) -> AsyncGenerator[saga_
                 async for response in responses:
                     outage, limit_s, accepted = None, transport.timeouts.watch_unavailable_s, True
                     if response.saga.write_count != write_count:
-                        write_count = response.saga.write_count
-                        yield response.saga
+                        saga = await transport.whole(response.saga, doing=doing)
+                        write_count = saga.write_count
+                        yield saga
             return
         except errors.UnauthenticatedError:
             if not accepted:  # otherwise the token expired meanwhile, and the next stream sends the current one

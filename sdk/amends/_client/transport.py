@@ -21,6 +21,7 @@ from grpc import StatusCode
 from amends import errors
 from amends._channel import AnyCredentials, Backoff, ChannelOptions, open_channel
 from amends._client.notices import Notices
+from amends._client.omitted import with_omitted_payloads
 from amends._client.starts import DETAILS, DrivenAttempt, StartBatcher, allows_batching
 from amends._credentials import Credentials
 from amends._failover import FailoverChannel
@@ -171,7 +172,13 @@ class Transport:
     async def get(self, saga_id: str, *, deadline_s: float = math.inf) -> Saga:
         """Fetch a saga with its intents and dead letters."""
         request, doing = GetSagaRequest(saga_id=saga_id), f"getting saga {saga_id!r}"
-        return (await self.call(self.sagas.GetSaga, request, doing=doing, deadline_s=deadline_s)).saga
+        response = await self.call(self.sagas.GetSaga, request, doing=doing, deadline_s=deadline_s)
+        return await self.whole(response.saga, doing=doing, deadline_s=deadline_s)
+
+    async def whole(self, saga: Saga, *, doing: str, deadline_s: float = math.inf) -> Saga:
+        """Fetch the payloads that the coordinator omitted from a large saga."""
+        fetch = partial(self.call, self.sagas.GetSagaPayload, doing=doing, deadline_s=deadline_s)
+        return await with_omitted_payloads(saga, fetch)
 
     async def start(
         self, request: StartSagaRequest, trace: Mapping[str, str], *, waits: bool = False, deadline_s: float = math.inf

@@ -117,7 +117,9 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_STEPS_OPEN: _ErrorReason.ValueType  # 31
     """FAILED_PRECONDITION: A step has no outcome yet. Wait for it or report it, then commit again."""
     ERROR_REASON_TOO_MANY_STEPS: _ErrorReason.ValueType  # 32
-    """FAILED_PRECONDITION: The saga has reached its limit of 2,000 steps. Commit or abort it, and split the work."""
+    """FAILED_PRECONDITION: The saga has reached its limit of 2,000 steps, or the step would exceed
+    `AMENDS_SAGA_LIMIT_BYTES`. Commit or abort it, and split the work.
+    """
     ERROR_REASON_STEP_NOT_ANNOUNCED: _ErrorReason.ValueType  # 33
     """FAILED_PRECONDITION: The saga has no effect with this name. Call `AnnounceStep` first."""
     ERROR_REASON_NOT_CLIENT_DRIVEN: _ErrorReason.ValueType  # 34
@@ -233,7 +235,9 @@ ERROR_REASON_STEP_NAME_IN_USE: ErrorReason.ValueType  # 30
 ERROR_REASON_STEPS_OPEN: ErrorReason.ValueType  # 31
 """FAILED_PRECONDITION: A step has no outcome yet. Wait for it or report it, then commit again."""
 ERROR_REASON_TOO_MANY_STEPS: ErrorReason.ValueType  # 32
-"""FAILED_PRECONDITION: The saga has reached its limit of 2,000 steps. Commit or abort it, and split the work."""
+"""FAILED_PRECONDITION: The saga has reached its limit of 2,000 steps, or the step would exceed
+`AMENDS_SAGA_LIMIT_BYTES`. Commit or abort it, and split the work.
+"""
 ERROR_REASON_STEP_NOT_ANNOUNCED: ErrorReason.ValueType  # 33
 """FAILED_PRECONDITION: The saga has no effect with this name. Call `AnnounceStep` first."""
 ERROR_REASON_NOT_CLIENT_DRIVEN: ErrorReason.ValueType  # 34

@@ -173,7 +173,7 @@ class DeadLetter(Struct, frozen=True, kw_only=True):
     """The compensation request of a `LATE_REPORT`."""
 
 
-class Saga(Struct, frozen=True, kw_only=True):
+class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     """A saga. `intents` are in the order of their creation.
 
     `progress_time` advances on a first attempt, a state change or an operator command, but not on a retry.
@@ -222,6 +222,14 @@ class Saga(Struct, frozen=True, kw_only=True):
     @property
     def payloads(self) -> Payloads:
         return Payloads(self.input, self.intent)
+
+    @property
+    def payload_bytes(self) -> int:
+        """The size of the input, the output, and all requests and responses."""
+        own = len(self.input) + len(self.output or b"")
+        if isinstance(self.intents, IndexedIntents):
+            return own + self.intents.payload_bytes
+        return own + sum(len(intent.request) + len(intent.response or b"") for intent in self.intents)
 
     @property
     def begun(self) -> bool:

@@ -62,7 +62,11 @@ class DriverContext:
 
     @cached_property
     def size_limits(self) -> SizeLimits:
-        return SizeLimits(payload_bytes=self.settings.payload_limit_bytes, saga_bytes=self.settings.saga_limit_bytes)
+        return SizeLimits(
+            payload_bytes=self.settings.payload_limit_bytes,
+            saga_bytes=self.settings.saga_limit_bytes,
+            exempt_until=self.ledger.unlimited_until,
+        )
 
     def event_context(self, *, interrupted: bool = False) -> EventContext:
         """Return the context for an event that happens now."""

@@ -16,7 +16,6 @@ from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.client import ClientPlan, StepRole
 from amends_coordinator.core.model.ids import Instant, StepName, declared_name, item_name
 from amends_coordinator.core.model.plan import MAX_ITEMS, ForEachPlan, UnreadableResponseError
-from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import ACTION, PENDING, RUNNING, Direction, IntentState
 from amends_coordinator.definitions.errors import BindingError, PayloadError
 
@@ -87,14 +86,14 @@ class SizeLimits:
         """
         if saga.state is not RUNNING or self._is_exempt(saga):
             return
-        stored_bytes = payload_bytes(saga) + built_bytes
+        stored_bytes = saga.payload_bytes + built_bytes
         # A client's steps were checked when it added them, and its commit must be accepted at the limit.
         if saga.client is not None or declared_name(action.step) in definition.plan.forward_only:
             problem = self._problem(0, stored_bytes)
         else:
             problem = self._problem(stored_bytes, 0)
             if not problem and self._is_forecast_due(before, saga, action, stored_bytes):
-                problem = self._forecast_problem(saga, definition, payload_bytes(saga), current=action.step)
+                problem = self._forecast_problem(saga, definition, saga.payload_bytes, current=action.step)
         if problem:
             raise BindingError(problem)
 
@@ -102,7 +101,7 @@ class SizeLimits:
         """Raise `CommandRefusedError` if a client-driven saga, which already includes the `new` steps, is too large."""
         if self._is_exempt(saga) or not isinstance(saga.plan, ClientPlan) or new[0].role is StepRole.COMMIT:
             return
-        stored_bytes, owed_bytes = payload_bytes(saga) + sum(len(step.request) for step in new), 0
+        stored_bytes, owed_bytes = saga.payload_bytes + sum(len(step.request) for step in new), 0
         if sum(map(_later_literal_bytes, new)) > SMALL_LITERALS_BYTES:
             owed_bytes = 2 * sum(map(_later_literal_bytes, saga.plan.added.values()))  # in the step and in its intent
         if problem := self._problem(stored_bytes, stored_bytes + owed_bytes):
@@ -117,7 +116,7 @@ class SizeLimits:
         previous = saga.intent(item_name(StepName(group), int(index) - 1), ACTION) if index else None
         interval_bytes = self.saga_bytes // FORECAST_COUNT
         is_first = previous is None or not previous.attempt
-        return is_first or stored_bytes // interval_bytes != payload_bytes(before) // interval_bytes
+        return is_first or stored_bytes // interval_bytes != before.payload_bytes // interval_bytes
 
     def _forecast_problem(
         self, saga: Saga, definition: CompiledDefinition, stored_bytes: int, *, current: StepName | None
@@ -139,13 +138,6 @@ class SizeLimits:
         else:
             return ""
         return f"the saga's payloads would total {excess} (AMENDS_SAGA_LIMIT_BYTES); pass large data by reference"
-
-
-def payload_bytes(saga: Saga) -> int:
-    """Return the size of a saga's input, requests and responses."""
-    if isinstance(saga.intents, IndexedIntents):
-        return len(saga.input) + saga.intents.payload_bytes
-    return len(saga.input) + sum(len(intent.request) + len(intent.response or b"") for intent in saga.intents)
 
 
 def _later_literal_bytes(step: AddedStep) -> int:

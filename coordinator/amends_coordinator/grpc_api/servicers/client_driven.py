@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
+    from amends_coordinator.grpc_api.servicers.reading import SagaReader
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.engine import ClientSagas
     from amends_coordinator.ports.ledger import StoredSaga
@@ -146,6 +147,7 @@ class ClientDrivenService:
         self,
         *,
         sagas: ClientSagas,
+        reader: SagaReader,
         definitions: KnownDefinitions,
         registry: Registry,
         clock: Clock,
@@ -154,6 +156,7 @@ class ClientDrivenService:
         propagators: frozenset[str],
     ) -> None:
         self._sagas = sagas
+        self._reader = reader
         self._definitions = definitions
         self._templates = TemplateCache(definitions=definitions, registry=registry, clock=clock)
         self._clock = clock
@@ -161,7 +164,7 @@ class ClientDrivenService:
         self._limit_bytes = payload_limit_bytes
         self._propagators = propagators
 
-    async def OpenSaga(self, request: pb.OpenSagaRequest, context: Origin) -> pb.OpenSagaResponse:
+    async def OpenSaga(self, request: pb.OpenSagaRequest, context: Origin) -> pb.OpenSagaResponse | bytes:
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id) if request.saga_id or request.resume else None
         idle_timeout_us = checks.timeout_us("idle_timeout", request.idle_timeout)
@@ -192,11 +195,14 @@ class ClientDrivenService:
         if request.resume and session.token != token:
             stored = await self._sagas.submit(stored.saga.id, Resume(token))
             session = stored.saga.client or session
-        return pb.OpenSagaResponse(
-            saga=mapping.saga_with_rows(stored, await self._definitions.of(stored), ledger_name=self._ledger_name),
+        response = pb.OpenSagaResponse(
             driver=session.driver if request.resume or session.token == token else 0,
             read_only_steps=[step.name for step in stored.saga.plan.steps if step.kind is StepKind.READ_ONLY],
         )
+        if stored.saga.intents:  # the stream has no limit, because it repeats a large response as a unary call
+            return await self._reader.with_results(stored, response, None if isinstance(context, Batched) else context)
+        mapping.write_with_dead_letters(response.saga, stored, await self._definitions.of(stored))
+        return response
 
     async def ExecuteStep(self, request: pb.ExecuteStepRequest, context: Origin) -> pb.ExecuteStepResponse:
         checks, step = Checks(), request.options

@@ -13,7 +13,7 @@ from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, saga_summary
+from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, write_summary
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.validation import NAME, page_token
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
@@ -22,7 +22,6 @@ from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
 
-    from amends.v1 import saga_pb2
     from amends.v1.saga_definition_pb2 import Call, SagaDefinition, Step
     from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
     from amends_coordinator.core.model.plan import StoredDefinition
@@ -101,10 +100,7 @@ async def saga_page(
         following = batch.next
         for number, stored in enumerate(batch.sagas, start=1):
             done = batch.steps_done.get(stored.saga.id, frozenset())
-            message = await _summary(stored, definitions, done)
-            if message is not None:
-                page.sagas.append(message)
-                page_bytes += message.ByteSize()
+            page_bytes += await _add_summary(page, stored, definitions, done)
             if page_bytes >= PAGE_LIMIT_BYTES:
                 is_short = True
                 following = batch.next if number == len(batch.sagas) else (stored.saga.created_time, stored.saga.id)
@@ -113,15 +109,18 @@ async def saga_page(
     return page
 
 
-async def _summary(
-    stored: StoredSaga, definitions: KnownDefinitions, steps_done: frozenset[StepName]
-) -> saga_pb2.Saga | None:
+async def _add_summary(
+    page: pb.ListSagasResponse, stored: StoredSaga, definitions: KnownDefinitions, steps_done: frozenset[StepName]
+) -> int:
+    """Return the size that was added. A large output fills the page, so it is not serialized only to be measured."""
     try:
         definition = await definitions.of(stored)
     except UnreadableDefinitionError as error:
         _log.error("saga left out of a list", saga_id=stored.saga.id, error=str(error))
-        return None
-    return show_as_bytes(saga_summary(stored, definition, steps_done=steps_done), definition)
+        return 0
+    write_summary(message := page.sagas.add(), stored, definition, steps_done=steps_done)
+    show_as_bytes(message, definition)
+    return PAGE_LIMIT_BYTES if len(stored.saga.output or b"") > PAGE_LIMIT_BYTES else message.ByteSize()
 
 
 def _time_range(checks: Checks, request: pb.ListSagasRequest, earliest: _Earliest, latest: _Latest) -> Span:

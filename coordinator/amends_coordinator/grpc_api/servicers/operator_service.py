@@ -221,7 +221,7 @@ class OperatorService:
         return definition.canonical_response(letter.step, response.value)
 
     async def _saga(self, saga_id: SagaId) -> StoredSaga:
-        stored = await self._ledger.load(saga_id)
+        stored = await self._ledger.load_outline(saga_id)
         if stored is None:
             raise SagaNotFoundError(saga_id)
         return stored

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from amends.v1 import saga_service_pb2 as pb
@@ -19,10 +18,9 @@ from amends_coordinator.grpc_api.errors import SagaNotFoundError
 from amends_coordinator.grpc_api.mapping import (
     definition_message,
     saga_with_dead_letters,
-    saga_with_rows,
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
-from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES, LIMIT_KEY, payload_response
+from amends_coordinator.grpc_api.response_size import DEFINITION_LIMIT_BYTES, LIMIT_KEY
 from amends_coordinator.grpc_api.servicers.listing import ParticipantFilter, definition_page, saga_page, saga_query
 from amends_coordinator.grpc_api.servicers.operator_service import command_actor
 from amends_coordinator.grpc_api.trace_context import trace_context
@@ -31,22 +29,19 @@ from amends_coordinator.grpc_api.validation import (
     Checks,
     type_name,
 )
-from amends_coordinator.ports.engine import UnknownSagaError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
     from amends.v1 import saga_definition_pb2
-    from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
+    from amends_coordinator.grpc_api.servicers.reading import SagaReader
     from amends_coordinator.grpc_api.servicers.starting import StartHandler
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.engine import SagaCommands, SagaRunner
+    from amends_coordinator.ports.engine import SagaCommands
     from amends_coordinator.ports.ledger import Ledger
 
 
@@ -56,7 +51,7 @@ class SagaService:
     def __init__(  # noqa: PLR0913 - keyword-only dependencies
         self,
         *,
-        runner: SagaRunner,
+        reader: SagaReader,
         commands: SagaCommands,
         ledger: Ledger,
         registry: Registry,
@@ -64,10 +59,8 @@ class SagaService:
         starts: StartHandler,
         client_driven: ClientDrivenService,
         clock: Clock,
-        ledger_name: str,
         payload_limit_bytes: int,
     ) -> None:
-        self._runner = runner
         self._commands = commands
         self._ledger = ledger
         self._registry = registry
@@ -75,9 +68,12 @@ class SagaService:
         self._starts = starts
         self._participant_filter = ParticipantFilter(ledger=ledger, registry=registry)
         self._clock = clock
-        self._ledger_name = ledger_name
         self._payload_limit_bytes = payload_limit_bytes
         self._resolving = asyncio.Lock()
+        self.GetSaga = reader.GetSaga
+        self.GetSagaPayload = reader.GetSagaPayload
+        self.WaitSaga = reader.WaitSaga
+        self.WatchSaga = reader.WatchSaga
         self.OpenSaga = client_driven.OpenSaga
         self.ExecuteStep = client_driven.ExecuteStep
         self.AnnounceStep = client_driven.AnnounceStep
@@ -122,52 +118,12 @@ class SagaService:
         trace = trace_context(context.invocation_metadata())
         return await self._starts.start(request, trace, sender=_sender(context))
 
-    async def GetSaga(self, request: pb.GetSagaRequest, _: Context) -> pb.GetSagaResponse:
-        checks = Checks()
-        saga_id = checks.saga_id("saga_id", request.saga_id)
-        checks.raise_if_any()
-        stored = await self._ledger.load(saga_id)
-        if stored is None:
-            raise SagaNotFoundError(saga_id)
-        definition = await self._definitions.of(stored)
-        return pb.GetSagaResponse(saga=saga_with_rows(stored, definition, ledger_name=self._ledger_name))
-
-    async def GetSagaPayload(self, request: pb.GetSagaPayloadRequest, context: Context) -> pb.GetSagaPayloadResponse:
-        found = await self.GetSaga(pb.GetSagaRequest(saga_id=request.saga_id), context)
-        return payload_response(found.saga, request)
-
     async def ListSagas(self, request: pb.ListSagasRequest, _: Context) -> pb.ListSagasResponse:
         checks = Checks()
         query = saga_query(checks, request, now=self._clock.now())
         checks.raise_if_any()
         served_by = await self._participant_filter.by(query.participant) if query.participant else None
         return await saga_page(self._ledger, self._definitions, query, served_by)
-
-    async def WaitSaga(self, request: pb.WaitSagaRequest, _: Context) -> pb.WaitSagaResponse:
-        checks = Checks()
-        saga_id = checks.saga_id("saga_id", request.saga_id)
-        timeout = request.wait_timeout if request.HasField("wait_timeout") else None
-        timeout_s = checks.wait_seconds("wait_timeout", timeout)
-        checks.raise_if_any()
-        stored = await self._runner.wait(saga_id, timeout_s=timeout_s)
-        if stored is None:
-            raise SagaNotFoundError(saga_id)
-        return pb.WaitSagaResponse(saga=saga_with_dead_letters(stored, await self._definitions.of(stored)))
-
-    async def WatchSaga(self, request: pb.WatchSagaRequest, _: Context) -> AsyncGenerator[pb.WatchSagaResponse]:
-        checks = Checks()
-        saga_id = checks.saga_id("saga_id", request.saga_id)
-        known_version = checks.count("known_write_count", request.known_write_count)
-        checks.raise_if_any()
-        definition: CompiledDefinition | None = None
-        async with aclosing(self._runner.watch(saga_id, known_version=known_version)) as changes:
-            try:
-                async for stored in changes:
-                    # Loaded once: it never changes, and a ledger outage must not end the stream.
-                    definition = (definition or await self._definitions.of(stored)).for_saga(stored.saga)
-                    yield pb.WatchSagaResponse(saga=saga_with_rows(stored, definition, ledger_name=self._ledger_name))
-            except UnknownSagaError:
-                raise SagaNotFoundError(saga_id) from None
 
     async def AbortSaga(self, request: pb.AbortSagaRequest, context: Context) -> pb.AbortSagaResponse:
         checks = Checks()
@@ -186,7 +142,7 @@ class SagaService:
         actor = command_actor(checks, request, context, reason_required=False)
         checks.size("payload", len(request.payload.value), limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
-        stored = await self._ledger.load(saga_id)
+        stored = await self._ledger.load_step(saga_id, StepName(request.step))
         if stored is None:
             raise SagaNotFoundError(saga_id)
         definition = await self._definitions.of(stored)

@@ -26,6 +26,7 @@ from amends.v1 import saga_service_pb2 as api
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.definitions.errors import Violation
 from amends_coordinator.grpc_api.handlers import parse_request
+from amends_coordinator.grpc_api.response_size import to_bytes
 from amends_coordinator.grpc_api.servicers.client_driven import Batched
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import InvalidRequestError
@@ -61,7 +62,7 @@ CLIENT_DRIVEN_METHODS: dict[int, tuple[str, type[Message]]] = {
 
 Admit: TypeAlias = "Callable[[str, bytes, Context], Awaitable[None]]"
 """Admits a serialized request of "package.Service/Method" with the credentials of a stream, or raises."""
-_Work: TypeAlias = "Callable[[], Awaitable[Message]]"
+_Work: TypeAlias = "Callable[[], Awaitable[Message | bytes]]"
 
 
 class StartStreams:
@@ -180,7 +181,8 @@ class _Stream(ServerStream[_Result]):
         try:
             self._boundary.tracker.enter()
             try:
-                self._respond(start_id, (await work()).SerializeToString())
+                response = await work()
+                self._respond(start_id, response if isinstance(response, bytes) else to_bytes(response))
             finally:
                 self._boundary.tracker.leave()
         except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
@@ -193,11 +195,12 @@ class _Stream(ServerStream[_Result]):
         current_caller.get().usage.count_request()
         return await self._shared.starts.start(parse_request(api.StartSagaRequest, data), trace)
 
-    async def _drive(self, method: int, data: bytes, batched: Batched) -> Message:
+    async def _drive(self, method: int, data: bytes, batched: Batched) -> Message | bytes:
         name, request_class = CLIENT_DRIVEN_METHODS[method]
         if self._shared.admit is not None:
             await self._shared.admit(f"{SAGA_SERVICE}/{name}", data, self._context)
-        response: Message = await getattr(self._shared.client_driven, name)(parse_request(request_class, data), batched)
+        method_of_service = getattr(self._shared.client_driven, name)
+        response: Message | bytes = await method_of_service(parse_request(request_class, data), batched)
         return response
 
     def _respond(self, start_id: int, response: bytes) -> None:

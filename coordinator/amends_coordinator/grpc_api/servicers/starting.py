@@ -88,7 +88,7 @@ class StartHandler:
             )
         except PayloadError:
             # This may repeat the start of a saga that had a different input type or a higher size limit.
-            existing = await self._ledger.load(SagaId(request.saga_id)) if request.saga_id else None
+            existing = await self._ledger.load_outline(SagaId(request.saga_id)) if request.saga_id else None
             if existing is None:
                 raise
             return await self._existing(request, existing)

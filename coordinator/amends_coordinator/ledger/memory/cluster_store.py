@@ -27,6 +27,10 @@ class MemoryClusterStore(MemoryAccess):
     def keeps_whole_responses(self) -> bool:
         return False
 
+    @property
+    def unlimited_until(self) -> Instant | None:
+        return None
+
     async def heartbeat(self, now: Instant) -> None:
         self.store.nodes[await self._writing()].heartbeat = now
 

@@ -38,7 +38,7 @@ from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId
+    from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId, StepName
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.ports.ledger import Claimed, ClaimQuota, InstanceRow, NewSaga, ParticipantRow, Write
@@ -119,6 +119,12 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         await self._reading()
         record = self.store.records.get(saga_id)
         return None if record is None else self._readable(record.stored)
+
+    async def load_outline(self, saga_id: SagaId) -> StoredSaga | None:
+        return await self.load(saga_id)
+
+    async def load_step(self, saga_id: SagaId, step: StepName) -> StoredSaga | None:
+        return await self.load(saga_id)
 
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA

@@ -19,6 +19,7 @@ from amends_coordinator.ledger.sql import handover, holds, membership, migrate, 
 from amends_coordinator.ledger.sql.key_rotation import register_key
 from amends_coordinator.ledger.sql.read import dead_letters, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
+from amends_coordinator.ledger.sql.read.payloads import LiveSagas
 from amends_coordinator.ledger.sql.read.pool import ReadPool
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.write import commands, tasks
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-    from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, NodeId, SagaId
+    from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, NodeId, SagaId, StepName
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Failure
     from amends_coordinator.core.model.states import SagaState
@@ -136,7 +137,9 @@ class SqlLedger:
         self._retry_timeout_s = retry_timeout_s
         self._access: _Access | None = None
         self._statistics = Statistics()
+        self._live = LiveSagas()
         self.keeps_whole_responses = False
+        self.unlimited_until: Instant | None = None
 
     @property
     def statistics(self) -> Statistics:
@@ -169,6 +172,7 @@ class SqlLedger:
 
         def register(connection: Connection) -> None:
             self.keeps_whole_responses = migrate.keeps_whole_responses(connection)
+            self.unlimited_until = migrate.unlimited_until(connection)
             register_key(connection, self._dialect, node)
             membership.register(connection, self._dialect, node, lease_s)
 
@@ -249,14 +253,20 @@ class SqlLedger:
     async def append(self, write: Write) -> int:
         verdict = await self._opened().writer.decide(write)
         if isinstance(verdict, Applied):
+            self._live.add(write.saga)
             return verdict.version
         raise SupersededError(await self._reload(write.saga.id))
 
     async def load(self, saga_id: SagaId) -> StoredSaga | None:
-        found = (await self._load([saga_id])).get(saga_id)
-        if isinstance(found, UnreadableSagaError):
-            raise found
-        return found
+        return _readable(await self._load([saga_id]), saga_id)
+
+    async def load_outline(self, saga_id: SagaId) -> StoredSaga | None:
+        return _readable(await self._load([saga_id], outline=True), saga_id)
+
+    async def load_step(self, saga_id: SagaId, step: StepName) -> StoredSaga | None:
+        access = self._opened()
+        found = await access.pool.run(lambda connection: reads.load_step(connection, saga_id, step, access.plans))
+        return _readable(found, saga_id)
 
     async def claim(
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
@@ -369,7 +379,7 @@ class SqlLedger:
         accepted = await self._retry_while_locked(
             saga_id, lambda connection: commands.request_abort(connection, saga_id, failure, audit, driver)
         )
-        stored = None if accepted is None else await self.load(saga_id)
+        stored = None if accepted is None else await self.load_outline(saga_id)
         return None if accepted is None or stored is None else AbortResult(accepted=accepted, stored=stored)
 
     async def put_dead_letter(
@@ -451,15 +461,26 @@ class SqlLedger:
             raise LedgerUnavailableError("this ledger is not open")
         return self._access
 
-    async def _load(self, ids: Sequence[SagaId]) -> dict[SagaId, StoredSaga | UnreadableSagaError]:
+    async def _load(
+        self, ids: Sequence[SagaId], *, outline: bool = False
+    ) -> dict[SagaId, StoredSaga | UnreadableSagaError]:
         access = self._opened()
-        return await access.pool.run(lambda connection: reads.load(connection, ids, access.plans))
+        return await access.pool.run(
+            lambda connection: reads.load(connection, ids, access.plans, live=self._live, outline=outline)
+        )
 
     async def _reload(self, saga_id: SagaId) -> StoredSaga:
         stored = await self.load(saga_id)
         if stored is None:
             raise WriteRefusedError(f"saga {saga_id} was not changed: the ledger has no saga with this id")
         return stored
+
+
+def _readable(results: Mapping[SagaId, StoredSaga | UnreadableSagaError], saga_id: SagaId) -> StoredSaga | None:
+    found = results.get(saga_id)
+    if isinstance(found, UnreadableSagaError):
+        raise found
+    return found
 
 
 class _DeadLetterTask:

@@ -28,6 +28,7 @@ from amends_coordinator.ports.ledger import LedgerSchemaError, LedgerUnavailable
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
+    from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.ledger.sql.dialect import SqlDialect
 
 _SHARED_VERSION_TABLE = "alembic_version"
@@ -85,6 +86,11 @@ def require_schema(dialect: SqlDialect) -> None:
 def keeps_whole_responses(connection: Connection) -> bool:
     """Return whether this ledger was upgraded from the first release."""
     return bool(connection.scalar(select(compatibility.c.whole_responses)))
+
+
+def unlimited_until(connection: Connection) -> Instant | None:
+    """Return when the last saga started that predates the size limit per saga."""
+    return connection.scalar(select(compatibility.c.unlimited_until))
 
 
 def _upgrade(dialect: SqlDialect) -> None:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0014"
+REVISION = "0015"
 """The newest revision in `migrations`."""
 
 FORMAT = 1
@@ -130,6 +130,9 @@ compatibility = Table(
         nullable=False,
         server_default=false(),
         comment="Upgraded from 0.1.0, whose clients expect responses of any size.",
+    ),
+    _instant(
+        "unlimited_until", "Sagas that started until this time (UTC) have no size limit; null: none.", nullable=True
     ),
     comment="One row. A migration that removes or redefines anything raises it.",
 )

@@ -64,6 +64,11 @@ class ClusterStore(Protocol):
         """Whether the open ledger was upgraded from the first release, whose SDK expects responses of any size."""
         ...
 
+    @property
+    def unlimited_until(self) -> Instant | None:
+        """When the last saga started that the open ledger held before its upgrade to a size limit per saga."""
+        ...
+
     async def heartbeat(self, now: Instant) -> None:
         """Write this node's heartbeat in its own transaction."""
         ...

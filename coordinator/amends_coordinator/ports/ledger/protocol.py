@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId
+from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
@@ -158,6 +158,20 @@ class Ledger(ClusterStore, HoldStore, OperatorStore, Protocol):
 
     async def load(self, saga_id: SagaId) -> StoredSaga | None:
         """Return a saga with its intents and dead letters. Raises `UnreadableSagaError` if it is corrupt."""
+        ...
+
+    async def load_outline(self, saga_id: SagaId) -> StoredSaga | None:
+        """Like `load`, but large payloads of intents, steps and dead letters may be empty. Never decide on the result.
+
+        `StoredSaga.omitted_bytes` is 0 if the saga is whole.
+        """
+        ...
+
+    async def load_step(self, saga_id: SagaId, step: StepName) -> StoredSaga | None:
+        """Return at least a saga's row and one step's intents, or for the step "" its input and output.
+
+        Everything else may be missing or empty, so never decide on the result.
+        """
         ...
 
     async def claim(

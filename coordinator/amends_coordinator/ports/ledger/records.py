@@ -87,6 +87,7 @@ class StoredSaga(Struct, frozen=True, kw_only=True):
     `purged` is set once retention has removed its payloads, labels and intents. See `Write` for `waits_for`.
     `crash_count` is the number of consecutive owners that crashed before the saga made progress.
     `paused_time` is when its timers stopped, if it is paused after a restore (see `HoldStore.place_hold`).
+    `omitted_bytes` is the size of the payloads that `Ledger.load_outline` left empty.
     """
 
     saga: Saga
@@ -96,6 +97,7 @@ class StoredSaga(Struct, frozen=True, kw_only=True):
     waits_for: WaitReason | None = None
     crash_count: int = 0
     paused_time: Instant | None = None
+    omitted_bytes: int = 0
 
 
 class NewSaga(Struct, frozen=True, kw_only=True):
@@ -291,7 +293,10 @@ class AbortResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FoundLetter:
-    """A dead letter with its call's `method` and `last_code`, which are empty if there is no call or response."""
+    """A dead letter with its call's `method` and `last_code`, which are empty if there is no call or response.
+
+    A large `letter.report` may be empty.
+    """
 
     saga_id: SagaId
     definition_name: str

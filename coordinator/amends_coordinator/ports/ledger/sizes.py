@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.client import ClientPlan
-from amends_coordinator.core.model.saga import IndexedIntents
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Saga
@@ -24,13 +23,7 @@ def saga_bytes(saga: Saga) -> int:
 
 def state_bytes(saga: Saga) -> int:
     """Return the size without a client's steps, which is cheap enough for every write."""
-    intents = saga.intents
-    size = len(saga.input) + ROW_BYTES * (len(intents) + len(saga.dead_letters))
-    if isinstance(intents, IndexedIntents):
-        return size + intents.payload_bytes
-    for intent in intents:
-        size += len(intent.request) + len(intent.response or b"")
-    return size
+    return saga.payload_bytes + ROW_BYTES * (len(saga.intents) + len(saga.dead_letters))
 
 
 def added_step_bytes(saga: Saga) -> int:

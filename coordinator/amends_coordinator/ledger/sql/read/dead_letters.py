@@ -14,6 +14,7 @@ from amends_coordinator.ledger.sql.decode import check_types, describe_corruptio
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
+from amends_coordinator.ledger.sql.read.payloads import outline_columns
 from amends_coordinator.ports.ledger import (
     AuditEntry,
     AuditPage,
@@ -47,7 +48,7 @@ _called_code = func.coalesce(schema.intent.c.last_code, "")
 _participant = func.coalesce(schema.intent.c.participant, "")
 _step = func.coalesce(_LETTER.c.step, "")
 _FOUND = select(
-    _LETTER,
+    *outline_columns(_LETTER),
     schema.saga.c.definition_name,
     _called_method.label("method"),
     _called_code.label("last_code"),

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import threading
-from itertools import groupby
-from typing import TYPE_CHECKING, Any, TypeVar
+from contextlib import nullcontext
+from functools import partial
+from itertools import accumulate, groupby
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import structlog
 from cachetools import LRUCache
+from msgspec.structs import replace
 from sqlalchemy import Select, and_, bindparam, case, false, func, literal, select, text, true, tuple_
 
 from amends_coordinator.core.model.client import TEMPLATE_NAME, ClientPlan, StepRole
@@ -16,10 +19,12 @@ from amends_coordinator.core.model.saga import STEP_DONE
 from amends_coordinator.core.model.states import Direction, SagaState
 from amends_coordinator.ledger.sql import decode, schema
 from amends_coordinator.ledger.sql.decode import check_types, describe_corruption, is_valid_time, skipping_corrupt_times
+from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.membership import IS_UNOWNED
 from amends_coordinator.ledger.sql.read import listing
+from amends_coordinator.ledger.sql.read.payloads import SMALL_SAGA_BYTES, ChildRows, LiveSagas, outline_columns, size_of
 from amends_coordinator.ports.ledger import (
     DefinitionPage,
     InstanceRow,
@@ -56,29 +61,70 @@ CACHED_PLANS = 1_000
 CHUNK = 500
 """The maximum number of sagas per query."""
 
+PAGE_BYTES = 1 << 20
+"""A page of sagas ends early at this size."""
+LETTER_BYTES = 1_024
+
 _log: Any = structlog.get_logger(__name__)
 
 UNFINISHED_STATES = tuple(state for state in SagaState if not state.ended)
 
 
 def load(
-    connection: Connection, ids: Sequence[SagaId], plans: PlanCache
+    connection: Connection,
+    ids: Sequence[SagaId],
+    plans: PlanCache,
+    *,
+    live: LiveSagas | None = None,
+    outline: bool = False,
 ) -> dict[SagaId, StoredSaga | UnreadableSagaError]:
-    """Load sagas with their labels, intents and dead letters. Missing ids are omitted."""
-    return _in_chunks(ids, lambda part: _load_chunk(connection, part, plans))
+    """Load sagas with their labels, intents and dead letters. Missing ids are omitted. See `Ledger.load_outline`."""
+    return _in_chunks(ids, lambda part: _load_chunk(connection, part, plans, live or LiveSagas(), outline=outline))
 
 
-def _load_chunk(connection: Connection, ids: Sequence[SagaId], plans: PlanCache) -> LoadResults:
+def _load_chunk(
+    connection: Connection, ids: Sequence[SagaId], plans: PlanCache, live: LiveSagas, *, outline: bool
+) -> LoadResults:
     chunk = {"ids": list(ids)}
     rows = connection.execute(_SAGAS, chunk).mappings().all()
     labels = _by_saga(connection, _LABELS, chunk)
     intents = _by_saga(connection, _INTENTS, chunk)
     letters = _by_saga(connection, _DEAD_LETTERS, chunk)
     steps = _by_saga(connection, _STEPS, chunk) if any(row["client_session"] for row in rows) else {}
-    return {
-        SagaId(row["id"]): _saga(connection, row, plans, labels, intents, letters, steps=steps.get(row["id"], ()))
-        for row in rows
-    }
+    found: LoadResults = {}
+    for row in rows:
+        saga_id = SagaId(row["id"])
+        children = ChildRows(intents.get(saga_id, ()), steps.get(saga_id, ()), letters.get(saga_id, ()))
+        decoded = partial(_saga, connection, plans=plans, labels=labels.get(saga_id, ()))
+        is_large = children.omitted_bytes > SMALL_SAGA_BYTES
+        if row["format"] > schema.FORMAT:
+            found[saga_id] = of_later_format(saga_id, row["format"])
+        elif is_large and outline:
+            found[saga_id] = decoded(live.with_output(row), children=children)
+        else:
+            with live.loading if is_large else nullcontext():
+                whole = children.with_payloads(connection, live.newest(saga_id) if is_large else None)
+                stored = found[saga_id] = decoded(live.with_output(row), children=whole)
+                if isinstance(stored, StoredSaga):
+                    live.add(stored.saga)
+    return found
+
+
+def load_step(connection: Connection, saga_id: SagaId, step: StepName, plans: PlanCache) -> LoadResults:
+    """See `Ledger.load_step`."""
+
+    def read(_: Sequence[SagaId]) -> LoadResults:
+        chunk = {"ids": [saga_id]}
+        row = connection.execute(_SAGA_OUTLINES if step else _SAGAS, chunk).mappings().first()
+        if row is None:
+            return {}
+        intents = connection.execute(_INTENTS.where(schema.intent.c.step == clean(step)), chunk).mappings().all()
+        added = connection.execute(_STEPS.where(schema.saga_step.c.step == clean(step)), chunk).mappings()
+        alone = [cast("RowMapping", {**each, "settled": ""}) for each in added]  # it depends on no step that is loaded
+        children = ChildRows(intents, alone, ()).with_payloads(connection, None)
+        return {saga_id: _saga(connection, row, plans, (), children)}
+
+    return _bisect([saga_id], read)
 
 
 def _in_chunks(ids: Sequence[SagaId], read: Callable[[Sequence[SagaId]], LoadResults]) -> LoadResults:
@@ -118,13 +164,10 @@ def _saga(
     connection: Connection,
     row: RowMapping,
     plans: PlanCache,
-    labels: Mapping[str, Sequence[RowMapping]],
-    intents: Mapping[str, Sequence[RowMapping]],
-    letters: Mapping[str, Sequence[RowMapping]],
-    *,
-    steps: Sequence[RowMapping] = (),
+    labels: Sequence[RowMapping],
+    children: ChildRows,
 ) -> StoredSaga | UnreadableSagaError:
-    saga_id = row["id"]
+    saga_id, steps = row["id"], children.steps
     if row["format"] > schema.FORMAT:
         return of_later_format(saga_id, row["format"])
     try:
@@ -132,7 +175,7 @@ def _saga(
         templates = [plans.get(connection, TEMPLATE_NAME, step["template"]) for step in steps]
     except UnreadableSagaError as error:
         return error
-    mine = (labels.get(saga_id, ()), intents.get(saga_id, ()), letters.get(saga_id, ()))
+    mine = (labels, children.intents, children.letters)
     try:
         check_types(schema.saga, (row,))
         for table, rows in zip((schema.saga_label, schema.intent, schema.dead_letter), mine, strict=True):
@@ -141,7 +184,7 @@ def _saga(
         if isinstance(plan, ClientPlan):
             check_types(schema.saga_step, steps)
             plan = plan.extended(map(decode.added_step, (decrypt(schema.saga_step, step) for step in steps), templates))
-        return decode.stored_saga(
+        stored = decode.stored_saga(
             decrypt(schema.saga, row),
             plan=plan,
             labels={label["key"]: label["value"] for label in mine[0]},
@@ -150,6 +193,7 @@ def _saga(
         )
     except Exception as error:  # noqa: BLE001 - a manual edit can store anything
         return _damaged(saga_id, repr(error))
+    return replace(stored, omitted_bytes=children.omitted_bytes) if children.omitted_bytes else stored
 
 
 def _by_saga(
@@ -167,6 +211,8 @@ def list_sagas(
         "sagas",
         lambda time_check: listing.find(connection, wanted, limit=limit, before=before, time_check=time_check),
     )
+    if (count := _fitting_count(connection, [saga_id for _, saga_id in positions])) < len(positions):
+        positions, following = positions[:count], positions[count - 1]
     ids = [saga_id for _, saga_id in positions]
     found: dict[SagaId, StoredSaga] = {}
     for saga_id, stored in _in_chunks(ids, lambda part: _summaries(connection, part, plans)).items():
@@ -182,12 +228,26 @@ def list_sagas(
     return Page(sagas=sagas, next=following, steps_done=steps)
 
 
+def _fitting_count(connection: Connection, ids: Sequence[SagaId]) -> int:
+    """Return how many of the sagas it takes to fill a page. An input, an output and dead letters can be large."""
+    sizes: dict[str, int] = {}
+    for start in range(0, len(ids), CHUNK):
+        sizes.update(connection.execute(_SUMMARY_BYTES, {"ids": ids[start : start + CHUNK]}).all())
+    totals = accumulate(sizes.get(saga_id, 0) for saga_id in ids)
+    return next((count for count, total in enumerate(totals, start=1) if total >= PAGE_BYTES), len(ids))
+
+
 def _summaries(connection: Connection, ids: Sequence[SagaId], plans: PlanCache) -> LoadResults:
     """Load sagas without their intents."""
     chunk = {"ids": list(ids)}
     labels, letters = _by_saga(connection, _LABELS, chunk), _by_saga(connection, _DEAD_LETTERS, chunk)
     rows = connection.execute(_SAGAS, chunk).mappings().all()
-    return {SagaId(row["id"]): _saga(connection, row, plans, labels, {}, letters) for row in rows}
+    return {
+        SagaId(row["id"]): _saga(
+            connection, row, plans, labels.get(row["id"], ()), ChildRows((), (), letters.get(row["id"], ()))
+        )
+        for row in rows
+    }
 
 
 def _steps_done(connection: Connection, ids: Sequence[str]) -> dict[SagaId, frozenset[StepName]]:
@@ -326,6 +386,11 @@ _IS_RELEASED = case((and_(text(schema.ACTIVE), schema.PAUSED_TIME.is_(None), IS_
 _SAGAS = select(schema.saga, schema.PAUSED_TIME.label("paused_time"), _IS_RELEASED.label("is_released")).where(
     schema.saga.c.id.in_(bindparam("ids", expanding=True))
 )
+_SAGA_OUTLINES = _SAGAS.with_only_columns(
+    *outline_columns(schema.saga), *(each for each in _SAGAS.selected_columns if each.name not in schema.saga.c)
+)
+_LETTER_COUNT = select(func.count()).where(schema.dead_letter.c.saga_id == schema.saga.c.id).scalar_subquery()
+_SUMMARY_BYTES = _SAGAS.with_only_columns(schema.saga.c.id, size_of(schema.saga) + _LETTER_COUNT * LETTER_BYTES)
 _WRITE_COUNTS = select(schema.saga.c.id, schema.saga.c.version).where(
     schema.saga.c.id.in_(bindparam("ids", expanding=True))
 )
@@ -349,9 +414,9 @@ _STEPS_DONE = (
 _LABELS = _of_sagas(schema.saga_label, "key").with_only_columns(
     schema.saga_label.c.saga_id, schema.saga_label.c.key, schema.saga_label.c.value
 )
-_STEPS = _of_sagas(schema.saga_step, "position")
-_INTENTS = _of_sagas(schema.intent, "position")
-_DEAD_LETTERS = _of_sagas(schema.dead_letter, "position")
+_STEPS = _of_sagas(schema.saga_step, "position").with_only_columns(*outline_columns(schema.saga_step))
+_INTENTS = _of_sagas(schema.intent, "position").with_only_columns(*outline_columns(schema.intent))
+_DEAD_LETTERS = _of_sagas(schema.dead_letter, "position").with_only_columns(*outline_columns(schema.dead_letter))
 
 
 class PlanCache:

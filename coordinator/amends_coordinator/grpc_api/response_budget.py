@@ -1,0 +1,73 @@
+"""Makes large reads take turns, so that their number does not decide a node's memory.
+
+A read holds its saga, the serialized response and gRPC's copy of that until the client has received it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+CAPACITY_BYTES = 16 << 20
+"""The total size of the responses in progress. A larger response proceeds alone."""
+
+SMALL_BYTES = 128 << 10
+"""A smaller response never waits."""
+
+LONGEST_TURN_S = 5.0
+"""A client that stops reading delays the others for this long."""
+
+
+class ResponseBudget:
+    """A first-come, first-served semaphore that counts bytes."""
+
+    def __init__(self) -> None:
+        self._used_bytes = 0
+        self._queue = asyncio.Lock()
+        self._released = asyncio.Event()
+
+    async def reserve(self, size_bytes: int) -> Turn:
+        """Wait for room. The turn ends with the current task, which gRPC ends once it has sent the response."""
+        if size_bytes <= SMALL_BYTES:
+            return Turn(None)
+        async with self._queue:
+            while self._used_bytes and self._used_bytes + size_bytes > CAPACITY_BYTES:
+                self._released.clear()
+                await self._released.wait()
+            self._used_bytes += size_bytes
+
+        def release() -> None:
+            self._used_bytes -= size_bytes
+            self._released.set()
+
+        return Turn(release)
+
+
+class Turn:
+    """One response's share of the budget."""
+
+    def __init__(self, release: Callable[[], None] | None) -> None:
+        self._release = release
+        self._task = asyncio.current_task()
+        self._timer: asyncio.TimerHandle | None = None
+        if release is not None and self._task is not None:
+            self._task.add_done_callback(self.end)
+
+    def start_sending(self) -> None:
+        """From here on the client sets the pace, so the turn has a time limit."""
+        if self._release is not None:
+            self._timer = asyncio.get_running_loop().call_later(LONGEST_TURN_S, self.end)
+
+    def end(self, _: object = None) -> None:
+        """Release the share. Idempotent."""
+        release, self._release = self._release, None
+        if release is None:
+            return
+        release()
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._task is not None:
+            self._task.remove_done_callback(self.end)

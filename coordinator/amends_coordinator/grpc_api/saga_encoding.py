@@ -1,0 +1,147 @@
+"""Serializes a saga with its intents within a size limit, without building it as one message.
+
+A protobuf message holds a copy of every payload, and serializing it makes up to three more. The serialized parts of a
+message can simply be concatenated, so each intent is mapped and serialized alone.
+"""
+
+from __future__ import annotations
+
+import io
+from typing import TYPE_CHECKING, NamedTuple
+
+from amends.v1 import saga_pb2
+from amends_coordinator.grpc_api.mapping import intent_message, saga_with_dead_letters
+from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
+from amends_coordinator.grpc_api.response_size import (
+    drop_items,
+    length_delimited,
+    named_payloads,
+    omission_order,
+    omit,
+    saga_parts,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator
+
+    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.ports.ledger import StoredSaga
+
+ROW_BYTES = 400
+"""The typical size of an intent or a dead letter without its payloads."""
+
+_SAGA_FIELD = 1  # of every response that has a saga
+_FRAMING_BYTES = 32  # that field's tag and length, and the two counts of omitted rows
+_GROWTH_BYTES = 12  # of the three lengths that enclose a payload
+
+
+class _Omitted(NamedTuple):
+    name: str
+    size_bytes: int
+    saved_bytes: int
+    part: int
+
+
+def approximate_bytes(saga: Saga) -> int:
+    """Return about how large the saga is in a response."""
+    return saga.payload_bytes + ROW_BYTES * len(saga.intents) + _letter_bytes(saga)
+
+
+def summary_bytes(saga: Saga) -> int:
+    """Return about how large the saga is in a response without intents."""
+    return len(saga.input) + len(saga.output or b"") + _letter_bytes(saga)
+
+
+def _letter_bytes(saga: Saga) -> int:
+    return sum(ROW_BYTES + len(each.last_error) + len(each.report or b"") for each in saga.dead_letters)
+
+
+class SagaEncoder:
+    """Serializes one version of a saga as the current caller may see it."""
+
+    def __init__(self, stored: StoredSaga, definition: CompiledDefinition, *, ledger_name: str) -> None:
+        self._stored, self._definition, self._ledger_name = stored, definition, ledger_name
+
+    def encode(
+        self, limit_bytes: int, *, payload_limit_bytes: int, keeps_responses: bool = False, rest: bytes = b""
+    ) -> bytes:
+        """Return a response whose first field is the saga, and whose other fields are serialized in `rest`.
+
+        If the response would exceed `limit_bytes` or its payloads `payload_limit_bytes`, the largest payloads become
+        placeholders. If that is not enough, the oldest dead letters are left out, and then the oldest intents. With
+        `keeps_responses`, only `limit_bytes` can displace a response.
+        """
+        room_bytes, saga = limit_bytes - _FRAMING_BYTES - len(rest), self._stored.saga
+        if approximate_bytes(saga) <= min(room_bytes, payload_limit_bytes):
+            body = _joined(part for row in (None, *saga.intents) for part in saga_parts(self._part(row)))
+            if len(body) <= room_bytes:
+                return _framed(body, rest)
+            del body
+        if saga.payload_bytes > payload_limit_bytes:  # The client must fetch some anyway, and the saga is in memory.
+            payload_limit_bytes //= 8
+        return _framed(_joined(self._shrunk(room_bytes, payload_limit_bytes, keeps_responses=keeps_responses)), rest)
+
+    def _part(self, intent: Intent | None) -> saga_pb2.Saga:
+        """Map one intent, or with None everything but the intents."""
+        if intent is None:
+            part = saga_with_dead_letters(self._stored, self._definition)
+        else:
+            part = saga_pb2.Saga(intents=[intent_message(self._stored, intent, self._definition, self._ledger_name)])
+        return show_as_bytes(part, self._definition)
+
+    def _shrunk(self, room_bytes: int, payload_room_bytes: int, *, keeps_responses: bool) -> Iterator[bytes]:
+        """Serialize the parts with placeholders, then again those whose payloads fit after all."""
+        rows, omitted = (None, *self._stored.saga.intents), list[_Omitted]()
+        parts: list[bytes] = []
+        for index, row in enumerate(rows):
+            part = self._part(row)
+            omitted += _omit_payloads(part, index, keep=())
+            parts.append(part.SerializeToString())
+        limit_bytes, room_bytes = room_bytes, room_bytes - sum(map(len, parts))
+        if room_bytes < 0:
+            yield from _without_oldest_rows(parts, -room_bytes)
+            return
+        kept: dict[int, set[str]] = {}
+        needed = {each.name for each in omitted if keeps_responses and each.name.endswith("/response")}
+        omitted.sort(key=lambda each: (each.name in needed, omission_order(*each[:2], limit_bytes)), reverse=True)
+        for each in omitted:
+            is_wanted = each.name in needed or each.size_bytes <= payload_room_bytes
+            if is_wanted and each.saved_bytes + _GROWTH_BYTES <= room_bytes:
+                room_bytes -= each.saved_bytes + _GROWTH_BYTES
+                payload_room_bytes -= each.size_bytes
+                kept.setdefault(each.part, set()).add(each.name)
+        for index, row in enumerate(rows):
+            if index in kept:
+                _omit_payloads(part := self._part(row), index, keep=kept[index])
+                yield from saga_parts(part)
+            else:
+                yield parts[index]
+
+
+def _omit_payloads(part: saga_pb2.Saga, index: int, *, keep: Container[str]) -> list[_Omitted]:
+    found = ((name, omit(payload, name)) for name, payload in named_payloads(part).items() if name not in keep)
+    return [_Omitted(name, *sizes, index) for name, sizes in found if sizes is not None]
+
+
+def _without_oldest_rows(parts: list[bytes], excess_bytes: int) -> Iterator[bytes]:
+    summary = saga_pb2.Saga.FromString(parts[0])
+    summary.omitted_dead_letter_count = drop_items(summary.dead_letters, 0, excess_bytes)
+    excess_bytes -= len(parts[0]) - summary.ByteSize()
+    while excess_bytes > 0 and summary.omitted_intent_count + 1 < len(parts):
+        summary.omitted_intent_count += 1
+        excess_bytes -= len(parts[summary.omitted_intent_count])
+    yield summary.SerializeToString()
+    yield from parts[summary.omitted_intent_count + 1 :]
+
+
+def _joined(parts: Iterable[bytes]) -> bytes:
+    """Unlike `bytes.join`, this holds one part at a time."""
+    buffer = io.BytesIO()
+    for part in parts:
+        buffer.write(part)
+    return buffer.getvalue()
+
+
+def _framed(body: bytes, rest: bytes) -> bytes:
+    return b"".join((*length_delimited(_SAGA_FIELD, [body]), rest))

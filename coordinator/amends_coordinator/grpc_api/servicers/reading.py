@@ -1,0 +1,180 @@
+"""The methods of `amends.v1.SagaService` that return a whole saga or one of its payloads."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from typing import TYPE_CHECKING
+
+from cachetools import LRUCache
+
+from amends.v1 import saga_pb2
+from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.auth.caller import current_caller
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.states import RUNNING
+from amends_coordinator.grpc_api.errors import SagaNotFoundError
+from amends_coordinator.grpc_api.mapping import intent_message, write_summary, write_with_dead_letters
+from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
+from amends_coordinator.grpc_api.response_budget import ResponseBudget
+from amends_coordinator.grpc_api.response_size import (
+    DEFAULT_LIMIT_BYTES,
+    WHOLE_BYTES,
+    client_limit_bytes,
+    payload_response,
+)
+from amends_coordinator.grpc_api.saga_encoding import SagaEncoder, approximate_bytes, summary_bytes
+from amends_coordinator.grpc_api.validation import Checks
+from amends_coordinator.ports.engine import UnknownSagaError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable
+
+    from google.protobuf.message import Message
+
+    from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.grpc_api.handlers import Context
+    from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
+    from amends_coordinator.ports.engine import SagaRunner
+    from amends_coordinator.ports.ledger import Ledger, StoredSaga
+
+SHARED_BYTES = 16 << 10
+"""The watchers of a saga share any larger message."""
+
+
+class SagaReader:
+    """See saga_service.proto for each method's contract."""
+
+    def __init__(
+        self,
+        *,
+        runner: SagaRunner,
+        ledger: Ledger,
+        definitions: KnownDefinitions,
+        ledger_name: str,
+        saga_limit_bytes: int,
+        unstated_limit_bytes: Callable[[], int],
+    ) -> None:
+        self._runner = runner
+        self._ledger = ledger
+        self._definitions = definitions
+        self._ledger_name = ledger_name
+        self._saga_limit_bytes = saga_limit_bytes
+        self._unstated_limit_bytes = unstated_limit_bytes
+        self._budget = ResponseBudget()
+        self._watched: LRUCache[tuple[object, ...], bytes] = LRUCache(DEFAULT_LIMIT_BYTES, getsizeof=len)
+
+    async def GetSaga(self, request: pb.GetSagaRequest, context: Context) -> bytes:
+        saga_id = _saga_id(request.saga_id)
+        stored = _found(saga_id, await self._ledger.load_outline(saga_id))
+        definition = await self._definitions.of(stored)
+        turn = await self._budget.reserve(_whole_bytes(stored))
+        data = self._encode(await self._whole(stored), definition, self._limit_bytes(context))
+        turn.start_sending()
+        return data
+
+    async def GetSagaPayload(self, request: pb.GetSagaPayloadRequest, _: Context) -> pb.GetSagaPayloadResponse:
+        saga_id = _saga_id(request.saga_id)
+        turn = await self._budget.reserve(DEFAULT_LIMIT_BYTES)
+        step = request.name.partition("/")[0] if "/" in request.name else ""
+        stored = _found(saga_id, await self._ledger.load_step(saga_id, StepName(step)))
+        definition, saga = await self._definitions.of(stored), saga_pb2.Saga()
+        if not step:
+            write_summary(saga, stored, definition)
+        for intent in stored.saga.intents:
+            if request.name.startswith(f"{intent.step}/{intent.direction.lower()}/"):
+                saga.intents.append(intent_message(stored, intent, definition, self._ledger_name))
+        show_as_bytes(saga, definition)
+        turn.start_sending()
+        return payload_response(saga, request)
+
+    async def WaitSaga(self, request: pb.WaitSagaRequest, _: Context) -> pb.WaitSagaResponse:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        timeout = request.wait_timeout if request.HasField("wait_timeout") else None
+        timeout_s = checks.wait_seconds("wait_timeout", timeout)
+        checks.raise_if_any()
+        stored = _found(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s))
+        definition, response = await self._definitions.of(stored), pb.WaitSagaResponse()
+        (await self._budget.reserve(summary_bytes(stored.saga))).start_sending()
+        write_with_dead_letters(response.saga, stored, definition)
+        return response
+
+    async def WatchSaga(self, request: pb.WatchSagaRequest, context: Context) -> AsyncGenerator[bytes]:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        sent_version = checks.count("known_write_count", request.known_write_count)
+        checks.raise_if_any()
+        definition: CompiledDefinition | None = None
+        limit_bytes = self._limit_bytes(context)
+        async with aclosing(self._runner.watch(saga_id, known_version=sent_version)) as changes:
+            try:
+                async for stored in changes:
+                    if definition is None or stored.version > sent_version:  # `_whole` may have been ahead
+                        # Loaded once: it never changes, and a ledger outage must not end the stream.
+                        definition = definition or await self._definitions.of(stored)
+                        turn = await self._budget.reserve(_whole_bytes(stored))
+                        sent_version, data = await self._watch_message(stored, definition, limit_bytes)
+                        turn.start_sending()
+                        yield data
+                        turn.end()
+                        del data
+                    del stored  # an idle watch must not keep a large saga in memory
+            except UnknownSagaError:
+                raise SagaNotFoundError(saga_id) from None
+
+    async def with_results(self, stored: StoredSaga, rest: Message, context: Context | None) -> bytes:
+        """Serialize `rest` with a saga in its first field. `GetSagaPayload` masks results, so all of them are kept.
+
+        While the saga runs, its client may also need the requests, to compare them with its own.
+        """
+        definition = await self._definitions.of(stored)
+        (await self._budget.reserve(_whole_bytes(stored))).start_sending()
+        return SagaEncoder(stored, definition, ledger_name=self._ledger_name).encode(
+            WHOLE_BYTES if context is None else self._limit_bytes(context),
+            payload_limit_bytes=WHOLE_BYTES if stored.saga.state is RUNNING else self._saga_limit_bytes,
+            keeps_responses=True,
+            rest=rest.SerializeToString(),
+        )
+
+    async def _watch_message(
+        self, stored: StoredSaga, definition: CompiledDefinition, limit_bytes: int
+    ) -> tuple[int, bytes]:
+        def key() -> tuple[object, ...]:
+            row = stored.saga.id, stored.version, stored.saga.updated_time, stored.owner, stored.paused_time
+            return *row, stored.purged is None, current_caller.get().masked, limit_bytes
+
+        if (data := self._watched.get(key())) is None:
+            stored = await self._whole(stored)
+            data = self._encode(stored, definition, limit_bytes)
+            if SHARED_BYTES < len(data) <= self._watched.maxsize:
+                self._watched[key()] = data
+        return stored.version, data
+
+    async def _whole(self, stored: StoredSaga) -> StoredSaga:
+        """Return the saga with all its payloads, in this version or a later one."""
+        return _found(stored.saga.id, await self._ledger.load(stored.saga.id)) if stored.omitted_bytes else stored
+
+    def _encode(self, stored: StoredSaga, definition: CompiledDefinition, limit_bytes: int) -> bytes:
+        encoder = SagaEncoder(stored, definition.for_saga(stored.saga), ledger_name=self._ledger_name)
+        return encoder.encode(limit_bytes, payload_limit_bytes=self._saga_limit_bytes)
+
+    def _limit_bytes(self, context: Context) -> int:
+        return client_limit_bytes(context, self._unstated_limit_bytes)
+
+
+def _saga_id(text: str) -> SagaId:
+    checks = Checks()
+    saga_id = checks.saga_id("saga_id", text)
+    checks.raise_if_any()
+    return saga_id
+
+
+def _found(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
+    if stored is None:
+        raise SagaNotFoundError(saga_id)
+    return stored
+
+
+def _whole_bytes(stored: StoredSaga) -> int:
+    return approximate_bytes(stored.saga) + stored.omitted_bytes

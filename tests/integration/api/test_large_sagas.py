@@ -1,0 +1,167 @@
+"""Reading a large saga takes bounded memory, and sagas from before the size limit still finish."""
+
+import asyncio
+import sqlite3
+from contextlib import asynccontextmanager, closing
+
+import pytest
+
+from amends import Committed, Compensated, Saga
+from amends.v1 import saga_pb2
+from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.grpc_api import response_budget
+from amends_coordinator.grpc_api.mapping import saga_with_rows
+from amends_coordinator.grpc_api.saga_encoding import SagaEncoder
+from amends_coordinator.ledger.sql.ledger import SqlLedger
+from amends_coordinator.ledger.sql.migrate import VERSION_TABLE
+from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput, ScenarioOutput, UndoRequest
+from tests.support.scenarios.coordinator import embedded_coordinator
+from tests.support.scenarios.raw import raw_steps
+from tests.support.scenarios.sagas import Do, Undo
+
+LIMIT = 1 << 20
+NOTE = "n" * 100_000
+ANY_SIZE = (("amends-max-response-bytes", str(2**31 - 1)),)
+
+
+def copies(count, *, waits_first=False):
+    """Each step's request and compensation holds the input's note. The saga also waits for a signal."""
+    saga = Saga(f"copies-{count}", input=ScenarioInput)
+    if waits_first:
+        saga.wait_for("go", ScenarioOutput)
+    for number in range(count):
+        saga.step(f"s{number}", Do(name=saga.input.note)).compensated_by(Undo(name=saga.input.note))
+    if not waits_first:
+        saga.wait_for("go", ScenarioOutput)
+    return saga
+
+
+@asynccontextmanager
+async def serving(tmp_path, **settings):
+    async with embedded_coordinator(tmp_path, **settings) as coordinator, raw_steps() as participant:
+        await coordinator.announce("steps", participant.address)
+        yield coordinator
+
+
+async def waiting(coordinator, count):
+    handle = await coordinator.client.start(copies(count), ScenarioInput(note=NOTE), saga_id="large")
+    async for saga in handle.watch():
+        if saga.succeeded_step_count == count:
+            break
+    return handle
+
+
+@pytest.fixture
+def ledgers(monkeypatch):
+    """The ledgers that coordinators have opened."""
+    found, open_ledger = [], SqlLedger.open
+
+    async def recording(self, *arguments, **options):
+        found.append(self)
+        await open_ledger(self, *arguments, **options)
+
+    monkeypatch.setattr(SqlLedger, "open", recording)
+    return found
+
+
+async def test_sdk_reads_a_saga_that_one_response_does_not_hold(tmp_path):
+    async with serving(tmp_path, saga_limit_bytes=LIMIT) as coordinator:
+        handle = await waiting(coordinator, 9)
+        await handle.abort()
+        assert isinstance(await handle.wait(), Compensated)
+        response = await coordinator.sagas.GetSaga(pb.GetSagaRequest(saga_id="large"), metadata=ANY_SIZE)
+        assert response.ByteSize() < LIMIT / 4
+        for saga in (await handle.get(), *[each async for each in handle.watch()]):
+            requests = [each.request for each in saga.intents if each.method]
+            assert [DoRequest.FromString(each.value).name for each in requests[:9]] == [NOTE] * 9
+            assert [UndoRequest.FromString(each.value).name for each in requests[9:]] == [NOTE] * 9
+            assert requests[-1].Is(UndoRequest.DESCRIPTOR)
+
+
+@pytest.mark.parametrize("on_postgres", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_loads_read_only_the_payloads_that_they_need(tmp_path, request, ledgers, on_postgres):
+    settings = {"ledger_url": request.getfixturevalue("postgres_ledger")} if on_postgres else {}
+    async with serving(tmp_path, **settings) as coordinator:
+        await waiting(coordinator, 9)
+        ledger = ledgers[-1]
+        loaded = await asyncio.gather(*(ledger.load("large") for _ in range(8)))
+        requests = {id(each.request): each.request for stored in loaded for each in stored.saga.intents if each.method}
+        assert [DoRequest.FromString(each).name for each in requests.values()] == [NOTE] * 9, "one copy of each"
+        outline, step = await ledger.load_outline("large"), await ledger.load_step("large", "s3")
+        assert outline.saga.payload_bytes + outline.omitted_bytes == loaded[0].saga.payload_bytes
+        assert outline.saga.payload_bytes < 2 * len(NOTE)
+        assert tuple(step.saga.intents) == (loaded[0].saga.intents[3],)
+        assert step.saga.payload_bytes < 2 * len(NOTE)
+
+
+async def test_page_loads_few_more_sagas_than_it_returns(tmp_path, monkeypatch):
+    counts, list_sagas = [], SqlLedger.list_sagas
+
+    async def counting(*arguments, **options):
+        counts.append(len((page := await list_sagas(*arguments, **options)).sagas))
+        return page
+
+    monkeypatch.setattr(SqlLedger, "list_sagas", counting)
+    async with serving(tmp_path) as coordinator:
+        saga, given = copies(0), ScenarioInput(note=NOTE * 6)
+        started = [(await coordinator.client.start(saga, given)).saga_id for _ in range(5)]
+        assert [each.saga_id async for each in coordinator.client.list()] == started[::-1]
+    assert counts == [2, 2, 1]
+
+
+@pytest.mark.parametrize("limit_bytes", [1 << 30, 450_000, 5_000, 1_500])
+async def test_encoding_fits_its_limit_and_counts_what_it_leaves_out(tmp_path, monkeypatch, limit_bytes):
+    encoders, create = [], SagaEncoder.__init__
+
+    def recording(self, *arguments, **options):
+        encoders.append((self, saga_with_rows(*arguments, **options)))
+        create(self, *arguments, **options)
+
+    async with serving(tmp_path) as coordinator:
+        handle = await waiting(coordinator, 9)
+        monkeypatch.setattr(SagaEncoder, "__init__", recording)
+        await handle.get()
+    encoder, whole = encoders[-1]
+    data = encoder.encode(limit_bytes, payload_limit_bytes=1 << 30)
+    saga = pb.GetSagaResponse.FromString(data).saga
+    assert len(data) <= limit_bytes
+    assert (saga == whole) == (limit_bytes == 1 << 30)
+    assert [each.step for each in saga.intents] == [each.step for each in whole.intents[saga.omitted_intent_count :]]
+    assert bool(saga.omitted_intent_count) == (limit_bytes == 1_500)
+    assert saga.input.Is(saga_pb2.OmittedPayload.DESCRIPTOR) == (limit_bytes < len(NOTE))
+
+
+async def test_large_responses_take_turns(monkeypatch):
+    budget, size = response_budget.ResponseBudget(), response_budget.CAPACITY_BYTES // 4
+    active, peak = [], 0
+
+    async def respond(size_bytes):
+        nonlocal peak
+        await budget.reserve(size_bytes)
+        active.append(min(size_bytes, 4 * size))
+        peak = max(peak, sum(active))
+        for _ in range(5):
+            await asyncio.sleep(0)
+        active.remove(min(size_bytes, 4 * size))
+
+    await asyncio.gather(*map(respond, [size] * 10 + [100 * size] + [size] * 10))
+    assert peak == 4 * size
+    monkeypatch.setattr(response_budget, "LONGEST_TURN_S", 0)
+    (await budget.reserve(100 * size)).start_sending()  # this client never reads
+    await asyncio.wait_for(asyncio.create_task(respond(size)), 30)
+
+
+@pytest.mark.parametrize(("predates_limit", "outcome"), [(True, Committed), (False, Compensated)])
+async def test_upgrade_rolls_back_no_saga_for_its_size(tmp_path, predates_limit, outcome):
+    """S12."""
+    path, saga, given = tmp_path / "old.db", copies(12, waits_first=True), ScenarioInput(note=NOTE)
+    async with serving(tmp_path, ledger_url=f"sqlite:///{path}") as coordinator:
+        await coordinator.client.start(saga, given, saga_id="old")
+    if predates_limit:
+        with closing(sqlite3.connect(path)) as connection, connection:
+            connection.execute("ALTER TABLE amends_compatibility DROP COLUMN unlimited_until")
+            connection.execute(f"UPDATE {VERSION_TABLE} SET version_num = '0014'")
+    async with serving(tmp_path, ledger_url=f"sqlite:///{path}", saga_limit_bytes=LIMIT) as coordinator:
+        handle = await coordinator.client.start(saga, given, saga_id="old")
+        await handle.signal("go", ScenarioOutput())
+        assert isinstance(await handle.wait(), outcome)
