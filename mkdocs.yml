@@ -95,6 +95,7 @@ nav:
       - reference/definitions.md
       - reference/payloads.md
       - reference/settings.md
+      - reference/limits.md
       - reference/telemetry.md
       - reference/participant-protocol.md
       - reference/barrier-protocol.md
