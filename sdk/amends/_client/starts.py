@@ -13,6 +13,7 @@ unary call if its stream breaks or stays silent, which is safe because every suc
 from __future__ import annotations
 
 import asyncio
+import copy
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
@@ -134,7 +135,7 @@ class StartBatcher:
                     return response
             attempt.sent_s = asyncio.get_running_loop().time()
         if attempt.descriptors is not None:
-            request = type(request).FromString(request.SerializeToString())
+            request = copy.deepcopy(request)
             request.descriptors.MergeFromString(attempt.descriptors.data)
         return await unary(request)
 

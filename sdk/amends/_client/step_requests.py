@@ -223,8 +223,8 @@ def _reused_step(
     name: str, action: Method[..., Any, Any], undo: object, lookup: object, options: Mapping[str, object]
 ) -> Prepared[Step] | None:
     """Return a step from the cache if its arguments are immutable, and hold neither literals nor references."""
-    others = [each if each is None or type(each) is Call else getattr(each, "method", each) for each in (undo, lookup)]
-    if any(each is not None and type(each) is not Method for each in others):
+    others: list[object] = [getattr(each, "method", each) for each in (undo, lookup)]
+    if Call in (type(undo), type(lookup)) or not {Method, type(None)}.issuperset(map(type, others)):
         return None
     if not _IMMUTABLE_OPTIONS.issuperset(map(type, options.values())):
         return None
