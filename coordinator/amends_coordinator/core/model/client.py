@@ -90,9 +90,10 @@ class AddedStep(Struct, frozen=True, kw_only=True):
 
     def to_plan(self) -> StepPlan:
         """Instantiate the template. An effect is an action without a method, whose response is the report."""
-        step = replace(self.template.by_name[self.template_step], name=self.name)
+        step = self.template.by_name[self.template_step]
         if self.role is StepRole.CALL:
-            return replace(step, response_read=True)
+            return replace(step, name=self.name, response_read=True)
+        step = replace(step, name=self.name)
         if self.role is not StepRole.EFFECT or step.compensation is None:
             return step
         needs_report = not step.compensation.by_key
