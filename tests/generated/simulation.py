@@ -122,6 +122,8 @@ class Simulation:
             case "restore":
                 backup = await self._rehearsal.back_up(len(evidences)) if incident.lost_s else None
                 await asyncio.sleep(incident.lost_s)
+                for kill in host.client_kills:  # a live client would rely on replies that the restore makes false
+                    kill()
                 stopped_s = await self._rehearsal.restore(backup, incident.duration_s)
                 await release_restored(host, evidences, stopped_s, incident.amount_s)
             case "clock_step" | "clock_correction":

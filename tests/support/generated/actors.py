@@ -50,6 +50,7 @@ class Host:
         purges: Retention purges an ended saga within the run.
         restore: The task that restores the ledger and releases its hold, if any.
         loses_writes: That restore loses writes.
+        client_kills: The functions that kill the clients of client-driven sagas before such a restore.
     """
 
     blocking, purges, restore, loses_writes = None, False, None, False
@@ -57,6 +58,7 @@ class Host:
     def __init__(self, *, client, connect, operator, databases, now, quiet_s):
         self.client, self.connect, self.operator = client, connect, operator
         self.databases, self.now, self.quiet_s = databases, now, quiet_s
+        self.client_kills = []
 
     def client_of(self, saga):
         return self.blocking if saga.blocking else self.client

@@ -41,7 +41,9 @@ class Program:
         self._interrupted, self._is_dead = asyncio.Event(), False
 
     async def run(self):
-        is_killed = self._run.interrupt in ("kill", "in_effect")
+        is_killed = self._run.interrupt in ("kill", "in_effect") or self._host.loses_writes
+        if self._host.loses_writes:
+            self._host.client_kills.append(self._interrupted.set)
         blocking = self._saga.blocking and nullcontext(self._host.client_of(self._saga))
         async with blocking or self._host.connect(own=is_killed) as client:
             task = asyncio.create_task(self._counting(self._program, client))

@@ -318,7 +318,6 @@ class Oracle:
             "SagaIdInUseError": rivals and not all(run.resume for run in saga.runs),
             "PastPointOfNoReturnError": rivals,
             "SagaNotFoundError": any(run.attach == "join" for run in saga.runs),
-            "UnreadableAnswerError": saga.runs and self._causes.loses_writes,  # the commit's responses were lost
             "StepNameInUseError": any(each.caller == "twice" and self._causes.can_expire(each) for each in saga.steps),
         }
         for name, message in self._evidence.errors:
