@@ -245,6 +245,10 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
         self._driven_ids.add(request_id)
         try:
             end = await self._ask((request, fields), size_bytes, timeout_s)
+        except StreamEndedError:
+            if self._task.cancelled():  # the client disconnected, perhaps for a fork, so it must not reconnect at once
+                raise _error(grpc.StatusCode.CANCELLED, "the client reconnects") from None
+            raise
         finally:
             self._driven_ids.discard(request_id)
         if end.status and status_pb2.Status.FromString(end.status).code == grpc.StatusCode.UNAVAILABLE.value[0]:

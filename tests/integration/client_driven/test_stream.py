@@ -146,20 +146,23 @@ def test_errors_are_those_of_the_unary_call(traffic, steps):
     rehearse(main, steps)
 
 
-def test_broken_stream_repeats_no_step(traffic, steps):
-    """S2."""
+@pytest.mark.parametrize("side", ["client", "server"])
+def test_broken_stream_repeats_no_step(traffic, steps, side):
+    """S2. A client that disconnects for a fork backs off, because the fork needs a moment without a connection."""
 
-    async def main(client, _):
+    async def main(client, rehearsal):
         async with client.open() as saga:
             calls = asyncio.gather(do(saga, "a", 1), do(saga, "b", 1))
             await asyncio.sleep(0.5)
-            client._connection().batcher.open()._call.cancel()
+            stream = client._connection().batcher.open()
+            stream._task.cancel() if side == "client" else rehearsal._api_server.cancel_all()
+            await asyncio.sleep(0.01)
+            assert len(traffic.unary) == (0 if side == "client" else 2)
             assert [done.name for done in await calls] == ["a", "b"]
         assert isinstance(saga.outcome, Committed)
 
     rehearse(main, steps)
     assert sorted(steps.log) == ["do a", "do b"]
-    assert [request.step for request in traffic.unary[:2]] == ["a", "b"]
 
 
 def test_frozen_stream_delays_an_effect_briefly_and_leaves_it_its_time(steps, monkeypatch):
