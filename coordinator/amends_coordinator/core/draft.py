@@ -16,6 +16,7 @@ from amends_coordinator.core.model.ids import DeadLetterId, Instant, Metadata, S
 from amends_coordinator.core.model.plan import ForEachPlan, Payloads, StepPlan
 from amends_coordinator.core.model.saga import (
     FIRST_ATTEMPTS_KEPT,
+    FORMAT,
     LAST_ATTEMPTS_KEPT,
     Attempt,
     DeadLetter,
@@ -81,6 +82,7 @@ class SagaChanges(TypedDict, total=False):
     compensations_owed: int
     deadline_time: Instant
     client: ClientSession
+    format: int
 
 
 class Draft(SagaView):
@@ -168,9 +170,9 @@ class Draft(SagaView):
         if answer.reason and self.saga.client is not None:
             last = replace(last, reason=answer.reason)
         if last.barrier_missing and answer.outcome is Outcome.UNKNOWN:
-            self.change(unproven=True)
+            self.change(unproven=True, format=FORMAT)
         elif last.barrier_missing and answer.outcome is Outcome.SUCCEEDED:
-            pass  # the mark stays, because the barrier may have no row for this success
+            self.change(format=FORMAT)  # the mark stays, because the barrier may have no row for this success
         elif last.barrier_missing or before:  # the latest attempt inherits the mark, because older ones are dropped
             last = replace(last, barrier_missing=bool(before) and before[-1].barrier_missing)
         attempts = (

@@ -31,6 +31,13 @@ if TYPE_CHECKING:
 FIRST_ATTEMPTS_KEPT = 5
 LAST_ATTEMPTS_KEPT = 20
 
+FORMAT = 2
+"""The newest `Saga.format` that this release can run. Nodes claim and read only formats that they know.
+
+A saga has format 1 until it needs a rule that older nodes lack. Format 2 adds the replay, the conditional compensation,
+`Attempt.barrier_missing` and everything in `core.restore`.
+"""
+
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})
 
@@ -203,6 +210,7 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     baggage: str = ""
     metadata: Metadata = ()
     client: ClientSession | None = None
+    format: int = 1
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
         if type(self.intents) is IndexedIntents:

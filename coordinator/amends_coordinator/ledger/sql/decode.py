@@ -102,6 +102,7 @@ def stored_saga(
         baggage=row["baggage"],
         metadata=_metadata(row["call_metadata"]),
         client=None if session is None else msgspec.json.decode(session, type=ClientSession),
+        format=row["format"],
     )
     owner = None if row["is_released"] else row["owner"]
     return StoredSaga(

@@ -17,7 +17,6 @@ from amends_coordinator.core.model.rows import IndexedDeadLetters, IndexedIntent
 from amends_coordinator.core.model.saga import NONE_LEFT_OUT, Attempt, DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql.instants import instant_to_text
-from amends_coordinator.ledger.sql.schema import FORMAT
 from amends_coordinator.ports.ledger.waiting import to_column
 
 if TYPE_CHECKING:
@@ -35,7 +34,7 @@ SAGA_CHANGES = (
     "state", "version", "written_by", "due_time", "point_of_no_return_passed", "abort_requested", "unproven",
     "attention_required", "compensations_owed", "output", "failure_step", "failure_reason", "failure_code",
     "failure_message", "failure_time", "updated_time", "progress_time", "ended_time", "deadline_time",
-    "goes_first", "waits_for", "client_session", "failure_metadata",
+    "goes_first", "waits_for", "client_session", "failure_metadata", "format",
 )  # fmt: skip
 """The saga columns that decisions can change."""
 
@@ -44,7 +43,7 @@ SAGA_PROGRESS = ("version", "written_by", "due_time", "waits_for", "updated_time
 
 SAGA_COLUMNS = (
     *SAGA_CHANGES, "id", "owner", "definition_name", "definition_version", "input", "created_time", "traceparent",
-    "tracestate", "baggage", "call_metadata", "start_token", "input_hash", "input_hash_recipe", "format",
+    "tracestate", "baggage", "call_metadata", "start_token", "input_hash", "input_hash_recipe",
 )  # fmt: skip
 
 INTENT_KEY = ("saga_id", "step", "direction")
@@ -108,7 +107,7 @@ def saga_update(write: Write, written_by: str, instant: EncodeInstant) -> Row:
 
 _non_progress_fields = attrgetter(
     "state", "point_of_no_return_passed", "abort_requested", "unproven", "attention_required", "compensations_owed",
-    "output", "failure", "ended_time", "deadline_time", "client",
+    "output", "failure", "ended_time", "deadline_time", "client", "format",
 )  # fmt: skip
 
 
@@ -150,7 +149,6 @@ def saga_insert(new: NewSaga, written_by: str, instant: EncodeInstant) -> Row:
         new.start_token,
         new.input_hash,
         new.input_hash_recipe,
-        FORMAT,
     )
 
 
@@ -181,6 +179,7 @@ def _saga_changes(content: NewSaga | Write, version: int, written_by: str, insta
         clean(to_column(content.waits_for)),
         None if saga.client is None else msgspec.json.encode(saga.client).decode(),
         "" if failure is None else _metadata_to_json(failure.metadata),
+        saga.format,
     )
 
 

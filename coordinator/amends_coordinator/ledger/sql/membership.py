@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 from sqlalchemy import and_, bindparam, case, exists, false, func, or_, select, text, true, update
 
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
+from amends_coordinator.core.model.saga import FORMAT
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.schema import (
     ACTIVE,
-    FORMAT,
     PAUSED_TIME,
     REVISION,
     compatibility,

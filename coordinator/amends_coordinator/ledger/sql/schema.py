@@ -38,9 +38,6 @@ VERSION_TABLE = "amends_version"
 REVISION = "0015"
 """The newest revision in `migrations`."""
 
-FORMAT = 1
-"""The newest saga row format that this release can run. Nodes claim only formats that they know."""
-
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
 """Sagas with work left, including `on_compensated` steps. With `IN`, SQLite would use the state index and sort."""
 

@@ -15,7 +15,7 @@ from sqlalchemy import Select, and_, bindparam, case, false, func, literal, sele
 
 from amends_coordinator.core.model.client import TEMPLATE_NAME, ClientPlan, StepRole
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
-from amends_coordinator.core.model.saga import STEP_DONE
+from amends_coordinator.core.model.saga import FORMAT, STEP_DONE
 from amends_coordinator.core.model.states import Direction, SagaState
 from amends_coordinator.ledger.sql import decode, schema
 from amends_coordinator.ledger.sql.decode import check_types, describe_corruption, is_valid_time, skipping_corrupt_times
@@ -97,7 +97,7 @@ def _load_chunk(
         children = ChildRows(intents.get(saga_id, ()), steps.get(saga_id, ()), letters.get(saga_id, ()))
         decoded = partial(_saga, connection, plans=plans, labels=labels.get(saga_id, ()))
         is_large = children.omitted_bytes > SMALL_SAGA_BYTES
-        if row["format"] > schema.FORMAT:
+        if row["format"] > FORMAT:
             found[saga_id] = of_later_format(saga_id, row["format"])
         elif is_large and outline:
             found[saga_id] = decoded(live.with_output(row), children=children)
@@ -149,9 +149,7 @@ def _bisect(ids: Sequence[SagaId], read: Callable[[Sequence[SagaId]], LoadResult
 
 
 def of_later_format(saga_id: str, number: int) -> UnreadableSagaError:
-    return UnreadableSagaError(
-        f"saga {saga_id} has format {number}, this release knows {schema.FORMAT}: run a newer one"
-    )
+    return UnreadableSagaError(f"saga {saga_id} has format {number}, this release knows {FORMAT}: run a newer one")
 
 
 def _damaged(saga_id: str, problem: str) -> UnreadableSagaError:
@@ -168,7 +166,7 @@ def _saga(
     children: ChildRows,
 ) -> StoredSaga | UnreadableSagaError:
     saga_id, steps = row["id"], children.steps
-    if row["format"] > schema.FORMAT:
+    if row["format"] > FORMAT:
         return of_later_format(saga_id, row["format"])
     try:
         plan = plans.get(connection, row["definition_name"], row["definition_version"])

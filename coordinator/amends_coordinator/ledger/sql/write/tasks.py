@@ -26,6 +26,7 @@ from sqlalchemy import (
 )
 
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId
+from amends_coordinator.core.model.saga import FORMAT
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector
 from amends_coordinator.ledger.sql import schema, sizes
@@ -113,7 +114,7 @@ def _due(*, goes_first: bool, any_saturated: bool, skip_large: bool) -> Select[A
         ~IS_SUSPECT,
     )
     fits = or_(saga.c.waits_for.not_in(bindparam("saturated", expanding=True)), timed_out) if any_saturated else true()
-    fits = and_(fits, saga.c.format <= schema.FORMAT)
+    fits = and_(fits, saga.c.format <= FORMAT)
     if skip_large:  # CASE fixes the order, because SQLite reads a saga's whole input to reach the columns after it.
         fits = case((sizes.IS_MARKED_LARGE, false()), else_=fits)
     return (
