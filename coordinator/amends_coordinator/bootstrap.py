@@ -6,8 +6,10 @@ The CLI and `amends.testing` reach the coordinator only through this module and 
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import gc
 import os
+import platform
 import signal
 import sys
 from contextlib import suppress
@@ -197,6 +199,7 @@ def _run_worker(settings: Settings, ready: Callable[[str], None]) -> int:
 
 def _run_until_signal(work: Callable[..., Coroutine[Any, Any, int | None]]) -> int:
     _tune_gc()
+    _tune_malloc()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
         return uvloop.run(_until_signal(work)) or 0
@@ -213,6 +216,14 @@ def _tune_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(100_000, 50, 100)
+
+
+def _tune_malloc() -> None:
+    """Make glibc return large buffers at once. By default, each thread keeps up to 64 MiB after a large response."""
+    if platform.libc_ver()[0] == "glibc":
+        mallopt, trim_threshold, mmap_threshold = ctypes.CDLL(None).mallopt, -1, -3  # from malloc.h
+        mallopt(trim_threshold, 8 << 20)
+        mallopt(mmap_threshold, 2 << 20)  # above the default payload limit, because mapped pages cost page faults
 
 
 def main(

@@ -179,7 +179,7 @@ class Settings(BaseSettings):
 
     saga_limit_bytes: int | None = Field(default=None, ge=1 << 20, le=1 << 40)
     """The maximum total size of one saga's input, requests, responses and output. If unset, 64 times the payload limit
-    and at least 64 MiB. A node needs up to five times this much memory for one saga.
+    and at least 64 MiB. One saga can grow a node's memory by six times this much.
     """
 
     default_response_limit_bytes: int | None = Field(default=None, ge=4 << 20, le=2**31 - 1)
