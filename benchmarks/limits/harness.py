@@ -7,6 +7,7 @@ cost at a size is that of its cheapest round, because other load on the machine 
 from __future__ import annotations
 
 import asyncio
+import base64
 import math
 import os
 import signal
@@ -20,9 +21,11 @@ from pathlib import Path
 
 import grpc
 
-from amends import ParticipantServer, SagaClient, Service
+from amends import Credentials, ParticipantServer, SagaClient, Service
+from amends._channel import open_channel
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
+from amends_coordinator.auth.principals import create_token
 from benchmarks.measuring import family, own_cpu_s, peak_rss_bytes
 from benchmarks.scratch import scratch
 from benchmarks.testbed import Node, Testbed
@@ -33,6 +36,7 @@ MEMORY_GOAL_BYTES = 400_000_000
 """A case fails above this peak, which leaves room for the node's other sagas."""
 SAMPLE_INTERVAL_S = 0.02
 CASE_TIMEOUT_S = 300
+DEFAULT_CLIENT = [("grpc.max_receive_message_length", 4 << 20)]
 PAST = "past the limit"
 
 
@@ -50,6 +54,8 @@ class Case:
         repeats: The runs at a tenth of the limit in each round.
         settings: Coordinator settings, named without `AMENDS_`.
         postgres: Whether the ledger is on PostgreSQL instead of SQLite.
+        secure: Whether the ledger is encrypted, and callers have a token and get redacted responses.
+        above_idle: Whether `MEMORY_GOAL_BYTES` applies to the growth over an idle coordinator, not to the total.
     """
 
     name: str
@@ -61,6 +67,8 @@ class Case:
     repeats: int = 3
     settings: Mapping[str, str] = field(default_factory=dict)
     postgres: bool = False
+    secure: bool = False
+    above_idle: bool = False
 
 
 @dataclass(slots=True)
@@ -81,6 +89,7 @@ class Trial:
     """The coordinators of one case, which share a ledger. `node` and the clients belong to the first."""
 
     node: Node
+    credentials: Credentials | None = None
 
     def __init__(self, testbed: Testbed, settings: Mapping[str, str], cap_bytes: int) -> None:
         self.testbed, self.settings = testbed, settings
@@ -108,6 +117,9 @@ class Trial:
     async def add_node(self, **settings: str) -> Node:
         """Start a coordinator that is measured and capped, also after its process is restarted."""
         self._nodes.append(node := await self.testbed.node(**{**self.settings, **settings}))
+        if self.credentials is not None:
+            client = SagaClient(node.process.address, credentials=self.credentials)
+            node.clients = [await self.testbed.stack.enter_async_context(client)]
         return node
 
     async def serve(self, service: Service) -> None:
@@ -115,7 +127,8 @@ class Trial:
         if service not in self._served:
             self._served.add(service)
             name = f"limits-{len(self._served)}"
-            server = ParticipantServer(name, coordinator=self.node.process.address, stop_grace_s=0.1)
+            address = self.node.process.address
+            server = ParticipantServer(name, coordinator=address, stop_grace_s=0.1, credentials=self.credentials)
             server.add(service)
             await self.testbed.stack.enter_async_context(server)
 
@@ -142,7 +155,7 @@ class Trial:
 
     @cached_property
     def _channel(self) -> grpc.aio.Channel:
-        channel = grpc.aio.insecure_channel(self.node.process.address)
+        channel = open_channel(self.node.process.address, self.credentials, DEFAULT_CLIENT)
         self.testbed.stack.push_async_callback(channel.close)
         return channel
 
@@ -162,6 +175,7 @@ async def run_case(case: Case, *, cap_bytes: int = MEMORY_CAP_BYTES) -> Result:
     """Measure a case. An error, a timeout or too much memory is the result's `failure`."""
     result = Result()
     async with _started(case, cap_bytes) as trial:
+        idle_bytes = peak_rss_bytes(trial.node.process.pid) if case.above_idle else 0
         try:
             async with asyncio.timeout(CASE_TIMEOUT_S), asyncio.TaskGroup() as tasks:
                 cap = tasks.create_task(trial.enforce_cap())
@@ -170,8 +184,8 @@ async def run_case(case: Case, *, cap_bytes: int = MEMORY_CAP_BYTES) -> Result:
         except* Exception as errors:  # noqa: BLE001 - the other cases still run
             result.failure = repr(errors.exceptions[0])[:500]
         result.peak_bytes = trial.peak_bytes
-    if not result.failure and result.peak_bytes > MEMORY_GOAL_BYTES:
-        result.failure = f"peak memory is above {MEMORY_GOAL_BYTES // 10**6} MB"
+    if not result.failure and result.peak_bytes - idle_bytes > MEMORY_GOAL_BYTES:
+        result.failure = f"peak memory is above {(idle_bytes + MEMORY_GOAL_BYTES) // 10**6} MB"
     return result
 
 
@@ -182,8 +196,17 @@ async def _started(case: Case, cap_bytes: int) -> AsyncGenerator[Trial]:
             testbed = Testbed(stack, Path(folder))
             url = testbed.database() if case.postgres else f"sqlite:///{folder}/ledger.db"
             trial = Trial(testbed, {"LEDGER_URL": url, **case.settings}, cap_bytes)
+            if case.secure:
+                _secure(trial)
             trial.node = await trial.add_node()
             yield trial
+
+
+def _secure(trial: Trial) -> None:
+    keys, principals = trial.testbed.folder / "keys", trial.testbed.folder / "auth.toml"
+    keys.write_text(f"bench {base64.b64encode(os.urandom(32)).decode()}\n")
+    trial.credentials = Credentials(token=create_token(principals, name="bench", roles=["operator"]))
+    trial.settings = {**trial.settings, "ENCRYPTION_KEY_FILE": str(keys), "AUTH_FILE": str(principals)}
 
 
 async def _measure(case: Case, trial: Trial, result: Result) -> None:

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from contextlib import aclosing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from typing import Any
 
 import grpc
 
-from amends import Rejected, Service
+from amends import Committed, Compensated, Rejected, Saga, Service
 from amends.errors import CoordinatorError
+from amends.v1.saga_pb2 import OmittedPayload
 from amends.v1.saga_service_pb2 import GetSagaRequest
 from benchmarks.limits.harness import Trial
-
-READS = 3
 
 
 @dataclass
@@ -61,9 +61,20 @@ def items(count: int) -> list[str]:
     return [f"item-{number}" for number in range(count)]
 
 
-async def read(trial: Trial, saga_id: str, units: int) -> None:
+async def run_both_ways(trial: Trial, saga: Saga[Job, Any], job: Job, units: int) -> str:
+    """Measure a run that commits and one that rolls back. Return the id of the second, which is the larger saga."""
+    await trial.serve(worker)
+    for operation, outcome in (("run", Committed), ("roll back", Compensated)):
+        with trial.measure(operation, units):
+            end = await trial.client.run(saga, replace(job, reject=outcome is Compensated))
+        assert isinstance(end, outcome), end
+    assert end.failure.message == "as requested", end
+    return end.saga_id
+
+
+async def read(trial: Trial, saga_id: str, units: int, *, repeats: int = 3) -> None:
     """Measure reading and watching an ended saga with the SDK, and reading it with a default gRPC client."""
-    for _ in range(READS):
+    for _ in range(repeats):
         with trial.measure("read", units):
             saga = await trial.client.get(saga_id)
         with trial.measure("read by gRPC", units):
@@ -72,6 +83,8 @@ async def read(trial: Trial, saga_id: str, units: int) -> None:
             async with aclosing(trial.client.watch(saga_id)) as changes:
                 watched = await anext(changes)
         assert len(saga.intents) == len(plain.intents) == len(watched.intents) > 0
+        calls = (payload for each in (*saga.intents, *watched.intents) for payload in (each.request, each.response))
+        assert not any(payload.Is(OmittedPayload.DESCRIPTOR) for payload in calls)
 
 
 @contextmanager
