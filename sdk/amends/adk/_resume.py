@@ -98,6 +98,8 @@ def arrange_events(history: History) -> dict[str | None, Event]:
     events = history.events()
     calls = tool_calls(events)
     answered = [each for each in calls if each.is_question and each.answer is not None]
+    before = tool_calls(list(takewhile(lambda each: each.id != history.first.id, history.invocation())))
+    answered += [each for each in before if each.is_question and each.answer is not None and not each.is_unused]
     stalled = {id(each.call) for each in calls if not (each.responded or each.blocked or each.is_question)}
     # A crash came between a request for confirmation and its question, so the tool must ask again.
     stalled |= {id(part) for each in calls if each.request for part in (each.call, each.request)}
