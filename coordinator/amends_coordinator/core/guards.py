@@ -80,12 +80,12 @@ def may_undo_unrecorded(step: StepPlan, compensation: Intent) -> bool:
 def row_is_in_doubt(step: StepPlan, action: Intent, barrier_added: bool) -> bool:
     """Whether a barrier may have no row for an action that happened, so that an older one must not look for it.
 
-    An older barrier then withholds the stored response. That costs nothing if the request carries the response, so such
-    a compensation also allows for a barrier that was added without being declared.
+    An older barrier then withholds the stored response. That costs nothing if the request carries all of it, so such a
+    compensation also allows for a barrier that was added without being declared.
     """
     if step.guarantee is Guarantee.BARRIER:
         return barrier_added or action.barrier_missing or action.state is IntentState.RESOLVED
-    return barrier_added or step.call(Direction.COMPENSATION).needs_response
+    return barrier_added or step.call(Direction.COMPENSATION).carries_response
 
 
 def may_have_missed_barrier(step: StepPlan, intent: Intent, action: Intent, at: EventContext) -> bool:
