@@ -168,7 +168,7 @@ class BulkRun:
     async def _send(self, letter_id: str) -> errors.CoordinatorError | None:
         """Send one command. Return an error that concerns only this dead letter, and raise any other."""
         request = deepcopy(self._command)
-        request.dead_letter_id = letter_id
+        request.dead_letter_id, request.omit_saga = letter_id, True
         await self._pace()
         try:
             if isinstance(request, RetryDeadLetterRequest):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -21,7 +20,6 @@ from amends_coordinator.definitions.bindings.builders import (
     BindingTarget,
     Builder,
     StepMessages,
-    rename_sources,
 )
 from amends_coordinator.definitions.bindings.chosen import ChosenParticipants
 from amends_coordinator.definitions.bindings.entry import entry_checks
@@ -81,11 +79,7 @@ class CompiledDefinition:
         self._has_python_input = class_rules(scope.input) is not None
         self._entry_checks = entry_checks(definition, schema)
         self._requests = dict(_requests(definition, self.plan, self._types))
-        self._builders = {
-            key: Builder(request, place, scope)
-            for key, (request, place) in self._requests.items()
-            if key[0] not in self.plan.fan_outs
-        }
+        self._builders = {key: Builder(request, place, scope) for key, (request, place) in self._requests.items()}
         self._output = _output_builder(definition, schema, scope)
         self._sizes = {key: TemplateSize(request, key[0], scope) for key, (request, _) in self._requests.items()}
         self.output_size = TemplateSize(definition.output, None, scope)
@@ -123,14 +117,10 @@ class CompiledDefinition:
 
     def bind(self, saga: Saga, step: StepName, direction: Direction) -> bytes:
         """Build a call's request deterministically. Raises `BindingError` if the call or a source is missing."""
-        builder = self._builders.get((step, direction))
-        if builder is None and (group := declared_name(step)) in self.plan.fan_outs:
-            request = deepcopy(self.request_template(group, direction))
-            rename_sources(request, group, step)
-            builder = self.builder_like(group, direction, step=step, request=request)
+        builder = self._builders.get((declared_name(step), direction))
         if builder is None:
             raise BindingError(f"step {step} of definition {self.name} has no {direction.value.lower()}")
-        return builder.build(saga)
+        return builder.build(saga, step)
 
     def size_of(self, step: StepName, direction: Direction) -> TemplateSize | None:
         """Return the size of a call's requests, or None if the step builds no such request."""

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL_S = 0.2
 POLL_BATCH_SIZE = 500
+UNPACED_INTENTS = 16
+PAUSE_PER_INTENT_S = 0.001
 WAIT_STATES = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED})
 """The states that end a wait."""
 
@@ -113,12 +115,28 @@ class WatchHub:
                 if stored.version != known_version:
                     yield stored
                 while not _is_finished(stored.saga):
+                    if len(stored.saga.intents) > UNPACED_INTENTS:
+                        await self._pause(stored.saga, subscription)
                     subscription.forget(version := stored.version)
                     del stored  # a saga that sleeps must not stay in memory for its watchers
                     stored = await subscription.newer_than(version)
                     yield stored
         finally:
             self._watcher_count -= 1
+
+    async def _pause(self, sent: Saga, subscription: Subscription) -> None:
+        """Each message holds the whole saga, so a larger saga gets fewer. A change of its state is sent at once."""
+
+        def is_urgent(saga: Saga) -> bool:
+            return saga.state is not sent.state or saga.due_time is None
+
+        if self._stopping:
+            return
+        with self.subscribe(sent.id, is_urgent, takes_outlines=True) as urgent, suppress(TimeoutError):
+            if subscription.latest is not None:
+                urgent.offer(subscription.latest)
+            async with asyncio.timeout(len(sent.intents) * PAUSE_PER_INTENT_S):
+                await urgent.newer_than(0)
 
     def publish(self, stored: StoredSaga) -> None:
         """Offer a durable version of a saga to its subscribers."""
@@ -211,5 +229,6 @@ class WatchHub:
 
 def _is_finished(saga: Saga) -> bool:
     """Whether the saga has ended with no call pending or parked."""
-    parked = any(intent.state is IntentState.PARKED for intent in saga.intents)
-    return saga.state.ended and saga.due_time is None and not parked
+    if not saga.state.ended or saga.due_time is not None:
+        return False
+    return not any(intent.state is IntentState.PARKED for intent in saga.intents)

@@ -198,6 +198,7 @@ class RetryDeadLetterRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     FORCED_FIELD_NUMBER: _builtins.int
     CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    OMIT_SAGA_FIELD_NUMBER: _builtins.int
     dead_letter_id: _builtins.str
     """The dead letter's id. Required."""
     reason: _builtins.str
@@ -208,6 +209,8 @@ class RetryDeadLetterRequest(_message.Message):
     """
     claimed_actor: _builtins.str
     """The caller's self-reported name for the audit log, at most 128 bytes. Empty: the `amends-actor` metadata, if any."""
+    omit_saga: _builtins.bool
+    """Leave `saga` out of the response. Set it in bulk repairs, where each response would list every dead letter."""
     def __init__(
         self,
         *,
@@ -215,10 +218,11 @@ class RetryDeadLetterRequest(_message.Message):
         reason: _builtins.str = ...,
         forced: _builtins.bool = ...,
         claimed_actor: _builtins.str = ...,
+        omit_saga: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "dead_letter_id", b"dead_letter_id", "forced", b"forced", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "dead_letter_id", b"dead_letter_id", "forced", b"forced", "omit_saga", b"omit_saga", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -259,6 +263,7 @@ class ResolveDeadLetterRequest(_message.Message):
     RESPONSE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    OMIT_SAGA_FIELD_NUMBER: _builtins.int
     dead_letter_id: _builtins.str
     """The dead letter's id. Required."""
     resolution: _saga_pb2.Resolution.ValueType
@@ -269,6 +274,8 @@ class ResolveDeadLetterRequest(_message.Message):
     """The operator's self-reported name, stored with the call and in the audit log; at most 128 bytes. Empty: the
     `amends-actor` metadata, or else the authenticated principal.
     """
+    omit_saga: _builtins.bool
+    """Leave `saga` out of the response. Set it in bulk repairs, where each response would list every dead letter."""
     @_builtins.property
     def response(self) -> _any_pb2.Any:
         """The action's response, of the method's response type. Allowed only with `RESOLUTION_HAPPENED` on an action.
@@ -283,10 +290,11 @@ class ResolveDeadLetterRequest(_message.Message):
         response: _any_pb2.Any | None = ...,
         reason: _builtins.str = ...,
         claimed_actor: _builtins.str = ...,
+        omit_saga: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "dead_letter_id", b"dead_letter_id", "reason", b"reason", "resolution", b"resolution", "response", b"response"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "dead_letter_id", b"dead_letter_id", "omit_saga", b"omit_saga", "reason", b"reason", "resolution", b"resolution", "response", b"response"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

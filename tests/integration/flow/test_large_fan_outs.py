@@ -1,5 +1,7 @@
 """Items read their own value without visiting the whole list."""
 
+import asyncio
+
 import pytest
 
 from amends import Committed, Saga
@@ -42,3 +44,15 @@ async def test_fan_out_over_responses_skips_the_items_that_failed(rehearsal):
     saga.for_each("second", first.responses, work, kind="retriable", concurrency=1)
     await rehearsal.run(saga, Order(jobs=[Job(name) for name in ("refuse", "a", "refuse", "refuse", "b", "c")]))
     assert log.done == ["a", "b", "c", "A", "B", "C"]
+
+
+@rehearsed
+async def test_watch_of_a_large_saga_skips_versions_and_ends_at_once(rehearsal):
+    saga = Saga("s", input=Order)
+    saga.for_each("each", saga.input.jobs, work, concurrency=1)
+    handle = await rehearsal.client.start(saga, Order(jobs=[Job("a")] * 100))
+    seen = [(each, asyncio.get_running_loop().time()) async for each in handle.watch()]
+    (first, began_s), (last, ended_s) = seen[0], seen[-1]
+    assert len(seen) < (last.write_count - first.write_count) / 2
+    assert isinstance(handle.end(last), Committed)
+    assert ended_s - began_s < 100 * 0.01 + 0.005

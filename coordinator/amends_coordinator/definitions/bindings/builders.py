@@ -14,7 +14,7 @@ from amends._payload_reading import is_python_field, read_path
 from amends._payload_rules import field_name, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.payload_marks_pb2 import PayloadMarks
-from amends_coordinator.core.model.ids import StepName, declared_name
+from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.bindings.flow import stored_part, without_request
@@ -257,7 +257,7 @@ def _source_type(kind: str, step: StepName, scope: BindingScope) -> Descriptor:
 
 def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) -> Root:
     message, is_own = _source_type(kind, step, scope), step == place.step
-    is_shared = not is_own and declared_name(place.step or "") in scope.flow.fan_outs  # every item reads it
+    is_shared = not is_own and place.step in scope.flow.fan_outs  # every item reads it
     plain = message_class(message).FromString
     parse = with_cache(plain, message) if is_shared else plain
     if kind == "input":
@@ -292,7 +292,7 @@ def _fan_out_puts(template: pb.MessageTemplate, place: BindingTarget, flow: Flow
 
 
 def _item_put(binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> Put:
-    step = declared_name(place.step or "")
+    step = str(place.step)
     item_at, item_type = flow.item(step), flow.item_type(step)
     if item_type is None:
         write = _writer(Target(place.target, binding.target))

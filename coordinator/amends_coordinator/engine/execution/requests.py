@@ -16,6 +16,7 @@ from amends_coordinator.core.guards import abort_applies
 from amends_coordinator.core.model.effects import Call
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, EventContext
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.rows import IndexedIntents
 from amends_coordinator.core.model.saga import FORMAT, Intent, Saga, idempotency_key
 from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, Outcome, SagaState
 from amends_coordinator.core.outages import patience_us
@@ -40,9 +41,11 @@ def decide_and_bind(
         PayloadError: The stored input is corrupt.
         CommandRefusedError: A client's step would make the saga too large.
     """
-    may_be_retried = [intent for intent in saga.pending if intent.unsettled or isinstance(event, Adopted)]
+    may_be_retried = [
+        route for route in IndexedIntents.of(saga.intents).routes if route[2] or isinstance(event, Adopted)
+    ]
     if may_be_retried:
-        static = frozenset(intent.participant for intent in may_be_retried if _is_static(intent, directory))
+        static = frozenset(name for name, service, _ in may_be_retried if _is_static(name, service, directory))
         event = replace(event, at=replace(event.at, static_participants=static))
     if isinstance(event, AttemptEnded) and _ends_at_changed_barrier(saga, event, directory):
         event = replace(event, at=replace(event.at, barrier_changed=True))
@@ -55,9 +58,9 @@ def decide_and_bind(
     return decision
 
 
-def _is_static(intent: Intent, directory: Directory) -> bool:
-    instances = directory.instances(service=service_of(intent.method), participant=intent.participant)
-    return bool(intent.participant) and any(instance.connection is not None for instance in instances)
+def _is_static(participant: str, service: str, directory: Directory) -> bool:
+    instances = directory.instances(service=service, participant=participant)
+    return bool(participant) and any(instance.connection is not None for instance in instances)
 
 
 def _ends_at_changed_barrier(saga: Saga, event: AttemptEnded, directory: Directory) -> bool:

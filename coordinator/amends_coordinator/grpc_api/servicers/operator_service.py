@@ -101,7 +101,7 @@ class OperatorService:
         checks.raise_if_any()
         await self._letter(letter_id)
         stored = await self._commands.retry(letter_id, actor, forced=request.forced)
-        return pb.RetryDeadLetterResponse(saga=await self._message(stored))
+        return pb.RetryDeadLetterResponse(saga=None if request.omit_saga else await self._message(stored))
 
     async def ResolveDeadLetter(
         self, request: pb.ResolveDeadLetterRequest, context: Context
@@ -122,7 +122,7 @@ class OperatorService:
         stored = await self._commands.resolve(
             letter_id, actor, resolution=resolution or Resolution.HAPPENED, response=response
         )
-        return pb.ResolveDeadLetterResponse(saga=await self._message(stored))
+        return pb.ResolveDeadLetterResponse(saga=None if request.omit_saga else await self._message(stored))
 
     async def RunSagaNow(self, request: pb.RunSagaNowRequest, context: Context) -> pb.RunSagaNowResponse:
         checks = Checks()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import structlog
 
-from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.ids import Instant, StepName
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.ledger.claims import ClaimSelector, resuming_write
@@ -22,6 +22,7 @@ from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
 from amends_coordinator.ledger.sql.read.payloads import LiveSagas
 from amends_coordinator.ledger.sql.read.pool import ReadPool
 from amends_coordinator.ledger.sql.read.reads import PlanCache
+from amends_coordinator.ledger.sql.recent_sagas import RecentSagas
 from amends_coordinator.ledger.sql.write import commands, tasks
 from amends_coordinator.ledger.sql.write.batch import Applied
 from amends_coordinator.ledger.sql.write.commands import SagaLockedError
@@ -137,6 +138,7 @@ class SqlLedger:
         self._retry_timeout_s = retry_timeout_s
         self._access: _Access | None = None
         self._statistics = Statistics()
+        self._recent = RecentSagas()
         self._live = LiveSagas()
         self.keeps_whole_responses = False
         self.unlimited_until: Instant | None = None
@@ -254,14 +256,23 @@ class SqlLedger:
         verdict = await self._opened().writer.decide(write)
         if isinstance(verdict, Applied):
             self._live.add(write.saga)
+            self._recent.update(write.saga, verdict.version)
             return verdict.version
         raise SupersededError(await self._reload(write.saga.id))
 
     async def load(self, saga_id: SagaId) -> StoredSaga | None:
-        return _readable(await self._load([saga_id]), saga_id)
+        if (stored := await self._load_recent(saga_id)) is None:
+            stored = _readable(await self._load([saga_id]), saga_id)
+            if stored is not None:
+                self._recent.update(stored.saga, stored.version)
+        return stored
+
+    async def _load_recent(self, saga_id: SagaId) -> StoredSaga | None:
+        head = await self.load_step(saga_id, StepName("")) if saga_id in self._recent else None
+        return None if head is None else self._recent.complete(head)
 
     async def load_outline(self, saga_id: SagaId) -> StoredSaga | None:
-        return _readable(await self._load([saga_id], outline=True), saga_id)
+        return await self._load_recent(saga_id) or _readable(await self._load([saga_id], outline=True), saga_id)
 
     async def load_step(self, saga_id: SagaId, step: StepName) -> StoredSaga | None:
         access = self._opened()
@@ -369,6 +380,8 @@ class SqlLedger:
         version = await self._retry_while_locked(
             saga_id, lambda connection: commands.append_command(connection, self._dialect, write, audit)
         )
+        if version == write.seen_version + 1:  # otherwise it was applied to a version that `write` has not seen
+            self._recent.add(write.saga, write.seen_version + 1)
         if version is not None:
             return version
         raise SupersededError(await self._reload(saga_id))

@@ -1,0 +1,59 @@
+"""Loads of a large saga that is getting commands."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from amends_coordinator.ledger.sql import decode
+from amends_coordinator.ledger.sql.instants import instant_to_text
+from tests.support.ledger.commands import cause, entry, put, write
+from tests.support.ledger.databases import make_file, open_file
+from tests.support.ledger.sagas import after, intent, saga, succeeded
+
+
+@pytest.fixture
+def decoded(monkeypatch):
+    rows, original = [], decode._intent
+    monkeypatch.setattr(decode, "_intent", lambda row: rows.append(row) or original(row))
+    return rows
+
+
+def with_done_items(count):
+    items = (intent(f"reserve.{index}") for index in range(40))
+    intents = tuple(succeeded(each, time=after(1)) if at < count else each for at, each in enumerate(items))
+    return replace(saga("s"), intents=(*saga("s").intents, *intents), updated_time=after(count))
+
+
+async def test_commands_and_decisions_need_no_read_of_all_intents(tmp_path, decoded):
+    """S11: each load still returns the last write, whoever made it."""
+    ledger = await open_file(make_file(tmp_path))
+    try:
+        await put(ledger, with_done_items(0))
+        for count in range(1, 30):
+            change = write(with_done_items(count), count + 1)
+            await (ledger.append_command(change, entry("s", count)) if count % 2 else ledger.append(change))
+            found = await ledger.load("s")
+            assert (found.saga, found.version) == (change.saga, count + 2)
+        assert not decoded
+        await ledger.request_abort("s", failure=cause(), audit=entry("s", 99))
+        assert (await ledger.load("s")).saga.abort_requested
+    finally:
+        await ledger.close()
+
+
+@pytest.mark.parametrize(
+    "change", ["version = version + 1", f"updated_time = '{instant_to_text(after(9))}'"], ids=["peer", "restore"]
+)
+async def test_rows_that_another_process_wrote_are_read(tmp_path, change):
+    """S11."""
+    ledger = await open_file(path := make_file(tmp_path))
+    try:
+        await put(ledger, with_done_items(0))
+        await ledger.append_command(write(with_done_items(1), 2), entry("s", 1))
+        with closing(sqlite3.connect(path)) as other:
+            other.executescript(f"UPDATE intent SET last_error = 'new'; UPDATE saga SET {change}")
+        assert {each.last_error for each in (await ledger.load("s")).saga.intents} == {"new"}
+    finally:
+        await ledger.close()
