@@ -139,7 +139,8 @@ async def repair(trial: Trial, size: int) -> None:
         handle = await trial.client.start(flaky_items(), Job(items(size), reject=True))
         assert isinstance(await handle.wait(), CompensationFailed)
     faults.refuses_undo = False
-    bulk = BulkRun(trial.client._connection(), RetryDeadLetterRequest(reason="fixed"), rate_per_s=1e6)  # noqa: SLF001
+    connection = trial.client._connection()  # noqa: SLF001 - the CLI passes its transport in the same way
+    bulk = BulkRun(connection, RetryDeadLetterRequest(reason="fixed"), rate_per_s=1e6)
     with trial.measure("repair", size):
         await bulk.select(ListDeadLettersRequest())
         assert (await bulk.apply()).applied == size

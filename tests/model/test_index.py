@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.client import AddedStep, ClientPlan, StepRole
 from amends_coordinator.core.model.layered_map import LayeredMap
-from amends_coordinator.core.model.rows import IndexedIntents
+from amends_coordinator.core.model.saga import IndexedIntents
 from tests.model.histories import History
 from tests.support.core.sagas import saga_of, step
 

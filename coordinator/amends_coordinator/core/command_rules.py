@@ -28,8 +28,7 @@ from amends_coordinator.core.flow import record_signal, stop_flow
 from amends_coordinator.core.model.answer import Answer
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.plan import SignalPlan
-from amends_coordinator.core.model.rows import IndexedDeadLetters
-from amends_coordinator.core.model.saga import Failure, Intent, Saga
+from amends_coordinator.core.model.saga import Failure, IndexedDeadLetters, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import Answer
     from amends_coordinator.core.model.client import AddedStep, ClientPlan, ClientSession
     from amends_coordinator.core.model.events import EventContext
-    from amends_coordinator.core.model.rows import IntentKey
+    from amends_coordinator.core.model.saga import IntentKey
 
 
 INFORMATIONAL = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT, DeadLetterReason.LATE_REPORT})

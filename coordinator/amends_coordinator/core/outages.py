@@ -16,7 +16,7 @@ from amends_coordinator.core.index.outages import is_stalled
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.rollback import Calls
 from amends_coordinator.core.index.view import SagaView
-from amends_coordinator.core.model.rows import IndexedIntents
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import ACTION, SagaState
 
 if TYPE_CHECKING:

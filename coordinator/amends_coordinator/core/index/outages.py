@@ -11,7 +11,7 @@ from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.index.view import SagaView
+    from amends_coordinator.core.index.source import SagaRows
     from amends_coordinator.core.model.plan import Plan, StepPlan
     from amends_coordinator.core.model.saga import Intent
     from amends_coordinator.core.model.step_sets import StepSet
@@ -49,7 +49,7 @@ class OutageIndex:
         self.answered_times: dict[Scope, int] = {} if original is None else original.answered_times.copy()
         self.silent: Timelines[Scope] = Timelines(None if original is None else original.silent)
 
-    def update(self, view: SagaView, step: StepPlan, old: Intent | None, new: Intent) -> None:
+    def update(self, view: SagaRows, step: StepPlan, old: Intent | None, new: Intent) -> None:
         """Replace what the index knows of `old`."""
         group, member = view.plan.place(step)
         if new.direction is Direction.COMPENSATION:
@@ -60,7 +60,7 @@ class OutageIndex:
             moved[targets] = moved.get(targets, 0) | member
             self.by_targets = {**self.by_targets, group: moved}
 
-    def _update_compensation(self, view: SagaView, step: StepPlan, fan_out: tuple[Scope, ...], call: Intent) -> None:
+    def _update_compensation(self, view: SagaRows, step: StepPlan, fan_out: tuple[Scope, ...], call: Intent) -> None:
         """A call that cannot be sent speaks for its service. One that hangs speaks only for its method."""
         targets, entry = targets_of(step, view.intent(step.name, ACTION)), (call.created_time, call.key)
         for scope in (*fan_out, *targets):
@@ -92,5 +92,5 @@ def is_stalled(plan: Plan, call: Intent) -> bool:
     return stalled(call, plan.by_name[call.step].call(call.direction).retry)
 
 
-def _spent_its_budget(view: SagaView, call: Intent) -> bool:
+def _spent_its_budget(view: SagaRows, call: Intent) -> bool:
     return any(letter.reason is DeadLetterReason.BUDGET_SPENT for letter in view.dead_letters.open_for(*call.key))

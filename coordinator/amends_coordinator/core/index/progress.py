@@ -17,10 +17,9 @@ from amends_coordinator.core.model.states import ACTION, PENDING, Direction, Fas
 from amends_coordinator.core.model.step_sets import StepSet, with_member
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.index.view import SagaView
+    from amends_coordinator.core.index.source import SagaRows
     from amends_coordinator.core.model.plan import Plan, StepPlan
-    from amends_coordinator.core.model.rows import IntentKey
-    from amends_coordinator.core.model.saga import Intent
+    from amends_coordinator.core.model.saga import Intent, IntentKey
 
 _QUEUED, _WAITING, _SUCCEEDED = IntentState.QUEUED, IntentState.WAITING, IntentState.SUCCEEDED
 _BEFORE_ALL = -(1 << 63)
@@ -88,9 +87,11 @@ class SagaIndex:
         self.idle: StepSet = 0 if original is None else original.idle
         self.items: dict[StepName, ItemProgress] = {} if original is None else original.items
         self.timers: Timelines[Timer] = Timelines(None if original is None else original.timers)
-        self.rollback: RollbackIndex | None = original and original.rollback and RollbackIndex(original.rollback)
+        self.rollback: RollbackIndex | None = (
+            None if original is None or original.rollback is None else RollbackIndex(original.rollback)
+        )
 
-    def update(self, view: SagaView, key: IntentKey, old: Intent | None, new: Intent) -> None:
+    def update(self, view: SagaRows, key: IntentKey, old: Intent | None, new: Intent) -> None:
         """Replace what the index knows of `old`."""
         step = view.plan.by_name[new.step]
         if old is not None and (old.state is PENDING or old.state is _WAITING):
@@ -107,7 +108,7 @@ class SagaIndex:
         if self.rollback is not None:
             self.rollback.update(view, step, old, new)
 
-    def _update_step(self, view: SagaView, step: StepPlan, action: Intent) -> None:
+    def _update_step(self, view: SagaRows, step: StepPlan, action: Intent) -> None:
         member = 1 << view.plan.position(step.name)
         self.created |= member
         if action.state is not PENDING and is_done(view.plan, action):  # no transition leaves such a state
@@ -117,7 +118,7 @@ class SagaIndex:
         elif view.plan.has_flow:
             self.idle = with_member(self.idle, member, self._is_idle(step, action))
 
-    def _update_item(self, view: SagaView, item: StepPlan, action: Intent) -> None:
+    def _update_item(self, view: SagaRows, item: StepPlan, action: Intent) -> None:
         name, member = view.plan.place(item)
         group, state = view.plan.by_name[name], action.state
         items = self.items.get(group.name, NO_ITEMS)

@@ -22,7 +22,7 @@ from amends_coordinator.core.model.states import (
 from amends_coordinator.core.model.step_sets import StepSet, with_member
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.index.view import SagaView
+    from amends_coordinator.core.index.source import SagaRows
     from amends_coordinator.core.model.plan import Plan, StepPlan
     from amends_coordinator.core.model.saga import Intent
 
@@ -114,9 +114,11 @@ class RollbackIndex:
         self.left_count: int = 0 if original is None else original.left_count
         self.full: StepSet = 0 if original is None else original.full
         self.calls: Timelines[Calls] = Timelines(None if original is None else original.calls)
-        self.outages: OutageIndex | None = original and original.outages and OutageIndex(original.outages)
+        self.outages: OutageIndex | None = (
+            None if original is None or original.outages is None else OutageIndex(original.outages)
+        )
 
-    def update(self, view: SagaView, step: StepPlan, old: Intent | None, new: Intent) -> None:
+    def update(self, view: SagaRows, step: StepPlan, old: Intent | None, new: Intent) -> None:
         """Replace what the index knows of `old`."""
         plan = view.plan
         if old is not None and old.state is PENDING:
@@ -152,7 +154,7 @@ def _lists(plan: Plan, call: Intent) -> list[tuple[Calls, int]]:
     return [*lists, (Calls.SENT_LOOKUPS if call.direction is _LOOKUP else sent, call.attempt_start_time)]
 
 
-def _sets_of(view: SagaView, step: StepPlan) -> UndoSets:
+def _sets_of(view: SagaRows, step: StepPlan) -> UndoSets:
     """Return the sets of one step."""
     action, compensation = view.intent(step.name, ACTION), view.intent(step.name, _COMPENSATION)
     undoable = action is not None and step.compensation is not None and guards.needs_compensation(action)
@@ -170,7 +172,7 @@ def _sets_of(view: SagaView, step: StepPlan) -> UndoSets:
 
 
 def _undo_status(
-    view: SagaView, step: StepPlan, action: Intent | None, compensation: Intent | None, *, undoable: bool
+    view: SagaRows, step: StepPlan, action: Intent | None, compensation: Intent | None, *, undoable: bool
 ) -> UndoStatus:
     if action is None or step.kind is StepKind.READ_ONLY:
         return _DONE

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 
-from amends_coordinator.core.model.rows import IntentKey
+from amends_coordinator.core.model.saga import IntentKey
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,7 +22,7 @@ class Timelines(Generic[N]):
 
     def __init__(self, original: Timelines[N] | None = None) -> None:
         self._shared: dict[N, list[Entry]] = {} if original is None else original.lists
-        self.lists = self._shared.copy()
+        self.lists: dict[N, list[Entry]] = self._shared.copy()
 
     def entries(self, name: N) -> Sequence[Entry]:
         """Return a list, earliest first. It is valid until the next change."""
@@ -39,7 +39,7 @@ class Timelines(Generic[N]):
             self.lists[name] = [entry]
             return
         if entries is self._shared.get(name):
-            entries = self.lists[name] = entries.copy()
+            entries = self.lists[name] = self.lists[name].copy()
         insort(entries, entry)
 
     def discard(self, name: N, entry: Entry) -> None:
@@ -48,5 +48,5 @@ class Timelines(Generic[N]):
             del self.lists[name]
         elif entries and (at := bisect_left(entries, entry)) < len(entries) and entries[at] == entry:
             if entries is self._shared.get(name):
-                entries = self.lists[name] = entries.copy()
+                entries = self.lists[name] = self.lists[name].copy()
             del entries[at]

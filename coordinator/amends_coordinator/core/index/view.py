@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from amends_coordinator.core.index.outages import OutageIndex
 from amends_coordinator.core.index.progress import SagaIndex
 from amends_coordinator.core.index.rollback import RollbackIndex
-from amends_coordinator.core.model.rows import IndexedDeadLetters, IndexedIntents
+from amends_coordinator.core.model.saga import IndexedDeadLetters, IndexedIntents
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -15,8 +15,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.index.timelines import Entry
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.plan import Plan
-    from amends_coordinator.core.model.rows import IntentKey
-    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.core.model.saga import Intent, IntentKey, Saga
     from amends_coordinator.core.model.states import Direction
 
 

@@ -10,8 +10,7 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.client import AddedStep
 from amends_coordinator.core.model.effects import DIRECTION_OF, CallAction, CallCompensation, CallLookup, Effect, WakeAt
 from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.rows import IndexedIntents
-from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
+from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction
 
 

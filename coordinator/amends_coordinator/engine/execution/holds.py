@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.answer import Answer
-from amends_coordinator.core.model.rows import IndexedIntents
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.engine.execution.requests import service_of

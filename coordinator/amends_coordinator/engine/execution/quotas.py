@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.budget import NO_ANSWER_CODES, unanswered
-from amends_coordinator.core.model.rows import IndexedIntents
+from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.outages import waits_only_for_calls, waits_while_participant_replies
 from amends_coordinator.definitions.errors import PayloadError

@@ -16,8 +16,7 @@ from amends_coordinator.core.guards import abort_applies
 from amends_coordinator.core.model.effects import Call
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, EventContext
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.rows import IndexedIntents
-from amends_coordinator.core.model.saga import FORMAT, Intent, Saga, idempotency_key
+from amends_coordinator.core.model.saga import FORMAT, IndexedIntents, Intent, Saga, idempotency_key
 from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, Outcome, SagaState
 from amends_coordinator.core.outages import patience_us
 from amends_coordinator.core.text import clean_text

@@ -13,8 +13,7 @@ from amends_coordinator.core.guards import may_have_been_sent
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.rows import IndexedDeadLetters, IndexedIntents
-from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.saga import IndexedDeadLetters, IndexedIntents, Saga
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.ledger import (
     AuditEntry,

@@ -51,7 +51,7 @@ class WatchedLedger(MemoryLedger):
         self.abandon()
 
     async def start(self, new: NewSaga) -> Started:
-        write = LedgerWrite(saga=new.saga, intents=new.saga.intents)
+        write = LedgerWrite(saga=new.saga, intents=tuple(new.saga.intents))
         return await self._around(write, lambda: super(WatchedLedger, self).start(new))
 
     async def append(self, write: Write) -> int:

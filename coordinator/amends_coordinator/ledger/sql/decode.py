@@ -29,8 +29,15 @@ from amends_coordinator.core.model.ids import (
     declared_name,
 )
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.rows import IndexedDeadLetters, IndexedIntents
-from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
+from amends_coordinator.core.model.saga import (
+    Attempt,
+    DeadLetter,
+    Failure,
+    IndexedDeadLetters,
+    IndexedIntents,
+    Intent,
+    Saga,
+)
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,

@@ -13,8 +13,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from amends_coordinator.core.model.rows import IndexedDeadLetters, IndexedIntents
-from amends_coordinator.core.model.saga import NONE_LEFT_OUT, Attempt, DeadLetter, Intent, Saga
+from amends_coordinator.core.model.saga import (
+    NONE_LEFT_OUT,
+    Attempt,
+    DeadLetter,
+    IndexedDeadLetters,
+    IndexedIntents,
+    Intent,
+    Saga,
+)
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql.instants import instant_to_text
 from amends_coordinator.ports.ledger.waiting import to_column

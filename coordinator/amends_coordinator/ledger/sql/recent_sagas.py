@@ -12,8 +12,7 @@ from cachetools import TTLCache
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import SagaId
-from amends_coordinator.core.model.rows import IndexedIntents
-from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.saga import IndexedIntents, Saga
 
 if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import StoredSaga
@@ -35,7 +34,7 @@ class RecentSagas:
     """Used only on the event loop."""
 
     def __init__(self) -> None:
-        self._versions = TTLCache[SagaId, dict[int, Saga]](LIMIT_BYTES, KEEP_S, getsizeof=_size_bytes)
+        self._versions: TTLCache[SagaId, dict[int, Saga]] = TTLCache(LIMIT_BYTES, KEEP_S, getsizeof=_size_bytes)
 
     def __contains__(self, saga_id: SagaId) -> bool:
         return saga_id in self._versions
