@@ -34,7 +34,9 @@ class RecentSagas:
     """Used only on the event loop."""
 
     def __init__(self) -> None:
-        self._versions: TTLCache[SagaId, dict[int, Saga]] = TTLCache(LIMIT_BYTES, KEEP_S, getsizeof=_size_bytes)
+        self._versions: TTLCache[SagaId, dict[int, Saga]] = TTLCache[SagaId, dict[int, Saga]](
+            LIMIT_BYTES, KEEP_S, getsizeof=_size_bytes
+        )
 
     def __contains__(self, saga_id: SagaId) -> bool:
         return saga_id in self._versions
