@@ -62,7 +62,9 @@ ON_VIRTUAL_TIME = (
     "tests/integration/client_driven/test_idle_sagas.py",
     "tests/integration/client_driven/test_stream.py",
     "tests/integration/flow/",
+    "tests/unit/engine/test_memory_budget.py",
     "tests/unit/engine/test_outages.py",
+    "tests/unit/engine/test_sleepers.py",
 )
 """These tests run on virtual time, where sleeping is instant."""
 
