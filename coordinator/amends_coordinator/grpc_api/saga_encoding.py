@@ -104,7 +104,10 @@ class SagaEncoder:
             return
         kept: dict[int, set[str]] = {}
         needed = {each.name for each in omitted if keeps_responses and each.name.endswith("/response")}
-        omitted.sort(key=lambda each: (each.name in needed, omission_order(*each[:2], limit_bytes)), reverse=True)
+        omitted.sort(
+            key=lambda each: (each.name in needed, omission_order(each.name, each.size_bytes, limit_bytes)),
+            reverse=True,
+        )
         for each in omitted:
             is_wanted = each.name in needed or each.size_bytes <= payload_room_bytes
             if is_wanted and each.saved_bytes + _GROWTH_BYTES <= room_bytes:

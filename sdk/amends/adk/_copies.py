@@ -105,6 +105,6 @@ def _fields(value: Any) -> Iterator[tuple[str, object, bool]]:
 
 def _elements(value: Any) -> list[Any]:
     if isinstance(value, Mapping):
-        return list(cast("Mapping[Any, Any]", value).values())
+        return list(cast("Mapping[object, object]", value).values())
     is_collection = isinstance(value, Sequence | Set) and not isinstance(value, str | bytes | bytearray)
     return list(cast("Iterable[Any]", value)) if is_collection else []

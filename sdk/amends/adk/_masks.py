@@ -48,7 +48,7 @@ def _field_infos(cls: type, name: str) -> list[FieldInfo]:
 
 
 def _field_names(cls: type) -> list[str]:
-    return list(getattr(cls, "__pydantic_fields__", None) or getattr(cls, "__dataclass_fields__", ()))
+    return list(getattr(cls, "__pydantic_fields__", ())) or list(getattr(cls, "__dataclass_fields__", ()))
 
 
 def _classes(schema: Any) -> list[type]:
