@@ -24,6 +24,7 @@ from amends_coordinator.core.model.states import FailurePolicy, Guarantee, Inten
 from tests.model.explore.explorer import Explorer, explore
 from tests.model.explore.shapes import Scenario
 from tests.model.test_client_driven import CLIENT_RULES
+from tests.model.test_restored_clients import RESTORE_RULES
 
 KEY, NONE = Guarantee.KEY, Guarantee.NONE
 
@@ -192,7 +193,8 @@ def test_every_guard_has_a_removal_case() -> None:
         for name, value in inspect.getmembers(guards, inspect.isfunction)
         if value.__module__ == guards.__name__ and not name.startswith("_")
     }
-    assert {row.guard for row in WITHOUT} | {name for module, name, *_ in CLIENT_RULES if module is guards} == named
+    of_clients = {name for module, name, *_ in (*CLIENT_RULES, *RESTORE_RULES) if module is guards}
+    assert {row.guard for row in WITHOUT} | of_clients == named
 
 
 def test_exactly_three_outcomes_are_refusals() -> None:

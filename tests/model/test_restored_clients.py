@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends_coordinator.core import restore
+from amends_coordinator.core import guards, restore
 from tests.model.explore.restored_clients import RestoredScenario, explore_restored
 
 SCENARIO = RestoredScenario("E", 1)
@@ -15,9 +15,14 @@ def test_no_interleaving_breaks_a_promise():
     assert findings.states > 50
 
 
-@pytest.mark.parametrize(
-    ("name", "promise"), [("awaits_client", "S12"), ("report_missing_client", "L1"), ("stop_awaiting_client", "L1")]
+RESTORE_RULES = (
+    (guards, "awaits_client", "S12"),
+    (restore, "report_missing_client", "L1"),
+    (restore, "stop_awaiting_client", "L1"),
 )
-def test_violation_is_found_without_a_rule(name, promise, monkeypatch):
-    monkeypatch.setattr(restore, name, lambda _: False)
+
+
+@pytest.mark.parametrize(("module", "name", "promise"), RESTORE_RULES)
+def test_violation_is_found_without_a_rule(module, name, promise, monkeypatch):
+    monkeypatch.setattr(module, name, lambda _: False)
     assert promise in {trace.partition(":")[0] for trace in explore_restored(SCENARIO).broken}

@@ -1,7 +1,4 @@
-"""Restores each state of a client-driven saga, and explores what may follow while its client stays away.
-
-Once a client has returned the saga is an ordinary one, so the search checks that request and stops there.
-"""
+"""Restores each state of a client-driven saga, and explores what may follow until it commits or rolls back."""
 
 from __future__ import annotations
 
@@ -16,6 +13,8 @@ from tests.model.explore.explorer import Findings
 
 TIMEOUT_US = 3 * IDLE_US
 LOST_US = 100 * TIMEOUT_US
+REQUESTS = 2
+"""The client requests after a restore. Each may replace the driver, so the states would never repeat."""
 TIMEOUTS = ("IDLE_TIMEOUT", "TIMED_OUT")
 
 
@@ -30,20 +29,21 @@ RESTORED_SCENARIOS = (RestoredScenario("C", 2), RestoredScenario("E", 2), Restor
 
 def explore_restored(scenario):
     """Search breadth first, and stop at the first transition that breaks a promise."""
-    queue = deque([(first_state(scenario, timeout_us=TIMEOUT_US, deadline_time=TIMEOUT_US), False)])
+    queue = deque([(first_state(scenario, timeout_us=TIMEOUT_US, deadline_time=TIMEOUT_US), False, 0)])
     seen, decisions, broken = set(), 0, []
     while queue and not broken:
-        state, is_restored = queue.popleft()
+        state, is_restored, requests = queue.popleft()
         for event, after in _moves(scenario, state, is_restored):
             decisions += 1
-            is_away = (is_restored or event == "restore") and not isinstance(event, ClientRequested)
-            if is_restored or is_away:
+            is_after = is_restored or event == "restore"
+            if is_after:
                 found = (*saga_violations(state.saga, after, event), *_violations(state, after, event))
                 broken += ("\n".join((text, *map(repr, after.trace))) for text in found)
-            key = (after.key(), is_away, after.at.now >= after.saga.deadline_time)
-            if (is_away or not is_restored) and after.saga.state == "RUNNING" and key not in seen:
+            made = requests + (is_restored and isinstance(event, ClientRequested))
+            key = (after.key(), is_after, after.at.now >= after.saga.deadline_time)
+            if after.saga.state == "RUNNING" and made < REQUESTS and key not in seen:
                 seen.add(key)
-                queue.append((after, is_away))
+                queue.append((after, is_after, made))
     return Findings(states=len(seen), sagas=len(seen), decisions=decisions, broken=broken)
 
 
@@ -64,7 +64,7 @@ def _violations(state, after, event):
         yield "S4: a saga that was running at the backup is not unproven"
     if was_open and saga.failure and saga.failure.reason in TIMEOUTS:
         yield "S12: a timeout rolled a restored saga back before its client could decide"
-    is_decided = isinstance(event, ClientRequested) or (saga.state != "RUNNING" and isinstance(event, Woken | Adopted))
+    is_decided = saga.state != "RUNNING" and isinstance(event, ClientRequested | Woken | Adopted)
     if open_count > (0 if is_decided else 1):
         yield "L1: the dead letter for a missing client stays open"
     if event == "restore" and saga.deadline_time - after.at.now != before.deadline_time - state.at.now:
