@@ -174,6 +174,8 @@ CALLS = {
     "release_orphans": lambda ledger: ledger.release_orphans(),
     "purge": lambda ledger: ledger.purge(ended_before=after(0), limit=1),
     "load": lambda ledger: ledger.load("new"),
+    "load_outline": lambda ledger: ledger.load_outline("new"),
+    "load_step": lambda ledger: ledger.load_step("new", "authorize"),
     "write_counts": lambda ledger: ledger.write_counts(["old"]),
     "due_versions": lambda ledger: ledger.due_versions(after(1)),
     "list_sagas": lambda ledger: ledger.list_sagas(SagaFilter(), limit=9, before=None),
