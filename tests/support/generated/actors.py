@@ -233,7 +233,9 @@ class Operator:
         forced = self._saga.operator == "force"
         if forced:
             self._evidence.accepted.add("force")
-        request = pb.RetryDeadLetterRequest(dead_letter_id=letter.dead_letter_id, **AUDIT, forced=forced)
+        request = pb.RetryDeadLetterRequest(
+            dead_letter_id=letter.dead_letter_id, **AUDIT, forced=forced, omit_saga=True
+        )
         refusal = await self._host.command("RetryDeadLetter", request)
         if refusal is None or " first" not in refusal.details():  # otherwise another dead letter comes first
             self._retried.add(call)
@@ -264,6 +266,7 @@ class Operator:
 
     async def _resolve(self, letter, resolution, response=None):
         request = pb.ResolveDeadLetterRequest(dead_letter_id=letter.dead_letter_id, resolution=resolution, **AUDIT)
+        request.omit_saga = response is None
         if response is not None:
             request.response.Pack(to_message(type(response), response, "the response"))
         if _letter(letter).reason not in NOTICES:
